@@ -89,7 +89,7 @@ wait_until_ready() {
         *unhealthy* | *'Exited ('[1-9]* | *Restarting*) give_up "a container failed" ;;
         esac
         [ "$waited_s" -lt 600 ] || give_up "not all containers are ready after 10 minutes"
-        sleep 2
+        sleep 2 # between two checks of all containers
         waited_s=$((waited_s + 2))
     done
 }

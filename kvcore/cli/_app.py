@@ -63,7 +63,7 @@ class Root(TyperGroup):
             plugin = implementation.plugin_name
             try:
                 groups = {str(group.info.name): get_group(group) for group in implementation.function() or ()}
-            except Exception as error:
+            except Exception as error:  # a plugin can raise anything
                 raise PluginError(
                     f"the commands of the plugin {plugin!r} fail: {error}. Update or remove it"
                 ) from error

@@ -87,7 +87,7 @@ async def _measured(url: str, token: str | None, interval_s: float) -> Figures:
 
     async with AsyncClient(url, token=token, retries=once(5.0)) as client:
         before, began_s = await metrics_of(client), time.monotonic()
-        await asyncio.sleep(interval_s)
+        await asyncio.sleep(interval_s)  # the time that is measured
         now, seconds = await metrics_of(client), time.monotonic() - began_s
         return figures_of(url, await answer_of(client.health()), before, now, seconds)
 

@@ -134,7 +134,7 @@ def import_keys(
         at = stack.enter_context(progress("entries read", source.status.st_size if source.status else None))
         try:
             summary = importer.run(write_batch, lambda so_far: at(so_far.read, source.position_bytes()))
-        except BaseException:
+        except BaseException:  # also Ctrl-C; raised again
             if importer.summary.read:
                 note(f"the import was interrupted: {_imported(importer.summary, dry_run=dry_run)}")
             if progress_path and progress_path.exists():

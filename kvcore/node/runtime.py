@@ -274,7 +274,7 @@ async def _running(run: Callable[[], Awaitable[None]], name: str) -> AsyncIterat
     async def watched() -> None:
         try:
             await run()
-        except Exception:
+        except Exception:  # a bug; the node goes on without this task
             logger.critical("the %s task of this node crashed: restart the node", name, exc_info=True)
 
     task = asyncio.create_task(watched(), name=name)
@@ -297,4 +297,4 @@ async def _purge(administration: Administration, interval_s: float) -> None:
                 await asyncio.sleep(max(0.01, time.monotonic() - began))  # leave half of the time to requests
         except UnavailableError as error:
             logger.warning("could not purge the store: %s", error)
-        await asyncio.sleep(interval_s)
+        await asyncio.sleep(interval_s)  # also after a failure: the next purge does the rest

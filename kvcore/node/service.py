@@ -296,6 +296,7 @@ class KeyValueService:
         self._awaiting += 1
         try:
             while behind and loop.time() < until_s:
+                # A store does not tell when a version arrives.
                 await asyncio.sleep(min(max(pause_s, self._awaiting / _POLLS_PER_S), until_s - loop.time()))
                 pause_s = min(2 * pause_s, _LONGEST_POLL_S)
                 behind = await self._still_behind(behind)
@@ -407,7 +408,7 @@ class KeyValueService:
             rest = again
             if rest:
                 self._writes.retries.inc(len(rest))
-                await asyncio.sleep(pause_s)
+                await asyncio.sleep(pause_s)  # other writers need time to finish
                 pause_s = min(2 * pause_s, _LONGEST_POLL_S)
         for write in writes:
             error = results.setdefault(write.key, UnavailableError("the write got no answer in time"))

@@ -60,7 +60,7 @@ class _Retrying:
             self._logged = str(error)
             logger.warning("%s failed, retrying: %s", self._what, error)
         self._counted.inc()
-        await asyncio.sleep(self._pause_s)
+        await asyncio.sleep(self._pause_s)  # a failing server needs time to recover
         self._pause_s = min(2 * self._pause_s, 16 * self._first_s)
 
     def worked(self) -> None:
@@ -123,7 +123,7 @@ class Worker:
                 self._metrics.saw(await self._stats(None))
             except UnavailableError:
                 self._metrics.saw(None)
-            await asyncio.sleep(_STATS_INTERVAL_S)
+            await asyncio.sleep(_STATS_INTERVAL_S)  # each update is a request to the queue's server
 
     async def _consume(self, channel: Channel, handle: Handle) -> None:
         counted = self._metrics.retries("consume-writes" if channel == "writes" else "consume-refreshes")
@@ -238,7 +238,7 @@ class Worker:
             self._last_put_off = mutation.key
             logger.warning("the store is unavailable for this key only, retrying", extra=about_mutation(mutation))
         self._metrics.retries("apply").inc()
-        await asyncio.sleep(self._settings.backoff_s)
+        await asyncio.sleep(self._settings.backoff_s)  # a queue with only this mutation would bring it back at once
         await self._publish_write([mutation])
 
     async def _refresh_or_put_off(self, missed: Sequence[Refresh]) -> None:

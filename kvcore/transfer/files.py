@@ -39,7 +39,7 @@ def replace_file(path: Path, data: bytes) -> None:
                 file.write(data)
             sync(new)
             new.replace(path)
-        except BaseException:
+        except BaseException:  # also Ctrl-C; raised again
             new.unlink(missing_ok=True)
             raise
         sync(path.parent)

@@ -17,8 +17,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import grpc  # type: ignore[import-untyped]  # it has no types, and neither has tf
-from tf.gen import tfplugin_pb2 as protocol  # type: ignore[import-untyped]
-from tf.gen.tfplugin_pb2_grpc import (  # type: ignore[import-untyped]
+from tf.gen import tfplugin_pb2 as protocol  # type: ignore[import-untyped]  # as above
+from tf.gen.tfplugin_pb2_grpc import (  # type: ignore[import-untyped]  # as above
     ProviderServicer,
     add_ProviderServicer_to_server,
 )
@@ -117,16 +117,16 @@ class _Provider(ProviderServicer):  # type: ignore[misc]  # the base has no type
             data_source_schemas=schemas["data"],
         )
 
-    def GetProviderSchema(self, request: object, context: object) -> protocol.GetProviderSchema.Response:  # noqa: N802
+    def GetProviderSchema(self, request: object, context: object) -> protocol.GetProviderSchema.Response:  # noqa: N802 - the name in gRPC
         return self._schemas
 
-    def ValidateProviderConfig(self, request: object, context: object) -> protocol.ValidateProviderConfig.Response:  # noqa: N802
+    def ValidateProviderConfig(self, request: object, context: object) -> protocol.ValidateProviderConfig.Response:  # noqa: N802 - the name in gRPC
         return protocol.ValidateProviderConfig.Response()
 
-    def ValidateResourceConfig(self, request: object, context: object) -> protocol.ValidateResourceConfig.Response:  # noqa: N802
+    def ValidateResourceConfig(self, request: object, context: object) -> protocol.ValidateResourceConfig.Response:  # noqa: N802 - the name in gRPC
         return protocol.ValidateResourceConfig.Response()
 
-    def StopProvider(self, request: object, context: object) -> protocol.StopProvider.Response:  # noqa: N802
+    def StopProvider(self, request: object, context: object) -> protocol.StopProvider.Response:  # noqa: N802 - the name in gRPC
         return protocol.StopProvider.Response()
 
 

@@ -86,7 +86,7 @@ class Gate:
             raise
         except Exception as error:  # noqa: BLE001 - of a plugin; its message is not logged, since it may contain the token
             where = "".join(traceback.format_tb(error.__traceback__))
-            logger.error("the authenticator failed with %s\n%s", type(error).__name__, where)  # noqa: TRY400
+            logger.error("the authenticator failed with %s\n%s", type(error).__name__, where)  # noqa: TRY400 - see above
             raise UnavailableError("tokens cannot be checked now", outcome="not-applied") from None
         if grant is None:
             raise UnauthenticatedError("this needs a valid token: send it as `Authorization: Bearer …`")

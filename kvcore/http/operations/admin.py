@@ -278,7 +278,7 @@ def _audited(request: AnyRequest, what: str) -> Iterator[_Audit]:
     audit = _Audit()
     try:
         yield audit
-    except BaseException as error:
+    except BaseException as error:  # also a cancellation; raised again
         name = type(error).__name__
         audit.result = f"{name}: {error}" if isinstance(error, KvcoreError) else name
         raise

@@ -157,7 +157,7 @@ class Connections(ServerState):
     async def watch(self) -> None:
         """Check every connection once a second. One timer for all costs less than one for each request."""
         while True:
-            await asyncio.sleep(1)
+            await asyncio.sleep(1)  # limits of time are accurate to a second
             now = asyncio.get_running_loop().time()
             for connection in tuple(self._by_activity):
                 connection.check(now)

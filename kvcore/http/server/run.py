@@ -161,7 +161,7 @@ class NodeServer(InstanceServer):
         """Wait, but not after a second signal."""
         end_s = time.monotonic() + seconds
         while time.monotonic() < end_s and not self.force_exit:
-            await asyncio.sleep(0.05)
+            await asyncio.sleep(0.05)  # how soon a second signal takes effect
 
     async def _close_port(self, listener: socket.socket) -> None:
         """Close the port right after accepting all connections that wait. The kernel resets the others, with their requests."""

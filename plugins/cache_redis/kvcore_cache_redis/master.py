@@ -84,7 +84,7 @@ class Master:
         self.suspected.clear()
         with translating(str(self), "not-applied"):
             async with asyncio.timeout(self._timeout_s):
-                era, wait_ms = await self.client.execute_command(*self._era_command())  # type: ignore[no-untyped-call]
+                era, wait_ms = await self.client.execute_command(*self._era_command())  # type: ignore[no-untyped-call]  # of redis-py
         if not self._era:
             self._era = era
             self.prefix = f"{self._namespace}:{era}:"
@@ -138,14 +138,14 @@ class Master:
 
     async def _connect(self) -> Connection:
         """Open a connection, and check that it leads to the same server and era."""
-        connection: Connection = self.client.connection_pool.make_connection()  # type: ignore[no-untyped-call]
+        connection: Connection = self.client.connection_pool.make_connection()  # type: ignore[no-untyped-call]  # of redis-py
         try:
             with translating(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
                     await connection.send_command(*self._era_command())  # connects first
                     era, _ = await connection.read_response()
             self._compare(era)
-        except BaseException:
+        except BaseException:  # also a cancellation; raised again
             self.suspected.set()
             await connection.disconnect(nowait=True)
             raise

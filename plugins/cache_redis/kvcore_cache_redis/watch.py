@@ -91,7 +91,7 @@ class Watch:
             except UnavailableError as error:
                 self._note(str(error))
             self.tried.set()
-            await asyncio.sleep(_RETRY_AFTER_S)
+            await asyncio.sleep(_RETRY_AFTER_S)  # servers that are down need time to recover
             self.retries += 1
 
     async def aclose(self) -> None:

@@ -269,7 +269,7 @@ async def test_closes_all_connections_while_it_leaves_a_master(
         ask(own_server.port, "REPLICAOF", "127.0.0.1", "1")
         cache._watch.master().suspected.set()
         while cache._watch._master is not None:
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # ends as soon as the cache begins to close them
 
     async def no_client_is_left() -> bool:
         return "name=kvcore" not in str(ask(own_server.port, "CLIENT", "LIST"))

@@ -43,7 +43,7 @@ nasty = st.text(
 
 def formatted(record: logging.LogRecord, *, is_json: bool = True, plain_keys: bool = False, node: str = "") -> str:
     """Return the line of a record."""
-    handler = LineHandler(sys.__stderr__.fileno(), is_json=is_json, plain_keys=plain_keys)  # type: ignore[union-attr]
+    handler = LineHandler(sys.__stderr__.fileno(), is_json=is_json, plain_keys=plain_keys)  # type: ignore[union-attr]  # pytest has a stderr
     handler.node = node
     return handler.format(record)
 

@@ -22,6 +22,6 @@ async def test_many_large_answers_leave_turns_for_others() -> None:
         group.create_task(answer(1000))
         while len(made) < 11:
             before = len(made)
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # one turn of the event loop
             assert len(made) <= before + 1
     assert made[0] == 1000

@@ -241,7 +241,7 @@ async def test_a_client_that_keeps_the_node_waiting_makes_place_for_another(sent
     wires = []
     for _ in range(2):
         wires.append(stage.connect(sent)[1])
-        await asyncio.sleep(0.01)
+        await stage.run()
         stage.clock.now_s += 0.6
     stage.may_answer.clear()
     wires.append(stage.connect(GET)[1])
@@ -251,7 +251,7 @@ async def test_a_client_that_keeps_the_node_waiting_makes_place_for_another(sent
     assert stage.counted("connections")
     protocol.data_received(GET)
     stage.may_answer.set()
-    await asyncio.sleep(0.01)
+    await stage.run()
     assert new.answers(200) == wires[2].answers(200) == 1
 
 
@@ -276,7 +276,7 @@ async def test_slow_uploads_make_room_for_other_requests() -> None:
         wires.append(stage.connect(PUT % 1000 + b"x" * size)[1])
         stage.clock.now_s += 1
     _, wire = stage.connect(PUT % 200 + b"x" * 200)
-    await asyncio.sleep(0.01)
+    await stage.run()
     assert [one.answers(503) for one in wires] == [0, 1, 0]
     assert b"not-applied" in wires[1].written
     assert wire.answers(200) == 1

@@ -117,6 +117,11 @@ class Stage:
             protocol.data_received(sent)
         return protocol, wire
 
+    async def run(self) -> None:
+        """Let all requests go as far as they can. They do no I/O, so a few turns of the event loop are enough."""
+        for _ in range(10):
+            await asyncio.sleep(0)
+
     async def settled(self) -> None:
         """Wait until all requests are answered."""
         self.may_answer.set()

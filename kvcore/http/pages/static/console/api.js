@@ -114,6 +114,7 @@ async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT
       signal: AbortSignal.timeout(timeoutMs),
     });
   } catch {
+    // Browsers do not tell scripts why a request failed.
     throw new Problem({
       title: "No response",
       detail: "The node is down, or took too long to respond.",

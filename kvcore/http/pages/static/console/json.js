@@ -91,6 +91,7 @@ export function isJson(text) {
     JSON.parse(text);
     return true;
   } catch {
+    // JSON.parse throws for everything else.
     return false;
   }
 }

@@ -98,6 +98,7 @@ async function faultOf(token, isValid) {
   try {
     return (await isValid(token)) ? "" : "This token is not valid, or has expired.";
   } catch {
+    // An invalid token is an answer, not an error.
     return "The node does not respond. Try again later.";
   }
 }

@@ -27,6 +27,7 @@ export function decode(value, mediaType) {
     if (!text.includes("\r")) return { text, lineBreak: "\n" };
     return /(^|[^\r])\n|\r(?!\n)/.test(text) ? null : { text, lineBreak: "\r\n" };
   } catch {
+    // The value is not UTF-8.
     return null;
   }
 }
