@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgspec
 
@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[Outcome]]]
 
 
-class LeasedMutation(NamedTuple):
+class LeasedMutation(msgspec.Struct, frozen=True, gc=False):
     """A mutation, and the token of the lease that its writer has in the cache, if any."""
 
     mutation: Mutation
@@ -47,7 +47,7 @@ class Lifetimes:
     def __init__(self, settings: CacheSettings, *, draw: Callable[[], float] = random.random) -> None:
         self._settings = settings
         self._draw = draw
-        self.lease_ms = _ms(settings.lease_ttl_s)
+        self.lease_ms = int(1000 * settings.lease_ttl_s) or 1
 
     def entry_ms(self, entry: Entry | None) -> int:
         """Return the lifetime of an entry from the store. Keys that were never written get a short one."""
@@ -59,11 +59,7 @@ class Lifetimes:
         return self._jittered(self._settings.pending_ttl_s)
 
     def _jittered(self, seconds: float) -> int:
-        return _ms(seconds * (1.0 + self._settings.ttl_jitter * self._draw()))
-
-
-def _ms(seconds: float) -> int:
-    return max(1, int(seconds * 1000))
+        return int(1000 * seconds * (1.0 + self._settings.ttl_jitter * self._draw())) or 1
 
 
 async def apply_all(apply: Apply, mutations: Sequence[Mutation]) -> list[Outcome]:
@@ -75,6 +71,8 @@ async def apply_all(apply: Apply, mutations: Sequence[Mutation]) -> list[Outcome
     Raises:
         UnavailableError: with outcome "unknown" if any mutation was applied.
     """
+    if mutations and len({mutation.key for mutation in mutations}) == len(mutations):
+        return list(await apply(mutations))
     # Restored entries of several keys may share a version.
     decided: dict[tuple[str, Version], Outcome] = {}
     rest: Sequence[Mutation] = mutations
@@ -138,8 +136,8 @@ def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lif
     newer ones.
     """
     found: dict[str, Refresh] = {}
-    for (mutation, token), outcome in zip(writes, outcomes, strict=True):
-        stored, entry = outcome.version, None
+    for write, outcome in zip(writes, outcomes, strict=True):
+        mutation, stored, entry = write.mutation, outcome.version, None
         if outcome.verdict is Verdict.REJECTED:
             stored = max(stored, _above(mutation.version))
         elif stored == mutation.version and not mutation.restored:
@@ -147,7 +145,7 @@ def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lif
             entry = mutation.entry
         known = found.get(mutation.key)
         if known is None or known.version < stored or (known.version == stored and known.entry is None):
-            found[mutation.key] = Refresh(mutation.key, stored, entry, lifetimes.entry_ms(entry), token)
+            found[mutation.key] = Refresh(mutation.key, stored, entry, lifetimes.entry_ms(entry), write.token)
     return list(found.values())
 
 

@@ -1,8 +1,7 @@
 """Joins concurrent calls into bulk calls.
 
 A set number of bulk calls can run at once. Meanwhile, new items wait in a list. When a call returns, the next one takes
-all of them, up to a limit. A call also waits while each turn of the event loop brings more items. There is no timer: an
-idle node adds a few microseconds, a busy one makes large batches.
+all of them, up to a limit. There is no timer: an idle node adds a few microseconds, a busy one makes large batches.
 """
 
 from __future__ import annotations
@@ -10,45 +9,87 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import copy
+import itertools
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Sequence, Sized
 from typing import Any, Final, Generic, TypeVar
 
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
-from kvcore.tracing import ORIGIN, Origin, joined
+from kvcore.tracing import ORIGIN, joined
 
-__all__ = ("Batcher", "collected", "collected_until")
+__all__ = ("Batcher", "let_grow")
 
+_MOST_TURNS: Final = 16
+"""How many turns of the event loop a batch waits for more items."""
 _WOKEN_AT_ONCE: Final = 100
 """How many callers to wake before other tasks run. Each of them needs some microseconds."""
 _MOST_FAILED: Final = 24
 """Failed calls after which the backend counts as broken. Enough to find two items among a thousand."""
+_PENDING: Final[Any] = object()
 
 Item = TypeVar("Item")  # hashable if equal items are joined
 Result = TypeVar("Result")
 
 
-class _Waiting(Generic[Item, Result]):
-    """One item of the next bulk call, and the futures for its result."""
+async def let_grow(batch: Sized, enough: int) -> None:
+    """Wait as long as each turn of the event loop adds to a batch, but only for a few turns."""
+    size = 0
+    for _ in range(_MOST_TURNS):
+        if not size < len(batch) < enough:
+            return
+        size = len(batch)
+        await asyncio.sleep(0)  # one turn
 
-    __slots__ = ("futures", "item", "origins", "weight")
 
-    def __init__(self, item: Item, weight: int) -> None:
-        self.item = item
-        self.weight = weight
-        self.futures: list[asyncio.Future[Result]] = []
-        self.origins: list[Origin] = []
+class _Caller:
+    """One call of a batcher: the results so far, and one future for all of them."""
+
+    __slots__ = ("_checked", "_take", "future", "missing", "origin", "results")
+
+    def __init__(self, count: int, take: Callable[[Any], None] | None) -> None:
+        self.future: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+        self.results = [_PENDING] * count
+        self.missing = count
+        self.origin = ORIGIN.get()
+        self._take = take
+        self._checked = 0
+
+    def advance(self) -> None:
+        """Pass new results to `take`, in order. Wake the caller if it has all results, or wants no more."""
+        results, refusal = self.results, None
+        while self._take is not None and self._checked < len(results) and results[self._checked] is not _PENDING:
+            try:
+                if not isinstance(results[self._checked], KvcoreError):
+                    self._take(results[self._checked])
+            except KvcoreError as error:
+                results[self._checked] = refusal = error
+            self._checked += 1
+        if not self.missing:
+            self.future.set_result(results)
+        elif refusal is not None:
+            self.give_up(refusal)
+
+    def give_up(self, error: KvcoreError) -> None:
+        """Wake the caller, with an error for each item that has no result yet."""
+        if not self.future.done():
+            self.results = [_copied(error) if result is _PENDING else result for result in self.results]
+            self.missing = 0
+            self.advance()
+            self.results = self.results.copy()  # late results must not change what the caller got
+
+
+_Waiting = tuple[Any, int, _Caller, int]
+"""An item, its bytes, its caller, and its position among the items of that caller."""
 
 
 class Batcher(Generic[Item, Result]):
-    """Turns `call`, which takes many items, into a function that takes one.
+    """Passes the items of many concurrent callers to `call` together.
 
     * `call` returns results in the order of its items. It may return those of the first items only: the rest is asked again.
     * With `joined`, equal waiting items are asked once. An item never joins a running call, whose answer may be too old.
-    * Cancelling a future never cancels a bulk call. An item without a waiting future is left out.
+    * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
     * Items keep their order. `weigh` returns the bytes of an item; a call takes at most `batch_bytes`, or one item.
-    * If a bulk call fails, each of its futures gets a copy of the exception.
     * With `traced`, `ORIGIN` has the traces of all requests during a bulk call.
     """
 
@@ -62,7 +103,7 @@ class Batcher(Generic[Item, Result]):
         waiting: int,
         batch_bytes: int = 0,
         waiting_bytes: float = math.inf,
-        weigh: Callable[[Item], int] | None = None,
+        weigh: Callable[[Item], int] = lambda item: 0,
         joined: bool = False,
         observe: Callable[[int], None] | None = None,
         traced: bool = False,
@@ -75,94 +116,106 @@ class Batcher(Generic[Item, Result]):
         self._bound_bytes = waiting_bytes
         self._batch_bytes = batch_bytes
         self._weigh = weigh
-        self._index: dict[Hashable, _Waiting[Item, Result]] | None = {} if joined else None
+        self._joined = joined
         self._observe = observe
         self._traced = traced
-        self._context = contextvars.Context()
-        self._waiting: list[_Waiting[Item, Result]] = []
-        self._count = 0
+        self._waiting: list[_Waiting] = []
         self._bytes = 0
         self._running: set[asyncio.Task[None]] = set()
-        self._arranged = False
+        self._is_collecting = False
 
-    def __call__(self, item: Item) -> asyncio.Future[Result]:
-        """Return a future for the result of one item. It fails with `OverloadedError` if too many items wait."""
-        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
-        if self._count >= self._bound or self._bytes >= self._bound_bytes:
-            future.set_exception(OverloadedError(f"too many requests wait for {self._name}: try again"))
-            return future
-        waiting: _Waiting[Item, Result] | None = None
-        if self._index is not None:
-            waiting = self._index.get(item)
-        if waiting is None:
-            waiting = _Waiting(item, self._weigh(item) if self._weigh is not None else 0)
-            self._waiting.append(waiting)
-            self._bytes += waiting.weight
-            if self._index is not None:
-                self._index[item] = waiting
-        waiting.futures.append(future)
-        if self._traced:
-            waiting.origins.append(ORIGIN.get())
-        self._count += 1
-        self._arrange()
-        return future
+    async def many(
+        self, items: Sequence[Item], until_s: float | None = None, take: Callable[[Result], None] | None = None
+    ) -> list[Result | KvcoreError]:
+        """Return the result or the error of each item: that of its bulk call, or `OverloadedError` if too many items wait.
+
+        Args:
+            items: The items.
+            until_s: A time of the event loop. Items that have no result by then get `UnavailableError`.
+            take: Is called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and of all
+                items that have none yet.
+        """
+        if not items:
+            return []
+        caller = _Caller(len(items), take)
+        self._add(items, caller)
+        if until_s is None:
+            return await caller.future
+        timer = asyncio.get_running_loop().call_at(until_s, caller.give_up, UnavailableError("no answer in time"))
+        try:
+            return await caller.future
+        finally:
+            timer.cancel()
+
+    async def __call__(self, item: Item) -> Result:
+        """Return the result of one item, or raise its error."""
+        (result,) = await self.many([item])
+        if isinstance(result, KvcoreError):
+            raise result
+        return result
 
     async def aclose(self) -> None:
         """Wait until all items have a result."""
-        while self._running or self._waiting:
-            await asyncio.wait(self._running) if self._running else await asyncio.sleep(0)
+        while self._running:
+            await asyncio.wait(self._running)
+
+    def _add(self, items: Sequence[Item], caller: _Caller) -> None:
+        weights = list(map(self._weigh, items))
+        added = list(zip(items, weights, itertools.repeat(caller), itertools.count()))
+        self._bytes += sum(weights)
+        refused: list[_Waiting] = []
+        while added and (
+            len(self._waiting) + len(added) > self._bound or self._bytes - added[-1][1] >= self._bound_bytes
+        ):
+            self._bytes -= added[-1][1]
+            refused.append(added.pop())
+        if refused:
+            _fail(refused, OverloadedError(f"too many requests wait for {self._name}: try again"))
+        self._waiting += added
+        self._arrange()
 
     def _arrange(self) -> None:
-        """Schedule the next bulk call if one may start."""
-        if self._waiting and not self._arranged and len(self._running) < self._in_flight:
-            self._arranged = True
-            asyncio.get_running_loop().call_soon(self._start, 0, context=self._context)
-
-    def _start(self, before: int) -> None:
-        """Start bulk calls, unless more items have come since `before` were waiting."""
-        waiting = len(self._waiting)
-        if before < waiting < self._batch and self._bytes <= self._batch_bytes:
-            asyncio.get_running_loop().call_soon(self._start, waiting, context=self._context)
-            return
-        self._arranged = False
-        while self._waiting and len(self._running) < self._in_flight:
-            taken = self._take()
-            if taken:
-                task = asyncio.get_running_loop().create_task(self._run(taken))
-                self._running.add(task)
-                task.add_done_callback(self._ended, context=self._context)
+        """Start the next bulk call if there is room for one."""
+        if self._waiting and not self._is_collecting and len(self._running) < self._in_flight:
+            self._is_collecting = True
+            task = asyncio.create_task(self._run(), context=contextvars.Context())
+            self._running.add(task)
+            task.add_done_callback(self._ended)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         self._running.discard(task)
         self._arrange()
 
-    def _take(self) -> list[_Waiting[Item, Result]]:
-        """Return the items of the next bulk call. Drop cancelled ones."""
-        taken: list[_Waiting[Item, Result]] = []
-        weight = seen = 0
-        for waiting in self._waiting:
-            if all(future.done() for future in waiting.futures):
-                seen += 1
-                self._forget(waiting)
-                continue
-            weight += waiting.weight
-            if len(taken) == self._batch or (taken and weight > self._batch_bytes):
-                break
-            seen += 1
-            self._forget(waiting)
-            taken.append(waiting)
-        del self._waiting[:seen]
+    def _take(self) -> list[_Waiting]:
+        """Remove the items of the next bulk call from the list. Return those whose callers still wait."""
+        count, weight = len(self._waiting), self._bytes
+        if count > self._batch or weight > self._batch_bytes:
+            count = self._count_fitting()
+            weight = sum(waiting[1] for waiting in self._waiting[:count])
+        taken = [waiting for waiting in self._waiting[:count] if not waiting[2].future.done()]
+        del self._waiting[:count]
+        self._bytes -= weight
         return taken
 
-    def _forget(self, waiting: _Waiting[Item, Result]) -> None:
-        self._count -= len(waiting.futures)
-        self._bytes -= waiting.weight
-        if self._index is not None:
-            del self._index[waiting.item]
+    def _count_fitting(self) -> int:
+        different: set[Any] = set()
+        total = 0
+        for count, (item, weight, _, _) in enumerate(self._waiting):
+            identity = item if self._joined else count
+            if identity not in different:
+                total += weight
+                if len(different) == self._batch or (different and total > self._batch_bytes):
+                    return count
+                different.add(identity)
+        return len(self._waiting)
 
-    async def _run(self, taken: list[_Waiting[Item, Result]]) -> None:
+    async def _run(self) -> None:
         """Make a bulk call. If one or two items trigger a bug in the backend, find them and serve the others."""
-        calls = deque((taken,))
+        await let_grow(self._waiting, self._batch)
+        taken = self._take()
+        self._is_collecting = False
+        self._arrange()
+        calls = deque([taken] if taken else [])
         failed, error = 0, None
         while calls:
             some = calls.popleft()
@@ -171,124 +224,97 @@ class Batcher(Generic[Item, Result]):
             if error is None:
                 continue
             failed += 1
-            if len(some) == 1 or failed >= _MOST_FAILED:
-                self._fail(some, error)
+            first, second = self._halves(some)
+            if first and failed < _MOST_FAILED:
+                calls += (first, second)
             else:
-                calls += (some[: len(some) // 2], some[len(some) // 2 :])
+                _fail(some, error)
 
-    async def _try(self, taken: list[_Waiting[Item, Result]]) -> BackendError | None:
+    def _halves(self, taken: list[_Waiting]) -> tuple[list[_Waiting], list[_Waiting]]:
+        """Split a call in two. Joined items stay together. The first half of a single item is empty."""
+        if not self._joined:
+            return taken[: len(taken) // 2], taken[len(taken) // 2 :]
+        items = self._items(taken)
+        first = set(items[: len(items) // 2])
+        return [one for one in taken if one[0] in first], [one for one in taken if one[0] not in first]
+
+    def _items(self, taken: list[_Waiting]) -> list[Item]:
+        items = [waiting[0] for waiting in taken]
+        return list(dict.fromkeys(items)) if self._joined else items
+
+    async def _try(self, taken: list[_Waiting]) -> BackendError | None:
         """Make a bulk call and set the results. Return a `BackendError` instead of passing it on."""
+        items = self._items(taken)
         if self._observe is not None:
-            self._observe(len(taken))
+            self._observe(len(items))
         if self._traced:
-            ORIGIN.set(joined(origin for waiting in taken for origin in waiting.origins))
+            ORIGIN.set(joined(caller.origin for _, _, caller, _ in taken))
         try:
-            results = await self._call([waiting.item for waiting in taken])
-            taken = self._answered(taken, len(results))
-            for count, (waiting, result) in enumerate(zip(taken, results, strict=True), 1):
-                for future in waiting.futures:
-                    if not future.done():
-                        future.set_result(result)
-                if count % _WOKEN_AT_ONCE == 0:
-                    await asyncio.sleep(0)  # let other tasks run
+            results = await self._call(items)
+            if not 0 < len(results) <= len(items):
+                raise BackendError(f"{self._name} answered {len(results)} results for {len(items)} items")
         except BackendError as error:
             return error
-        except BaseException as error:  # raised again below
-            self._fail(taken, error)
+        except BaseException as error:  # the callers get it
+            _fail(taken, error)
             if not isinstance(error, Exception):
                 raise
+            return None
+        if len(results) < len(taken):
+            taken, results = self._answered(taken, items, results)
+        await _wake(_record(taken, results))
         return None
 
-    def _answered(self, taken: list[_Waiting[Item, Result]], count: int) -> list[_Waiting[Item, Result]]:
-        """Return the first `count` items, which have a result. The others wait again, in front."""
-        if not 0 < count <= len(taken):
-            raise BackendError(f"{self._name} answered {count} results for {len(taken)} items")
-        again: list[_Waiting[Item, Result]] = []
-        for waiting in taken[count:]:
-            self._count += len(waiting.futures)
-            equal = None if self._index is None else self._index.get(waiting.item)
-            if equal is not None:
-                equal.futures += waiting.futures
-                equal.origins += waiting.origins
-                continue
-            again.append(waiting)
-            self._bytes += waiting.weight
-            if self._index is not None:
-                self._index[waiting.item] = waiting
-        self._waiting[:0] = again
-        return taken[:count]
-
-    @staticmethod
-    def _fail(taken: list[_Waiting[Item, Any]], error: BaseException) -> None:
-        for waiting in taken:
-            for future in waiting.futures:
-                if future.done():
-                    continue
-                if isinstance(error, Exception):
-                    future.set_exception(_copied(error))
-                else:
-                    future.cancel()
+    def _answered(
+        self, taken: list[_Waiting], items: list[Item], results: Sequence[Result]
+    ) -> tuple[list[_Waiting], Sequence[Result]]:
+        """Return what has a result, and the result of each. The rest waits again, in front."""
+        if self._joined:
+            by_item = dict(zip(items, results, strict=False))
+            rest = [waiting for waiting in taken if waiting[0] not in by_item]
+            taken = [waiting for waiting in taken if waiting[0] in by_item]
+            results = [by_item[waiting[0]] for waiting in taken]
+        else:
+            taken, rest = taken[: len(results)], taken[len(results) :]
+        self._waiting[:0] = rest
+        self._bytes += sum(waiting[1] for waiting in rest)
+        return taken, results
 
 
-def _copied(error: Exception) -> Exception:
-    """Return a copy if possible: an exception that many tasks raise would collect all their tracebacks."""
+def _record(taken: list[_Waiting], results: Sequence[Any]) -> list[_Caller]:
+    """Give each result to its caller. Return the callers."""
+    callers: dict[_Caller, None] = {}
+    for (_, _, caller, position), result in zip(taken, results, strict=True):
+        caller.results[position] = result
+        caller.missing -= 1
+        callers[caller] = None
+    return list(callers)
+
+
+async def _wake(callers: list[_Caller]) -> None:
+    for count, caller in enumerate(callers, 1):
+        if not caller.future.done():
+            caller.advance()
+        if count % _WOKEN_AT_ONCE == 0:
+            await asyncio.sleep(0)  # let other tasks run
+
+
+def _fail(taken: list[_Waiting], error: BaseException) -> None:
+    """Make a `KvcoreError` the result of each item. Raise any other exception in the callers."""
+    for caller in _record(taken, [_copied(error) for _ in taken]):
+        if caller.future.done():
+            continue
+        if isinstance(error, KvcoreError):
+            caller.advance()
+        elif isinstance(error, Exception):
+            caller.future.set_exception(_copied(error))
+        else:
+            caller.future.cancel()
+
+
+def _copied(error: BaseException) -> BaseException:
+    """Return a copy if possible: callers change an error, and each `raise` adds to its traceback."""
     try:
         return copy.copy(error)
     except Exception:  # noqa: BLE001 - the constructor of any exception class
         return error
-
-
-async def collected(
-    futures: Sequence[asyncio.Future[Result]], take: Callable[[Result], None] | None = None
-) -> list[Result | KvcoreError]:
-    """Return the result or the error of each future of a batcher.
-
-    `take` is called with each result. If it raises a `KvcoreError`, that becomes the result, and also the result of all
-    futures that are not done yet, which are cancelled.
-    """
-    results: list[Result | KvcoreError] = []
-    await _collect(futures, results, take)
-    return results
-
-
-async def collected_until(
-    until_s: float, futures: Sequence[asyncio.Future[Result]], take: Callable[[Result], None] | None = None
-) -> list[Result | KvcoreError]:
-    """Do the same, but only until a time of the event loop. Then futures without a result count as `UnavailableError`."""
-    results: list[Result | KvcoreError] = []
-    try:
-        async with asyncio.timeout_at(until_s):
-            await _collect(futures, results, take)
-    except TimeoutError:
-        for future in futures[len(results) :]:
-            has_result = future.done() and not future.cancelled() and future.exception() is None
-            results.append(future.result() if has_result else UnavailableError("no answer in time"))
-            future.cancel()
-    return results
-
-
-async def _collect(
-    futures: Sequence[asyncio.Future[Result]],
-    results: list[Result | KvcoreError],
-    take: Callable[[Result], None] | None,
-) -> None:
-    refused: KvcoreError | None = None
-    try:
-        for future in futures:
-            if refused is not None and not future.done():
-                future.cancel()
-                results.append(refused)
-                continue
-            try:
-                result = await future
-                if take is not None:
-                    take(result)
-                results.append(result)
-            except KvcoreError as error:
-                results.append(error)
-                if future.exception() is None:
-                    refused = error
-    except asyncio.CancelledError:
-        for future in futures[len(results) :]:
-            future.cancel()
-        raise

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from kvcore.backends import Limits, Store
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import InvalidKeyError, KeyTooLongError, ValueTooLargeError
+from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError
 
 __all__ = ("Bounds",)
 
@@ -44,6 +46,24 @@ class Bounds:
                 raise InvalidKeyError("the key is not valid Unicode: it has half of a surrogate pair") from None
         if size > limit:
             raise KeyTooLongError(f"the key has {size} bytes, and at most {limit} are allowed", limit_bytes=limit)
+
+    def invalid_keys(self, keys: Sequence[str]) -> dict[str, RequestError]:
+        """Return the keys that `check_key` refuses, with their errors."""
+        text = "".join(keys)
+        if (
+            text.isascii()
+            and "\0" not in text
+            and all(keys)
+            and max(map(len, keys), default=0) <= self.limits.max_key_bytes
+        ):
+            return {}
+        errors: dict[str, RequestError] = {}
+        for key in keys:
+            try:
+                self.check_key(key)
+            except RequestError as error:
+                errors[key] = error
+        return errors
 
     def check_value(self, value: bytes) -> None:
         """Check a value.

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from typing import Any, Final
 
 from kvcore.backends import Cache, Install, Refresh, Reserve, Store
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import ZERO, Entry, Version
 from kvcore.node.applying import Lifetimes
-from kvcore.node.batching import Batcher, collected, collected_until
+from kvcore.node.batching import Batcher
 from kvcore.node.metrics import Metrics
 from kvcore.node.tiers import Tier, complete
 
@@ -82,13 +82,13 @@ class ReadPath:
         self, keys: Sequence[str], take: Take | None = None
     ) -> Coroutine[Any, Any, list[Entry | KvcoreError | None]]:
         """Return what the cache has. None: nothing."""
-        return collected([self._cached(key) for key in keys], take)
+        return self._cached.many(keys, take=take)
 
     async def stored(
         self, keys: Sequence[str], until_s: float, take: Take | None = None
     ) -> dict[str, Entry | KvcoreError]:
         """Return what the store has, without the use of the cache. `until_s` is a time of the event loop."""
-        entries = await collected_until(until_s, [self._get(key) for key in keys], take)
+        entries = await self._get.many(keys, until_s, take)
         return {key: entry or Entry(ZERO) for key, entry in zip(keys, entries, strict=True)}
 
     async def versions(self, keys: Sequence[str]) -> dict[str, Version]:
@@ -97,31 +97,33 @@ class ReadPath:
         Raises:
             UnavailableError: the store does not answer.
         """
-        versions = await asyncio.gather(*map(self._versions, keys))
-        return {key: version or ZERO for key, version in zip(keys, versions, strict=True)}
+        versions: dict[str, Version] = {}
+        for key, version in zip(keys, await self._versions.many(keys), strict=True):
+            if isinstance(version, KvcoreError):
+                raise version
+            versions[key] = version or ZERO
+        return versions
 
     async def filled(
         self, keys: Sequence[str], until_s: float, take: Take | None = None
-    ) -> dict[str, Entry | KvcoreError]:
-        """Return what the store has, and fill the cache with it. If another reader fills a key, wait for that for a moment."""
+    ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
+        """Yield what the store has, and fill the cache with it. Keys that another reader fills come a moment later."""
         loop = asyncio.get_running_loop()
-        found: dict[str, Entry | KvcoreError] = {}
         pause_s, follows_until_s = _FIRST_POLL_S, loop.time() + _FOLLOW_S
-        rest = keys
-        while rest:
-            entries = await collected_until(until_s, [self._fill(key) for key in rest], take)
-            found |= {key: entry for key, entry in zip(rest, entries, strict=True) if entry is not None}
-            rest = [key for key in rest if key not in found]
-            if not rest:
-                break
+        while keys and loop.time() < follows_until_s:
+            entries = await self._fill.many(keys, until_s, take)
+            found = {key: entry for key, entry in zip(keys, entries, strict=True) if entry is not None}
+            keys = [key for key in keys if key not in found]
+            yield found
+            if not keys:
+                return
             await asyncio.sleep(pause_s)  # another node's fill cannot be awaited
             pause_s *= 2
-            cached = await self.cached(rest, take)
-            found |= {key: entry for key, entry in zip(rest, cached, strict=True) if isinstance(entry, Entry)}
-            rest = [key for key in rest if key not in found]
-            if loop.time() >= follows_until_s:
-                return found | await self.stored(rest, until_s, take)
-        return found
+            entries = await self.cached(keys, take)
+            found = {key: entry for key, entry in zip(keys, entries, strict=True) if isinstance(entry, Entry)}
+            keys = [key for key in keys if key not in found]
+            yield found
+        yield await self.stored(keys, until_s, take)
 
     async def _fill_all(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Take the leases on keys, read the store, and fill the cache. None: another reader fills it.

@@ -15,7 +15,7 @@ import hashlib
 import itertools
 import logging
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from typing import Final, Literal
 
 import msgspec
@@ -54,9 +54,9 @@ from kvcore.model import (
 from kvcore.node.applying import LeasedMutation, Lifetimes, WriteReport
 from kvcore.node.bounds import Bounds
 from kvcore.node.clock import HybridClock
-from kvcore.node.metrics import Metrics, ReadResult
+from kvcore.node.metrics import Metrics
 from kvcore.node.missed import MissedRefreshes
-from kvcore.node.read_path import ReadPath
+from kvcore.node.read_path import ReadPath, Take
 from kvcore.node.tiers import Tier
 from kvcore.node.write_path import WritePath
 from kvcore.tracing import ORIGIN
@@ -84,7 +84,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """A put, or a delete if `value` is None.
 
     `ttl_s` is in whole seconds. `expected` makes the write conditional (see `Mutation`). With an `idempotency_key`, a
-    conditional write that is sent again gets the answer of the first time, from any node.
+    conditional write that is sent again gets the answer of the first time, from any node. `traceparent` is the trace of
+    the write, if it is not that of the current task.
     """
 
     key: str
@@ -93,6 +94,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     ttl_s: int | None = None
     expected: Version | None = None
     idempotency_key: bytes = b""
+    traceparent: str = ""
 
 
 class Written(msgspec.Struct, frozen=True, gc=False):
@@ -109,11 +111,20 @@ class Restored(msgspec.Struct, frozen=True, gc=False):
     what: Literal["restored", "newer", "expired"]
 
 
+class _Pending(msgspec.Struct, gc=False):
+    """A write that is under way. `seen`: the version in the cache before this try. `overtaken`: a try was superseded."""
+
+    write: Write
+    result: Written | KvcoreError | None = None
+    seen: Version | None = None
+    overtaken: bool = False
+
+
 class KeyValueService:
     """Reads and writes keys.
 
-    A key may appear once in a call. Results have the order of the keys. An error that concerns one key is the result of
-    that key; an error that concerns the whole call is raised.
+    Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
+    the whole call is raised. Writes to the same key in one call count as concurrent writes.
     """
 
     def __init__(
@@ -196,68 +207,94 @@ class KeyValueService:
             raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
         found: dict[str, Found | KvcoreError] = {}
         take = None if most_bytes == math.inf else _Budget(most_bytes).take
-        missing, bypassing = await self._read_cache(keys, found, take, min_version, from_store=from_store)
-        if missing or bypassing:
-            until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
-            entries = await self._read_path.filled(missing, until_s, take) if missing else {}
-            if bypassing:
-                entries |= await self._read_path.stored(list(bypassing), until_s, take)
-            if min_version != ZERO:
-                entries |= await self._awaited(entries, min_version, wait_s)
-            for key, entry in entries.items():
-                if isinstance(entry, UnavailableError):
-                    entry.outcome = "not-applied"  # a read changes nothing
-                use = "miss" if key in missing else bypassing[key]
-                found[key] = entry if isinstance(entry, KvcoreError) else self._found(entry, use)
+        async for some in self.read_in_steps(
+            keys, min_version=min_version, wait_s=wait_s, from_store=from_store, take=take
+        ):
+            found |= some
         return [found[key] for key in keys]
 
-    async def _read_cache(
+    async def read_in_steps(
         self,
         keys: Sequence[str],
-        found: dict[str, Found | KvcoreError],
-        take: Callable[[Entry | None], None] | None,
-        min_version: Version,
         *,
-        from_store: bool,
-    ) -> tuple[list[str], dict[str, CacheUse]]:
-        """Add what the cache has to `found`. Return the missing keys, and those to read past the cache."""
-        valid: list[str] = []
-        for key in keys:
-            try:
-                self.bounds.check_key(key)
-            except RequestError as error:
-                found[key] = error
-            else:
-                valid.append(key)
+        min_version: Version = ZERO,
+        wait_s: float = 0.0,
+        from_store: bool = False,
+        take: Take | None = None,
+    ) -> AsyncIterator[Mapping[str, Found | KvcoreError]]:
+        """Yield the results of `read` by key as soon as they are known, so that cached keys do not wait for the store."""
+        if invalid := self.bounds.invalid_keys(keys):
+            yield invalid
+            keys = [key for key in keys if key not in invalid]
+        rest: dict[str, CacheUse]
         if from_store:
-            self._reads["bypass"].inc(len(valid))
-            return [], dict.fromkeys(valid, "bypass")
-        missing: list[str] = []
-        bypassing: dict[str, CacheUse] = {}
-        for key, entry in zip(valid, await self._read_path.cached(valid, take), strict=True):
-            counted: ReadResult = "miss"
+            self._reads["bypass"].inc(len(keys))
+            rest = dict.fromkeys(keys, "bypass")
+        else:
+            found, rest = await self._read_cache(keys, min_version, take)
+            yield found
+        if not rest:
+            return
+        until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+        async for entries in self._read_path.filled([key for key in rest if rest[key] == "miss"], until_s, take):
+            yield self._found(entries | await self._awaited(entries, min_version, wait_s), rest)
+        if entries := await self._read_path.stored([key for key in rest if rest[key] != "miss"], until_s, take):
+            yield self._found(entries | await self._awaited(entries, min_version, wait_s), rest)
+
+    async def _read_cache(
+        self, keys: Sequence[str], min_version: Version, take: Take | None
+    ) -> tuple[dict[str, Found | KvcoreError], dict[str, CacheUse]]:
+        """Return what the cache has, and for each other key why the store has to be asked."""
+        entries = await self._read_path.cached(keys, take)
+        found: dict[str, Found | KvcoreError] = {}
+        rest: dict[str, CacheUse] = {}
+        versions: list[Version] = []
+        now_ms, reads = self._clock.now_ms(), self._reads
+        for key, entry in zip(keys, entries, strict=True):
             if entry is None:
-                missing.append(key)
+                rest[key] = "miss"
+                reads["miss"].value += 1
+            elif isinstance(entry, Entry) and entry.version >= min_version:
+                is_live = entry.is_live(now_ms)
+                found[key] = Found(entry if is_live else None, "hit")
+                reads["hit" if is_live else "negative"].value += 1
+                versions.append(entry.version)
+            elif isinstance(entry, Entry):
+                rest[key] = "stale"
+                reads["stale"].value += 1
             elif isinstance(entry, AnswerTooLargeError):
                 found[key] = entry
-                continue
-            elif isinstance(entry, KvcoreError):
-                bypassing[key] = "bypass"
-                counted = "bypass" if isinstance(entry, CircuitOpenError) else "error"
-            elif entry.version < min_version:
-                bypassing[key] = counted = "stale"
             else:
-                found[key] = hit = self._found(entry, "hit")
-                counted = "negative" if hit.entry is None else "hit"
-            self._reads[counted].inc()
-        return missing, bypassing
+                rest[key] = "bypass"
+                reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
+        self._absorb(versions)
+        return found, rest
 
-    def _found(self, entry: Entry, use: CacheUse) -> Found:
-        try:
-            self._clock.absorb(entry.version)
-        except ClockSkewError as error:
-            logger.debug("read a version from the future: %s", error)
-        return Found(entry if entry.is_live(self._clock.now_ms()) else None, use)
+    def _found(
+        self, entries: Mapping[str, Entry | KvcoreError], uses: Mapping[str, CacheUse]
+    ) -> dict[str, Found | KvcoreError]:
+        """Return the results for what the store has answered."""
+        self._absorb([entry.version for entry in entries.values() if isinstance(entry, Entry)])
+        found: dict[str, Found | KvcoreError] = {}
+        now_ms = self._clock.now_ms()
+        for key, entry in entries.items():
+            if isinstance(entry, Entry):
+                found[key] = Found(entry if entry.is_live(now_ms) else None, uses[key])
+                continue
+            if isinstance(entry, UnavailableError):
+                entry.outcome = "not-applied"  # a read changes nothing
+            found[key] = entry
+        return found
+
+    def _absorb(self, versions: Iterable[Version]) -> None:
+        """Make later writes newer than the versions that were read, except those that are too far in the future."""
+        for version in sorted(versions, reverse=True):
+            try:
+                self._clock.absorb(version)
+            except ClockSkewError as error:
+                logger.debug("read a version from the future: %s", error)
+            else:
+                return
 
     async def _awaited(
         self, entries: Mapping[str, Entry | KvcoreError], min_version: Version, wait_s: float
@@ -346,25 +383,22 @@ class KeyValueService:
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was changed),
         `UnavailableError` (`outcome` says whether the write may have happened).
         """
-        writes = list(writes)
-        results: dict[str, Written | KvcoreError] = {}
-        accepted: list[Write] = []
-        awaited: list[Write] = []
-        for write in writes:
+        pending = list(map(_Pending, writes))
+        accepts = self.accepts and (ack or self.default_ack) == "accepted"
+        accepted: list[_Pending] = []
+        awaited: list[_Pending] = []
+        for one in pending:
             try:
-                self._check(write)
+                self._check(one.write)
             except RequestError as error:
-                results[write.key] = error
-                continue
-            accepts = write.expected is None and self.accepts and (ack or self.default_ack) == "accepted"
-            (accepted if accepts else awaited).append(write)
+                one.result = error
+            else:
+                (accepted if accepts and one.write.expected is None else awaited).append(one)
         if accepted and awaited:
-            both = (self._write(accepted, caller, accept=True), self._write(awaited, caller, accept=False))
-            for done in await asyncio.gather(*both):
-                results |= done
-        elif accepted or awaited:
-            results |= await self._write(accepted or awaited, caller, accept=bool(accepted))
-        return [results[write.key] for write in writes]
+            await asyncio.gather(self._write(accepted, caller, accept=True), self._write(awaited, caller, accept=False))
+        else:
+            await self._write(accepted or awaited, caller, accept=bool(accepted))
+        return [one.result if isinstance(one.result, Written) else _failure(one.write, one.result) for one in pending]
 
     def _check(self, write: Write) -> None:
         self.bounds.check_key(write.key)
@@ -380,96 +414,89 @@ class KeyValueService:
                     f"{type(self._store).__name__} does not remember requests: leave out Idempotency-Key"
                 )
 
-    async def _write(self, writes: Sequence[Write], caller: str, *, accept: bool) -> dict[str, Written | KvcoreError]:
+    async def _write(self, rest: list[_Pending], caller: str, *, accept: bool) -> None:
         """Send writes until each has a result or the deadline has passed."""
         loop = asyncio.get_running_loop()
         until_s, pause_s = loop.time() + self._settings.limits.write_deadline_s, _FIRST_POLL_S
         began_ms = self._clock.now_ms()
-        results: dict[str, Written | KvcoreError] = {}
-        rest = {write.key: write for write in writes}
-        overtaken: set[str] = set()
         while rest and loop.time() < until_s:
-            seen, sent = await self._stamped(rest, results, caller, began_ms)
+            sent = await self._stamped(rest, caller, began_ms)
+            rest = [one for one in rest if one.result is None]
             outcomes = await self._write_path.send(sent, accept=accept, until_s=until_s)
-            again: dict[str, Write] = {}
-            for (mutation, _), outcome in zip(sent, outcomes, strict=True):
-                key = mutation.key
-                if outcome is None:
-                    results[key] = Written(mutation.version, stored=False)
-                elif isinstance(outcome, KvcoreError):
-                    results[key] = outcome
-                elif self._must_repeat(mutation, outcome, seen.get(key), overtaken=key in overtaken):
-                    again[key] = rest[key]
-                    self._clock.absorb(outcome.version)
-                    if outcome.verdict is Verdict.SUPERSEDED:
-                        overtaken.add(key)
+            for one, leased, outcome in zip(rest, sent, outcomes, strict=True):
+                if isinstance(outcome, Outcome):
+                    one.result = self._decided(one, leased.mutation, outcome)
                 else:
-                    results[key] = _result(mutation, outcome, rest[key].expected)
-            rest = again
+                    one.result = outcome or Written(leased.mutation.entry.version, stored=False)
+            rest = [one for one in rest if one.result is None]
             if rest:
                 self._writes.retries.inc(len(rest))
                 await asyncio.sleep(pause_s)  # other writers need time to finish
                 pause_s = min(2 * pause_s, _LONGEST_POLL_S)
-        for write in writes:
-            error = results.setdefault(write.key, UnavailableError("the write got no answer in time"))
-            if isinstance(error, UnavailableError) and error.outcome == "unknown":
-                error.args = (f"{error}; {_advice(write)}",)
-        return results
 
-    async def _stamped(
-        self, writes: Mapping[str, Write], results: dict[str, Written | KvcoreError], caller: str, began_ms: int
-    ) -> tuple[Mapping[str, Version], list[LeasedMutation]]:
-        """Reserve the keys in the cache. Return the versions found there, and the mutations to send.
-
-        Writes that cannot be sent get their error in `results`.
-        """
-        tokens = {key: self._new_token() for key in writes}
-        seen = await self._write_path.reserve(tokens)
-        if seen and self.accepts:
-            results |= await self._not_caught_up(writes, seen)
+    async def _stamped(self, pending: list[_Pending], caller: str, began_ms: int) -> list[LeasedMutation]:
+        """Reserve the keys in the cache, and return the mutations to send. Other writes get their error as the result."""
+        tokens = [self._new_token() for _ in pending]
+        versions = await self._write_path.reserve([one.write.key for one in pending], tokens)
+        for one, version in zip(pending, versions, strict=True):
+            one.seen = version
+        if self.accepts:
+            await self._catch_up([one for one in pending if one.write.expected in (ZERO, PRESENT)])
+        traceparent = ORIGIN.get().traceparent
         sent: list[LeasedMutation] = []
-        for key, write in writes.items():
-            if key in results:
+        for one, token in zip(pending, tokens, strict=True):
+            if one.result is not None:
                 continue
-            condition = write.expected
-            if _is_past(seen.get(key), condition):
+            write, condition = one.write, one.write.expected
+            if _is_past(one.seen, condition):
                 if not write.idempotency_key:
-                    results[key] = await self._condition_failed(key)
+                    one.result = await self._condition_failed(write.key)
                     continue
                 condition = NEVER  # the key may be past it by this very request: only the store remembers
             try:
-                if key in seen:
-                    self._clock.absorb(seen[key])
+                if one.seen is not None:
+                    self._clock.absorb(one.seen)
                 version = self._clock.stamp()
             except ClockSkewError as error:
-                results[key] = error
+                one.result = error
                 continue
             expires_at_ms = None if write.ttl_s is None else began_ms + 1000 * write.ttl_s
             entry = Entry(version, write.value, write.media_type, expires_at_ms)
-            mutation = Mutation(key, entry, condition, _request_id(write, caller), ORIGIN.get().traceparent)
-            sent.append(LeasedMutation(mutation, tokens[key]))
-        return seen, sent
+            mutation = Mutation(
+                write.key, entry, condition, _request_id(write, caller), write.traceparent or traceparent
+            )
+            sent.append(LeasedMutation(mutation, token))
+        return sent
 
-    async def _not_caught_up(
-        self, writes: Mapping[str, Write], seen: Mapping[str, Version]
-    ) -> dict[str, Written | KvcoreError]:
-        """Wait until the store has what the cache shows, for conditions on whether a key exists. Return an error for each late key."""
-        wanted = {
-            key: version for key, version in seen.items() if version != ZERO and writes[key].expected in (ZERO, PRESENT)
-        }
+    async def _catch_up(self, pending: list[_Pending]) -> None:
+        """Wait until the store has what the cache shows, for conditions on whether a key exists. Late writes get an error."""
+        wanted = {one.write.key: one.seen for one in pending if one.seen is not None and one.seen != ZERO}
         if not wanted:
-            return {}
+            return
+        failure = UnavailableError(
+            "whether the key exists is not known: an accepted write to it has not reached the store yet, try again",
+            outcome="not-applied",
+        )
         try:
             late = await self._versions_behind(wanted, self._settings.limits.write_deadline_s / 2)
         except UnavailableError as error:
-            return dict.fromkeys(wanted, error)
-        return {
-            key: UnavailableError(
-                "whether the key exists is not known: an accepted write to it has not reached the store yet, try again",
-                outcome="not-applied",
-            )
-            for key in late
-        }
+            late, failure = set(wanted), error
+        for one in pending:
+            if one.write.key in late:
+                one.result = failure
+
+    def _decided(self, one: _Pending, mutation: Mutation, outcome: Outcome) -> Written | KvcoreError | None:
+        """Return the result of a write that the store has answered. None: it must be sent again."""
+        if outcome.verdict is Verdict.APPLIED:
+            return Written(outcome.version if mutation.request_id else mutation.entry.version, stored=True)
+        if not self._must_repeat(mutation, outcome, one.seen, overtaken=one.overtaken):
+            return _not_applied(mutation, outcome, one.write.expected)
+        try:
+            self._clock.absorb(outcome.version)
+        except ClockSkewError as error:
+            return error
+        one.overtaken |= outcome.verdict is Verdict.SUPERSEDED
+        return None
 
     def _must_repeat(self, mutation: Mutation, outcome: Outcome, seen: Version | None, *, overtaken: bool) -> bool:
         """Return True if the write must be sent again with a higher version, because of clocks or of lag.
@@ -520,7 +547,8 @@ class KeyValueService:
                 results[key] = Restored(entry.version, "expired")
         until_s = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
         outcomes = await self._write_path.send(sent, accept=False, until_s=until_s)
-        for (mutation, _), outcome in zip(sent, outcomes, strict=True):
+        for leased, outcome in zip(sent, outcomes, strict=True):
+            mutation = leased.mutation
             if outcome is None or (isinstance(outcome, Outcome) and outcome.verdict is Verdict.APPLIED):
                 results[mutation.key] = Restored(mutation.version, "restored")
             elif isinstance(outcome, KvcoreError):
@@ -578,7 +606,7 @@ def _request_id(write: Write, caller: str) -> bytes:
     return hashlib.sha256(msgspec.msgpack.encode(parts)).digest()
 
 
-def _result(mutation: Mutation, outcome: Outcome, expected: Version | None) -> Written | KvcoreError:
+def _not_applied(mutation: Mutation, outcome: Outcome, expected: Version | None) -> Written | KvcoreError:
     if outcome.verdict is Verdict.CONFLICT:
         # A store that lags behind the cache may have the expected version: it is not the one to go on with.
         is_known = outcome.exists and outcome.version != expected
@@ -587,13 +615,21 @@ def _result(mutation: Mutation, outcome: Outcome, expected: Version | None) -> W
         return RejectedError(f"the store refuses this write: {outcome.reason}")
     if outcome.verdict is Verdict.UNKNOWN:
         return UnavailableError("the write was sent twice, and may have been applied and overwritten since")
-    return Written(outcome.version if mutation.request_id else mutation.version, stored=True)
+    return Written(mutation.version, stored=True)  # a concurrent write has replaced it
 
 
 def _at_another_version(version: Version | None) -> ConditionFailedError:
     """Return the error for a failed condition. None: the key does not exist, or its version is not known."""
     now = f"the key has version {version}" if version else "Key not found, or no longer at the expected version"
     return ConditionFailedError(f"the condition does not hold: {now}", version=version)
+
+
+def _failure(write: Write, error: KvcoreError | None) -> KvcoreError:
+    """Return the error of a write, with advice if it may have happened. None: the deadline has passed."""
+    error = error or UnavailableError("the write got no answer in time")
+    if isinstance(error, UnavailableError) and error.outcome == "unknown":
+        error.args = (f"{error}; {_advice(write)}",)
+    return error
 
 
 def _advice(write: Write) -> str:

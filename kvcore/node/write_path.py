@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -16,7 +16,7 @@ from kvcore.backends import Cache, Install, Queue, Refresh, Reserve, Store
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import Mutation, Outcome, Version
 from kvcore.node.applying import LeasedMutation, Lifetimes, WriteReport, answer_to
-from kvcore.node.batching import Batcher, collected, collected_until
+from kvcore.node.batching import Batcher
 from kvcore.node.direct import DirectWrites
 from kvcore.node.isolating import isolated_apply
 from kvcore.node.metrics import Metrics
@@ -89,20 +89,17 @@ class WritePath:
             await batcher.aclose()
         await self._direct.aclose()
 
-    async def reserve(self, tokens: Mapping[str, str]) -> dict[str, Version]:
-        """Announce writes to the cache, with a token for each key. Return the versions that the cache has."""
+    async def reserve(self, keys: Sequence[str], tokens: Sequence[str]) -> list[Version | None]:
+        """Announce writes to the cache, with a token for each. Return the version that the cache has of each key, if any."""
         lease_ms = self._lifetimes.lease_ms
-        asked = [Reserve(key, token, reader=False, lifetime_ms=lease_ms) for key, token in tokens.items()]
-        slots = await collected(list(map(self._reserve, asked)))
-        return {
-            key: slot.version
-            for key, slot in zip(tokens, slots, strict=True)
-            if isinstance(slot, Reservation) and slot.version is not None
-        }
+        asked = [
+            Reserve(key, token, reader=False, lifetime_ms=lease_ms) for key, token in zip(keys, tokens, strict=True)
+        ]
+        return [slot.version if isinstance(slot, Reservation) else None for slot in await self._reserve.many(asked)]
 
     async def send(
         self, writes: Sequence[LeasedMutation], *, accept: bool, until_s: float
-    ) -> list[Outcome | KvcoreError | None]:
+    ) -> Sequence[Outcome | KvcoreError | None]:
         """Send mutations through the queue or, without a working queue, to the store.
 
         Returns an outcome or an error for each. With `accept`, None means that the queue has accepted the mutation.
@@ -110,52 +107,44 @@ class WritePath:
         """
         if not self._has_queue:
             return await self._send_direct(writes, until_s)
-        ask: Callable[[Mutation], asyncio.Future[Any]] = self._publish if accept else self._submit
-        answers = await collected_until(until_s, [ask(one.mutation) for one in writes])
+        batcher: Batcher[Mutation, Any] = self._publish if accept else self._submit
+        answers = await batcher.many([one.mutation for one in writes], until_s)
         queued = [one for one, answer in zip(writes, answers, strict=True) if not isinstance(answer, KvcoreError)]
         self._metrics.ways["queue"].inc(len(queued))
-        if accept and queued:
+        if accept:
             await self._show(queued)
         if len(queued) == len(writes) or asyncio.get_running_loop().time() >= until_s:
             return answers
         failed = {
-            one.mutation.key: answer
-            for one, answer in zip(writes, answers, strict=True)
+            position: answer
+            for position, answer in enumerate(answers)
             if isinstance(answer, UnavailableError) and not isinstance(answer, OverloadedError)
         }
         logger.debug("%d writes go past the queue", len(failed))
-        direct = [one for one in writes if one.mutation.key in failed]
-        repeated = {key for key, error in failed.items() if error.outcome == "unknown"}
-        outcomes = iter(await self._send_direct(direct, until_s, repeated))
-        return [
-            next(outcomes) if one.mutation.key in failed else answer
-            for one, answer in zip(writes, answers, strict=True)
-        ]
+        outcomes = await self._send_direct([writes[position] for position in failed], until_s)
+        for (position, error), outcome in zip(failed.items(), outcomes, strict=True):
+            repeated = error.outcome == "unknown"  # the queue may have taken it
+            answers[position] = outcome
+            if isinstance(outcome, Outcome):
+                answers[position] = answer_to(writes[position].mutation, outcome, repeated=repeated)
+            elif repeated and isinstance(outcome, UnavailableError):
+                outcome.outcome = "unknown"
+        return answers
 
-    async def _send_direct(
-        self, writes: Sequence[LeasedMutation], until_s: float, repeated: Collection[str] = ()
-    ) -> list[Outcome | KvcoreError | None]:
-        """Apply mutations to the store. The queue may have taken those of the `repeated` keys before."""
-        outcomes = await collected_until(until_s, [self._apply(one) for one in writes])
-        results: list[Outcome | KvcoreError | None] = []
-        for (mutation, _), outcome in zip(writes, outcomes, strict=True):
-            if isinstance(outcome, KvcoreError):
-                if mutation.key in repeated and isinstance(outcome, UnavailableError):
-                    outcome.outcome = "unknown"
-                results.append(outcome)
-            else:
-                results.append(answer_to(mutation, outcome, repeated=mutation.key in repeated))
+    async def _send_direct(self, writes: Sequence[LeasedMutation], until_s: float) -> list[Outcome | KvcoreError]:
+        outcomes = await self._apply.many(writes, until_s)
         applied = sum(isinstance(outcome, Outcome) for outcome in outcomes)
         self._metrics.ways["store"].inc(applied)
         if self._has_queue:
             self._metrics.past_queue.inc(applied)
-        return results
+        return outcomes
 
     async def _show(self, writes: Sequence[LeasedMutation]) -> None:
         """Install in the cache what the queue has accepted."""
         lifetime_ms = self._lifetimes.pending_ms
-        installs = [Install(one.mutation.key, one.mutation.entry, one.token, lifetime_ms()) for one in writes]
-        await collected(list(map(self._install, installs)))
+        await self._install.many(
+            [Install(one.mutation.key, one.mutation.entry, one.token, lifetime_ms()) for one in writes]
+        )
 
 
 def _size_of(mutation: Mutation) -> int:

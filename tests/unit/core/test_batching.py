@@ -42,6 +42,30 @@ class Echo:
             await asyncio.sleep(0)
 
 
+async def started(ask: Batcher[str, str], items: str) -> list[asyncio.Task[str]]:
+    """Return a task for each item, when all of them wait."""
+    tasks = [asyncio.create_task(ask(item)) for item in items]
+    await asyncio.sleep(0)  # the tasks start
+    return tasks
+
+
+async def test_a_deadline_keeps_the_results_that_came_in_time() -> None:
+    """The other items get an error each. Their late results change nothing, and those that still wait are not asked."""
+    asked: list[str] = []
+
+    async def slow(items: Sequence[str]) -> Sequence[str]:
+        asked.extend(items)
+        await asyncio.sleep(1)  # in virtual time
+        return items
+
+    ask = Batcher(slow, name="the test", in_flight=1, batch=1, waiting=10)
+    results = await ask.many("abc", asyncio.get_running_loop().time() + 1.5)
+    await ask.aclose()
+    assert [type(result) for result in results] == [str, UnavailableError, UnavailableError]
+    assert results[1] is not results[2]
+    assert asked == ["a", "b"]
+
+
 async def test_items_go_together_in_order_within_the_limits() -> None:
     """Items of one turn of the loop share a call, up to a number of items, and no more calls run than allowed."""
     echo = Echo()
@@ -56,10 +80,9 @@ async def test_calls_and_waiting_items_are_limited_in_bytes() -> None:
     """A call takes one item of any size, or several within the limit; too many waiting bytes are refused."""
     echo = Echo()
     ask = echo.batcher(batch_bytes=5, waiting_bytes=23, weigh=lambda item: int(item))
-    answers = [ask(item) for item in "923441"]
-    with pytest.raises(OverloadedError):
-        await ask("1")
-    await asyncio.gather(*answers)
+    *answers, refused = await ask.many("9234411")
+    assert answers == list("923441")
+    assert isinstance(refused, OverloadedError)
     assert echo.calls == ["9", "23", "4", "41"]
     assert await ask("1") == "1"
 
@@ -68,9 +91,9 @@ async def test_equal_items_that_wait_together_are_asked_once() -> None:
     """They never join a call that runs already, because it may have read its answer before."""
     echo = Echo(closed=True)
     ask = echo.batcher(joined=True, in_flight=2, waiting=50)
-    first = ask("a")
+    (first,) = await started(ask, "a")
     await echo.called()
-    cancelled, *others = [ask("a") for _ in range(50)]
+    cancelled, *others = await started(ask, "a" * 50)
     cancelled.cancel()
     echo.gate.set()
     assert await asyncio.gather(first, *others) == ["A"] * 50
@@ -82,9 +105,9 @@ async def test_cancelled_items_are_not_asked() -> None:
     """A cancelled caller affects no other caller, neither before nor during a call."""
     echo = Echo(closed=True)
     ask = echo.batcher()
-    running, also_running = ask("a"), ask("b")
+    running, also_running = await started(ask, "ab")
     await echo.called()
-    waiting, kept = ask("c"), ask("d")
+    waiting, kept = await started(ask, "cd")
     running.cancel()
     waiting.cancel()
     echo.gate.set()
@@ -96,7 +119,7 @@ async def test_too_many_waiting_items_are_refused_at_once() -> None:
     """A refused item is never asked, and there is room again after a call."""
     echo = Echo(closed=True)
     ask = echo.batcher(waiting=2)
-    waiting = [ask("a"), ask("b")]
+    waiting = await started(ask, "ab")
     with pytest.raises(OverloadedError) as refused:
         await ask("c")
     assert refused.value.outcome == "not-applied"
@@ -136,7 +159,7 @@ async def test_a_call_may_answer_the_first_items_only() -> None:
 
     async def answers_two(items: Sequence[str]) -> Sequence[str]:
         if not calls:
-            later.extend(map(ask, "xd"))
+            later.extend(await started(ask, "xd"))
         calls.append("".join(items))
         return [item.upper() for item in items[:2]]
 
@@ -144,7 +167,7 @@ async def test_a_call_may_answer_the_first_items_only() -> None:
     async with asyncio.timeout(60):
         assert await asyncio.gather(*map(ask, "abcde")) == list("ABCDE")
         assert await asyncio.gather(*later) == ["X", "D"]
-    assert calls == ["abcde", "cexd", "xd"]
+    assert calls == ["abcde", "cdex", "ex"]
 
 
 @pytest.mark.parametrize("bad", [{7}, {7, 990}, set(range(1000))], ids=["one", "two", "all"])
@@ -170,6 +193,6 @@ async def test_closing_waits_for_all_answers() -> None:
     """Both running and waiting items are answered before the batcher is closed."""
     echo = Echo()
     ask = echo.batcher(batch=1)
-    answers = [ask(item) for item in "abc"]
+    answers = await started(ask, "abc")
     await ask.aclose()
     assert all(answer.done() for answer in answers)
