@@ -7,4 +7,6 @@ A request passes these modules:
 3. `admission/` decides whether the request is let in.
 4. `operations/` has the handlers. They read the request with `reading/` and call `kvcore.node.service`.
 5. `answers` and `problems` are what they return.
+
+Plain reads and writes of one key go from `server/` to `bulk`, which takes the same steps for many requests at once.
 """

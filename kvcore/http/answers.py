@@ -2,48 +2,31 @@
 
 from __future__ import annotations
 
+from http import HTTPStatus
 from typing import Any, Final
 
 import msgspec
 from litestar.types import Receive, Scope, Send
 
-__all__ = ("NO_CACHE", "NO_STORE", "Answer", "Headers", "json_answer")
+__all__ = ("NO_CACHE", "NO_STORE", "STATUS_LINES", "Answer", "answer_with", "asgi_headers", "json_answer")
 
-Headers = list[tuple[bytes, bytes]]
-
-NO_CACHE: Final = (b"cache-control", b"no-cache")
+STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
+NO_CACHE: Final = b"cache-control: no-cache\r\n"
 """Caches may keep the answer, but must ask the node before they use it."""
-NO_STORE: Final = (b"cache-control", b"no-store")
+NO_STORE: Final = b"cache-control: no-store\r\n"
 _encode: Final = msgspec.json.Encoder().encode
 
 
-class Answer:
-    """Status, header fields and body. Litestar sends it without building a response first.
+class Answer(msgspec.Struct, frozen=True, gc=False):
+    """Status, header fields and body. `fields` are lines as they are sent, each with CRLF at its end."""
 
-    `body` None means that there is no body, b"" an empty one. The answer adds to `headers`.
-    """
-
-    __slots__ = ("body", "headers", "status")
-
-    def __init__(
-        self,
-        status: int,
-        body: bytes | None = None,
-        *,
-        media_type: bytes = b"application/json",
-        headers: Headers | None = None,
-    ) -> None:
-        self.status = status
-        self.body = body or b""
-        self.headers = headers or []
-        if body is not None:
-            self.headers += ((b"content-type", media_type), (b"content-length", b"%d" % len(body)))
-        elif status not in (204, 304):
-            self.headers.append((b"content-length", b"0"))
+    status: int
+    fields: bytes
+    body: bytes = b""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the answer."""
-        await send({"type": "http.response.start", "status": self.status, "headers": self.headers})
+        await send({"type": "http.response.start", "status": self.status, "headers": asgi_headers(self.fields)})
         await send({"type": "http.response.body", "body": self.body, "more_body": False})
 
     def to_asgi_response(self, **_: Any) -> Answer:
@@ -51,6 +34,16 @@ class Answer:
         return self
 
 
-def json_answer(body: msgspec.Struct, cache_control: tuple[bytes, bytes], *, status: int = 200) -> Answer:
+def answer_with(body: bytes, media_type: bytes, fields: bytes = b"", *, status: int = 200) -> Answer:
+    """Return an answer that has a body."""
+    return Answer(status, b"%scontent-type: %s\r\ncontent-length: %d\r\n" % (fields, media_type, len(body)), body)
+
+
+def json_answer(body: msgspec.Struct, cache_control: bytes, *, status: int = 200) -> Answer:
     """Return a form as a JSON answer. `cache_control` is `NO_CACHE` or `NO_STORE`."""
-    return Answer(status, _encode(body), headers=[cache_control])
+    return answer_with(_encode(body), b"application/json", cache_control, status=status)
+
+
+def asgi_headers(fields: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the names and values in lines of header fields."""
+    return [line.partition(b": ")[::2] for line in fields.splitlines()]

@@ -12,7 +12,7 @@ from litestar.types import ControllerRouterHandler
 
 from kvcore.config.plugins import Plugins
 from kvcore.errors import KvcoreError, PluginError
-from kvcore.http.admission.gate import gate_of
+from kvcore.http.admission.gate import gate_of, key_of
 from kvcore.http.admission.limiting import Limiter
 from kvcore.http.answers import Answer
 from kvcore.http.middleware import Middleware, internal_error, method_not_allowed
@@ -67,7 +67,7 @@ def _litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAPIConfi
     answers_to: dict[int | type[Exception], Any] = {
         KvcoreError: lambda _, error: problem_of(error),
         HTTPException: _answer_to,
-        Exception: lambda request, error: internal_error(request.scope, error),
+        Exception: lambda request, error: internal_error(key_of(request.scope), error),
     }
     return Litestar(handlers, openapi_config=openapi, exception_handlers=answers_to, logging_config=None)
 
@@ -79,7 +79,7 @@ def _answer_to(request: Request[Any, Any, Any], error: HTTPException) -> Answer:
     if error.status_code == 404:
         return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
     if error.status_code == 413:
-        return problem("body-too-large", "the body is larger than a request may be", [(b"connection", b"close")])
+        return problem("body-too-large", "the body is larger than a request may be", b"connection: close\r\n")
     if error.status_code < 500:
         return problem("invalid-request", error.detail)
-    return internal_error(request.scope, error)
+    return internal_error(key_of(request.scope), error)

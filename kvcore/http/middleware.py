@@ -8,6 +8,7 @@ import logging
 import re
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from functools import cache
 from typing import Any, Final
 
 from litestar import Request
@@ -17,7 +18,7 @@ from litestar.types import ASGIApp, HTTPScope, Message, Receive, Send
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.http.admission.gate import Gate, key_of
 from kvcore.http.admission.limiting import Limiter
-from kvcore.http.answers import Answer
+from kvcore.http.answers import Answer, asgi_headers
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.reading.headers import http_date
 from kvcore.http.reading.requests import RAW_PREFIX
@@ -25,7 +26,7 @@ from kvcore.logs import about
 from kvcore.node.runtime import Instance
 from kvcore.tracing import ORIGIN, Origin, traceparent_in
 
-__all__ = ("Middleware", "internal_error", "method_not_allowed")
+__all__ = ("Middleware", "common_fields", "internal_error", "method_not_allowed", "stopped")
 
 logger = logging.getLogger(__name__)
 
@@ -33,10 +34,7 @@ _OPERATION: Final = "kvcore.operation"
 _MAX_PATH_CHARS: Final = 1024
 """Of a path that is not a key. Litestar remembers the last thousand paths."""
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
-_FOR_BROWSERS: Final = (
-    (b"cross-origin-resource-policy", b"same-origin"),
-    (b"x-content-type-options", b"nosniff"),
-)
+_FOR_BROWSERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
 """No page of another site can load an answer, which may contain a value, and a browser does not guess its type."""
 _ANY_METHOD: Final = "*"
 _HANDLED_AS: Final = {"HEAD": "GET", "OPTIONS": _ANY_METHOD}
@@ -47,7 +45,7 @@ Handle = Callable[[Request[Any, Any, Any]], Awaitable[ASGIApp]]
 
 
 class Middleware:
-    """The outermost application.
+    """The outermost application. `kvcore.http.bulk` shares its gate, limits, ids, metrics and log.
 
     It calls the handlers `direct` itself, because Litestar takes as long to find and call a handler as these need to
     answer, and would take apart the keys in paths behind `RAW_PREFIX`. Litestar has them too, for the documentation.
@@ -57,8 +55,8 @@ class Middleware:
         self, app: ASGIApp, instance: Instance, gate: Gate, limiter: Limiter, direct: Iterable[HTTPRouteHandler] = ()
     ) -> None:
         self._app = app
-        self._gate = gate
-        self._limiter = limiter
+        self.gate = gate
+        self.limiter = limiter
         self._direct: dict[tuple[str, str], tuple[Handle, str]] = {
             (method, RAW_PREFIX if path.startswith(RAW_PREFIX) else path): (handler.fn, _operation(handler))
             for handler in direct
@@ -66,14 +64,21 @@ class Middleware:
             for method in handler.http_methods
         }
         self._raw_methods = [method for method, path in self._direct if path == RAW_PREFIX]
-        self._id_prefix = instance.tag.encode()
-        self._ids = itertools.count(1)
-        self._durations = instance.metrics.http.requests
-        self._observers: dict[tuple[str, int], Any] = {}
-        self._in_progress = self._receiving = 0
-        instance.metrics.http.in_progress.set_function(lambda: self._in_progress)
+        self._ids = map((instance.tag.encode() + b"-%x").__mod__, itertools.count(1))
+        self.durations = cache(lambda operation, status: instance.metrics.http.requests.labels(operation, str(status)))
+        self.in_progress = self._receiving = 0
+        instance.metrics.http.in_progress.set_function(lambda: self.in_progress)
         self._tracer = instance.tracer
-        self._logs_requests = instance.settings.log.requests
+        self.logs_requests = instance.settings.log.requests
+
+    @property
+    def served(self) -> int:
+        """The number of requests in progress, without those that wait for their bodies."""
+        return self.in_progress - self._receiving
+
+    def request_id(self, given: bytes | None) -> bytes:
+        """Return the id that the client has sent if it is valid, or else a new one."""
+        return given if given and _REQUEST_ID.fullmatch(given) else next(self._ids)
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Serve one request. The server has no other scopes."""
@@ -92,26 +97,31 @@ class Middleware:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                date, id_field = (b"date", http_date(time.time())), (b"x-request-id", request_id)
-                message["headers"] = [*message["headers"], date, id_field, *_FOR_BROWSERS]
+                message["headers"] = [
+                    *message["headers"],
+                    *asgi_headers(common_fields()),
+                    (b"x-request-id", request_id),
+                ]
             await send(message)
 
         if method in _HANDLED_AS:
             scope = scope | {"method": _HANDLED_AS[method]}
         receive = self._counting(receive, scope["path"])
-        self._in_progress += 1
+        self.in_progress += 1
         try:
             answer = await self._answer(scope, receive)
             await answer(scope, receive, send_with_id)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
-                error = UnavailableError("this node stopped before the request was done")
-                await problem_of(error)(scope, receive, send_with_id)
+                await stopped()(scope, receive, send_with_id)
         finally:
-            self._in_progress -= 1
+            self.in_progress -= 1
             status = status or 500
             operation = scope.get(_OPERATION) or _operation(scope.get("route_handler"))
-            self._finish(scope, operation, status, time.perf_counter() - began_s)
+            seconds = time.perf_counter() - began_s
+            self.durations(operation, status).observe(seconds)
+            if self.logs_requests:
+                self.log(scope, key_of(scope), operation, status, seconds)
             if span is not None:
                 failure = str(status) if status >= 500 else ""
                 span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
@@ -121,7 +131,7 @@ class Middleware:
         ids = [value for name, value in scope["headers"] if name == b"x-request-id" and _REQUEST_ID.fullmatch(value)]
         traceparents = [value for name, value in scope["headers"] if name == b"traceparent"]
         return (
-            ids[0] if ids else b"%s-%x" % (self._id_prefix, next(self._ids)),
+            ids[0] if ids else next(self._ids),
             traceparent_in(traceparents[0]) if len(traceparents) == 1 else "",
         )
 
@@ -129,9 +139,9 @@ class Middleware:
         """Admit a request and call its handler. Return the answer, or Litestar, which gives it."""
         path = scope["path"]
         try:
-            self._limiter.check_served(path, self._in_progress - self._receiving)
-            self._limiter.check_address(scope)
-            self._limiter.check_token(await self._gate.admit(scope))
+            self.limiter.check_served(path, self.served)
+            self.limiter.check_address(scope)
+            self.limiter.check_token(await self.gate.admit(scope))
             is_raw = bool(self._raw_methods) and path.startswith(RAW_PREFIX)
             if len(path) > _MAX_PATH_CHARS and not is_raw:
                 return problem("no-such-resource", f"no path here has more than {_MAX_PATH_CHARS} characters")
@@ -143,7 +153,7 @@ class Middleware:
         except KvcoreError as error:
             return problem_of(error)
         except Exception as error:  # noqa: BLE001 - it is logged
-            return internal_error(scope, error)
+            return internal_error(key_of(scope), error)
 
     def _counting(self, receive: Receive, path: str) -> Receive:
         """Return a `receive` that counts the request as served only when its body is complete.
@@ -163,26 +173,26 @@ class Middleware:
                 self._receiving -= 1
             more_body = bool(event.get("more_body"))
             if not more_body and event["type"] == "http.request":
-                self._limiter.check_served(path, self._in_progress - self._receiving)
+                self.limiter.check_served(path, self.served)
             return event
 
         return receive_body
 
-    def _finish(self, scope: HTTPScope, operation: str, status: int, seconds: float) -> None:
-        """Count a request, and log it if `log.requests` is set."""
-        observer = self._observers.get((operation, status))
-        if observer is None:
-            observer = self._observers[operation, status] = self._durations.labels(operation, str(status))
-        observer.observe(seconds)
-        if self._logs_requests:
-            members = about(
-                key=key_of(scope),
-                operation=operation,
-                status=status,
-                duration_ms=round(seconds * 1000, 3),
-                client=self._limiter.caller(scope),
-            )
-            logger.info("%s was answered %d", operation, status, extra=members)
+    def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
+        """Write a line of the access log."""
+        client, duration_ms = self.limiter.caller(scope), round(seconds * 1000, 3)
+        members = about(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
+        logger.info("%s was answered %d", operation, status, extra=members)
+
+
+def common_fields() -> bytes:
+    """Return the header fields that all answers have now."""
+    return b"date: %s\r\n%s" % (http_date(int(time.time())), _FOR_BROWSERS)
+
+
+def stopped() -> Answer:
+    """Return the answer to a request that is cancelled because the node stops."""
+    return problem_of(UnavailableError("this node stopped before the request was done"))
 
 
 def _operation(handler: Any) -> str:
@@ -195,14 +205,14 @@ def method_not_allowed(method: str, handled: Iterable[str]) -> Answer:
     """Return the answer to a method that a path does not support, given those that it has handlers for; also to OPTIONS."""
     methods = {*handled, "OPTIONS"} | ({"HEAD"} if "GET" in handled else set())
     allow = ", ".join(sorted(methods))
-    headers = [(b"allow", allow.encode())]
+    fields = b"allow: %s\r\n" % allow.encode()
     if method == _ANY_METHOD:
-        return Answer(204, headers=headers)
-    return problem("method-not-allowed", f"this path supports {allow}", headers)
+        return Answer(204, fields)
+    return problem("method-not-allowed", f"this path supports {allow}", fields)
 
 
-def internal_error(scope: Any, error: Exception) -> Answer:
+def internal_error(key: str, error: Exception) -> Answer:
     """Log an unexpected error, and return the answer."""
     request_id = ORIGIN.get().request_id
-    logger.error("a request caused an unexpected error", exc_info=error, extra=about(key=key_of(scope)))
+    logger.error("a request caused an unexpected error", exc_info=error, extra=about(key=key))
     return problem("internal", f"an internal error; the log has it under the request id {request_id}")

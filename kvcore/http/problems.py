@@ -16,7 +16,7 @@ from kvcore.errors import (
     UnavailableError,
     ValueTooLargeError,
 )
-from kvcore.http.answers import Answer, Headers
+from kvcore.http.answers import Answer, answer_with
 from kvcore.wire.problems import PROBLEMS, ProblemName, name_of
 
 __all__ = (
@@ -57,27 +57,27 @@ def problem_body(name: str, detail: str, **members: Any) -> bytes:
     return msgspec.json.encode(document)
 
 
-def problem(name: str, detail: str, headers: Headers | None = None, **members: Any) -> Answer:
+def problem(name: str, detail: str, fields: bytes = b"", **members: Any) -> Answer:
     """Return a problem document as an answer."""
     body = problem_body(name, detail, **members)
-    return Answer(PROBLEMS[name].status, body, media_type=MEDIA_TYPE, headers=headers)
+    return answer_with(body, MEDIA_TYPE, fields, status=PROBLEMS[name].status)
 
 
 def problem_of(error: KvcoreError) -> Answer:
     """Return the answer to an error."""
     name = error.problem if isinstance(error, InvalidRequestError) else name_of(error)
-    headers: Headers = []
+    fields = b""
     members: dict[str, Any] = {}
     if isinstance(error, UnavailableError):
         members["outcome"] = error.outcome
-        headers.append((b"retry-after", b"%d" % max(1, math.ceil(error.retry_after_s))))
+        fields = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
     elif isinstance(error, UnauthenticatedError):
-        headers.append((b"www-authenticate", b'Bearer realm="kvcore"'))
+        fields = b'www-authenticate: Bearer realm="kvcore"\r\n'
     elif isinstance(error, KeyTooLongError | ValueTooLargeError | BodyTooLargeError):
         members["limit_bytes"] = error.limit_bytes
         if isinstance(error, BodyTooLargeError):
-            headers.append((b"connection", b"close"))
+            fields = b"connection: close\r\n"
     elif isinstance(error, ConditionFailedError) and error.version is not None:
         members["version"] = error.version  # a batch has no ETag for each operation
-        headers.append((b"etag", b'"%s"' % error.version.encode()))
-    return problem(name, str(error), headers, **members)
+        fields = b'etag: "%s"\r\n' % error.version.encode()
+    return problem(name, str(error), fields, **members)

@@ -70,6 +70,11 @@ class Limiter:
         self.caller = Addresses(settings.http.trusted_proxies).caller
         self._by_address = _rate_limit(limits.address_rate_per_s, limits.address_burst)
         self._by_token = _rate_limit(limits.token_rate_per_s, limits.token_burst)
+        self.limits_tokens = self._by_token is not None
+
+    def may_refuse(self, served: int) -> bool:
+        """Return False if `check_served` and `check_address` would let in any request."""
+        return served > self._concurrent or self._by_address is not None
 
     def check_served(self, path: str, served: int) -> None:
         """Raise OverloadedError if too many requests are being served, this one included."""

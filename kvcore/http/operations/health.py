@@ -11,7 +11,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_l
 
 from kvcore import backends
 from kvcore.http.admission.limiting import RateLimit
-from kvcore.http.answers import NO_STORE, Answer, json_answer
+from kvcore.http.answers import NO_STORE, answer_with, json_answer
 from kvcore.http.openapi import described
 from kvcore.http.problems import problem
 from kvcore.http.reading.requests import AnyRequest, read_query
@@ -77,7 +77,7 @@ def _metrics_handler(registry: CollectorRegistry) -> HTTPRouteHandler:
         read_query(request.scope["query_string"], NoQuery)
         if not text or not limit.take(""):
             text = generate_latest(registry)
-        return Answer(200, text, media_type=CONTENT_TYPE_LATEST.encode(), headers=[NO_STORE])
+        return answer_with(text, CONTENT_TYPE_LATEST.encode(), NO_STORE)
 
     return metrics
 

@@ -6,7 +6,6 @@ The second form reads the key from the undecoded path. Routers do not distinguis
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from typing import Final, Literal
 
 import msgspec
@@ -16,11 +15,11 @@ from litestar.types import ASGIApp, HTTPScope
 
 from kvcore.errors import KvcoreError
 from kvcore.http.admission.gate import grant_for_key, grant_of
-from kvcore.http.answers import NO_CACHE, Answer, Headers
+from kvcore.http.answers import NO_CACHE, Answer, answer_with
 from kvcore.http.openapi import described
 from kvcore.http.operations.entries import moment
 from kvcore.http.operations.large_bodies import LargeAnswers, Parsing
-from kvcore.http.problems import KEY_NOT_FOUND, problem
+from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_of
 from kvcore.http.reading.headers import http_date, read_headers, read_media_type, write_headers
 from kvcore.http.reading.requests import (
     RAW_PREFIX,
@@ -32,8 +31,8 @@ from kvcore.http.reading.requests import (
     read_query,
     read_rest,
 )
-from kvcore.model import JSON, ZERO, Ack, Entry, Version, version_ms
-from kvcore.node.service import KeyValueService, Write, Written
+from kvcore.model import JSON, ZERO, Ack, Version, version_ms
+from kvcore.node.service import Found, KeyValueService, Write, Written
 from kvcore.wire.kv import (
     KeyPath,
     KeyReadQuery,
@@ -48,19 +47,20 @@ from kvcore.wire.kv import (
     WrittenAnswer,
 )
 
-__all__ = ("kv_handlers", "write_status")
+__all__ = ("found_answer", "kv_handlers", "write_status", "written_answer")
 
 _RAW: Final = RAW_PREFIX + "{key:path}"
 _PREFIX: Final = RAW_PREFIX.encode()
 _encode = msgspec.json.Encoder().encode
 _CACHE_STATUS: Final = {
-    "hit": (b"cache-status", b"kvcore; hit"),
-    "miss": (b"cache-status", b"kvcore; fwd=miss"),
-    "stale": (b"cache-status", b"kvcore; fwd=stale"),
-    "bypass": (b"cache-status", b"kvcore; fwd=bypass"),
+    "hit": b"cache-status: kvcore; hit\r\n" + NO_CACHE,
+    "miss": b"cache-status: kvcore; fwd=miss\r\n" + NO_CACHE,
+    "stale": b"cache-status: kvcore; fwd=stale\r\n" + NO_CACHE,
+    "bypass": b"cache-status: kvcore; fwd=bypass\r\n" + NO_CACHE,
 }
-_SANDBOX: Final = (b"content-security-policy", b"sandbox; default-src 'none'")
+_SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
 """Keeps a browser from running a script that somebody stored as a value."""
+_CONTROLS: Final = bytes([*range(9), *range(10, 32), 127])
 _PUT: Final = {200: WrittenAnswer, 201: WrittenAnswer, 202: WrittenAnswer}
 _DELETED: Final = {200: WrittenAnswer, 202: WrittenAnswer}
 
@@ -106,7 +106,7 @@ def _json_handlers(service: KeyValueService, large: LargeAnswers) -> list[HTTPRo
         The `ETag` header has the version of the key.
         """
         query = read_query(request.scope["query_string"], KeyReadQuery)
-        return await _read(service, large, request.scope, query.key, query, _json_answer)
+        return await _read(service, large, request.scope, query.key, query, is_raw=False)
 
     @delete(
         "/kv",
@@ -142,10 +142,10 @@ def _raw_handlers(service: KeyValueService, large: LargeAnswers) -> list[HTTPRou
         has the write, and the store will have it soon.
         """
         scope = request.scope
-        key = read_rest(scope["raw_path"], _PREFIX)
         query = read_query(scope["query_string"], RawPutQuery)
         headers = write_headers(scope["headers"])
         media_type = read_media_type(headers.content_type)
+        key = read_rest(scope["raw_path"], _PREFIX)
         grant = grant_for_key(scope, "write", key)
         limit = service.bounds.limits.max_value_bytes
         value = await read_body(request.receive, scope["headers"], limit, too_large="value-too-large")
@@ -167,7 +167,7 @@ def _raw_handlers(service: KeyValueService, large: LargeAnswers) -> list[HTTPRou
         """
         key = read_rest(request.scope["raw_path"], _PREFIX)
         query = read_query(request.scope["query_string"], ReadQuery)
-        return await _read(service, large, request.scope, key, query, _raw_answer)
+        return await _read(service, large, request.scope, key, query, is_raw=True)
 
     @delete(
         _RAW,
@@ -188,14 +188,8 @@ def _raw_handlers(service: KeyValueService, large: LargeAnswers) -> list[HTTPRou
 
 
 async def _read(
-    service: KeyValueService,
-    large: LargeAnswers,
-    scope: HTTPScope,
-    key: str,
-    query: ReadQuery,
-    answer: Callable[[Entry, Headers], Answer],
+    service: KeyValueService, large: LargeAnswers, scope: HTTPScope, key: str, query: ReadQuery, *, is_raw: bool
 ) -> Answer:
-    """Read a key. `answer` returns the answer with the value."""
     conditions = read_headers(scope["headers"])
     grant_for_key(scope, "read", key)
     (found,) = await service.read(
@@ -206,29 +200,32 @@ async def _read(
     )
     if isinstance(found, KvcoreError):
         raise found
-    headers = [_CACHE_STATUS[found.cache], NO_CACHE]
-    entry = found.entry
-    if entry is None:
-        return problem("key-not-found", KEY_NOT_FOUND, headers)
-    headers += ((b"etag", b'"%s"' % entry.version.encode()), (b"last-modified", _last_modified(entry.version)))
+    is_known = found.entry is not None and conditions.holds(found.entry.version)
+    if found.entry is not None and not is_known:
+        await large.wait(len(found.entry.value or b""))
+    return found_answer(found, is_raw, int(time.time()), is_known)
+
+
+def found_answer(found: Found, is_raw: bool, now_s: int, is_known: bool = False) -> Answer:
+    """Return the answer to a read of `/kv` or, if `is_raw`, of `/kv/{key}`. `is_known`: the client has this version."""
+    entry, fields = found.entry, _CACHE_STATUS[found.cache]
+    if entry is None or entry.value is None:
+        return problem("key-not-found", KEY_NOT_FOUND, fields)
+    written_s = version_ms(entry.version) // 1000
+    modified = http_date(min(written_s, now_s))  # the clock of another node can be ahead
+    fields += b'etag: "%s"\r\nlast-modified: %s\r\n' % (entry.version.encode(), modified)
     if entry.expires_at_ms is not None:
-        headers.append((b"expires-at", _encode(moment(entry.expires_at_ms)).strip(b'"')))
-    if conditions.if_none_match and conditions.holds(entry.version):
-        return Answer(304, headers=headers)
-    await large.wait(len(entry.value or b""))
-    return answer(entry, headers)
-
-
-def _json_answer(entry: Entry, headers: Headers) -> Answer:
+        fields += b"expires-at: %s\r\n" % _encode(moment(entry.expires_at_ms)).strip(b'"')
+    if is_known:
+        return Answer(304, fields)
+    if is_raw:
+        # Another program may have written to the store, and a line break would end the field.
+        media_type = entry.media_type.encode().translate(None, _CONTROLS)
+        return answer_with(entry.value, media_type, fields + _SANDBOX)
     if entry.media_type != JSON:
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it as /kv/{{key}}"
-        return problem("not-json", detail, headers)
-    return Answer(200, b'{"data":{"value":%s}}' % (entry.value or b""), headers=headers)
-
-
-def _raw_answer(entry: Entry, headers: Headers) -> Answer:
-    headers.append(_SANDBOX)
-    return Answer(200, entry.value, media_type=entry.media_type.encode(), headers=headers)
+        return problem("not-json", detail, fields)
+    return answer_with(b'{"data":{"value":%s}}' % entry.value, b"application/json", fields)
 
 
 async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Answer:
@@ -241,15 +238,20 @@ async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack
 async def _write(service: KeyValueService, write: Write, ack: Ack | None, caller: str) -> Answer:
     """Write or delete a key. `caller` is the name of the token."""
     (written,) = await service.write([write], ack=ack, caller=caller)
-    if isinstance(written, KvcoreError):
-        raise written
+    return written_answer(write, written)
+
+
+def written_answer(write: Write, written: Written | KvcoreError) -> Answer:
+    """Return the answer to a write or a delete."""
+    if not isinstance(written, Written):
+        return problem_of(written)
     version = written.version.encode()
     body = b'{"data":{"key":%s,"version":"%s"},"detail":"%s"}' % (
         _encode(write.key),
         version,
         b"stored" if written.stored else b"queued",
     )
-    return Answer(write_status(write, written), body, headers=[(b"etag", b'"%s"' % version)])
+    return answer_with(body, b"application/json", b'etag: "%s"\r\n' % version, status=write_status(write, written))
 
 
 def write_status(write: Write, written: Written) -> Literal[200, 201, 202]:
@@ -257,8 +259,3 @@ def write_status(write: Write, written: Written) -> Literal[200, 201, 202]:
     if write.value is not None and write.expected == ZERO:
         return 201
     return 200 if written.stored else 202
-
-
-def _last_modified(version: Version) -> bytes:
-    """Return the time in a version, but never a time in the future: the clock of another node can be ahead."""
-    return http_date(min(version_ms(version) / 1000, time.time()))

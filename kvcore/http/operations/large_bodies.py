@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
-__all__ = ("LargeAnswers", "Parsing")
+__all__ = ("LARGE_ANSWER_BYTES", "LONG_BODY_BYTES", "LargeAnswers", "Parsing")
 
 Result = TypeVar("Result")
 
-_LONG_BODY_BYTES: Final = 32 * 1024
+LONG_BODY_BYTES: Final = 32 * 1024
 """Parsing a longer body may take several milliseconds."""
 
 
@@ -23,13 +23,13 @@ class Parsing(Generic[Result]):
 
     async def __call__(self, body: bytes) -> Result:
         """Parse a body; what `parse` raises is raised."""
-        if len(body) < _LONG_BODY_BYTES:
+        if len(body) < LONG_BODY_BYTES:
             return self._parse(body)
         async with self._turn:
             return await asyncio.to_thread(self._parse, body)
 
 
-_LARGE_ANSWER_BYTES: Final = 64 * 1024
+LARGE_ANSWER_BYTES: Final = 64 * 1024
 """Copying a larger value into an answer takes about as long as serving another request."""
 
 
@@ -41,6 +41,6 @@ class LargeAnswers:
 
     async def wait(self, size: int) -> None:
         """Wait until an answer of `size` bytes may be sent."""
-        if size > _LARGE_ANSWER_BYTES:
+        if size > LARGE_ANSWER_BYTES:
             async with self._turn:
                 await asyncio.sleep(0)  # let other requests run

@@ -15,7 +15,7 @@ from litestar.exceptions import NotFoundException
 from litestar.handlers import HTTPRouteHandler
 from litestar.types import ASGIApp
 
-from kvcore.http.answers import Answer, Headers
+from kvcore.http.answers import Answer, answer_with
 
 __all__ = ("console_handlers",)
 
@@ -34,12 +34,12 @@ _POLICY: Final = (
     b" form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 )
 _OF_PAGE: Final = (
-    (b"content-security-policy", _POLICY),
-    (b"referrer-policy", b"no-referrer"),
-    (b"cross-origin-opener-policy", b"same-origin"),
-    (b"cache-control", b"no-cache"),
-)
-_OF_ASSETS: Final = ((b"cache-control", b"max-age=31536000, immutable"),)
+    b"content-security-policy: %s\r\n"
+    b"referrer-policy: no-referrer\r\n"
+    b"cross-origin-opener-policy: same-origin\r\n"
+    b"cache-control: no-cache\r\n"
+) % _POLICY
+_OF_ASSETS: Final = b"cache-control: max-age=31536000, immutable\r\n"
 
 
 def console_handlers() -> list[HTTPRouteHandler]:
@@ -52,17 +52,17 @@ def console_handlers() -> list[HTTPRouteHandler]:
 
     @get("/", include_in_schema=False)
     async def index(request: Request[Any, Any, Any]) -> ASGIApp:
-        headers: Headers = [*_OF_PAGE, (b"etag", etag)]
+        fields = b"%setag: %s\r\n" % (_OF_PAGE, etag)
         if request.headers.get("if-none-match", "").encode() == etag:
-            return Answer(304, headers=headers)
-        return Answer(200, page, media_type=_MEDIA_TYPES[".html"], headers=headers)
+            return Answer(304, fields)
+        return answer_with(page, _MEDIA_TYPES[".html"], fields)
 
     @get("/console/{version:str}/{name:str}", include_in_schema=False)
     async def asset(request: Request[Any, Any, Any]) -> ASGIApp:
         name = request.path_params["name"]
         if request.path_params["version"] != digest or name not in files:
             raise NotFoundException
-        return Answer(200, files[name], media_type=_media_type(name), headers=[*_OF_ASSETS])
+        return answer_with(files[name], _media_type(name), _OF_ASSETS)
 
     return [index, asset]
 

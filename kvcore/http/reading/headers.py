@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from email.utils import formatdate
 from functools import lru_cache
 from typing import Final
+from wsgiref.handlers import format_date_time
 
 import msgspec
 
@@ -14,6 +14,7 @@ from kvcore.http.problems import InvalidRequestError
 from kvcore.model import JSON, PRESENT, ZERO, Version, is_version
 
 __all__ = (
+    "OPTION_FIELDS",
     "RawHeaders",
     "ReadHeaders",
     "WriteHeaders",
@@ -88,6 +89,8 @@ _ONLY_ONCE: Final = frozenset(
         b"content-type",
     )
 )
+OPTION_FIELDS: Final = (_NOT_FOR_READS | _ONLY_ONCE | {b"cache-control", b"content-range"}) - {b"content-type"}
+"""The header fields that change what a read or a write does. The bulk path leaves requests with these to the handlers."""
 _IDEMPOTENCY_KEY: Final = re.compile(r"[!#-~]{1,255}")
 
 
@@ -183,14 +186,10 @@ def check_json_sent(headers: RawHeaders, what: str) -> None:
 # --- dates and media types --------------------------------------------------------------------------------------------
 
 
-def http_date(unix_s: float) -> bytes:
-    """Return a time in the format of HTTP: "Sun, 06 Nov 1994 08:49:37 GMT"."""
-    return _date_of(int(unix_s))
-
-
 @lru_cache(maxsize=4096)
-def _date_of(unix_s: int) -> bytes:
-    return formatdate(unix_s, usegmt=True).encode()
+def http_date(unix_s: int) -> bytes:
+    """Return a time in the format of HTTP: "Sun, 06 Nov 1994 08:49:37 GMT"."""
+    return format_date_time(unix_s).encode()
 
 
 _TOKEN: Final = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+"

@@ -29,6 +29,8 @@ __all__ = (
     "parse_json",
     "parse_many",
     "parse_put",
+    "path_text",
+    "query_text",
     "read_body",
     "read_query",
     "read_rest",
@@ -52,6 +54,7 @@ AnyRequest = Request[Any, Any, Any]
 # --- queries ----------------------------------------------------------------------------------------------------------
 
 _AT_PARAMETER: Final = re.compile(r" - at `\$\.(\w+)`$")
+_PERCENT: Final = ord("%")  # `in` finds a number several times faster than bytes
 _BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 
 
@@ -66,10 +69,10 @@ def read_query(raw: bytes, form: type[Q]) -> Q:
     most = len(form.__struct_fields__) + 1
     for part in raw.split(b"&", most)[:most] if raw else ():
         raw_name, _, raw_value = part.partition(b"=")
-        name = _decoded(raw_name)
+        name = query_text(raw_name)
         if name in found:
             raise InvalidRequestError(f"the query parameter {_shown(name)} appears twice")
-        found[name] = _decoded(raw_value)
+        found[name] = query_text(raw_value)
     try:
         query = msgspec.convert(found, form, strict=False)
     except msgspec.ValidationError as error:
@@ -120,15 +123,21 @@ def read_rest(raw_path: bytes, prefix: bytes) -> str:
     """
     if not raw_path.startswith(prefix):
         raise InvalidRequestError(f"do not percent-encode {prefix.decode()} in the path", problem="no-such-resource")
-    return _percent_decoded(raw_path[len(prefix) :], "path")
+    return path_text(raw_path[len(prefix) :])
 
 
-def _decoded(raw: bytes) -> str:
-    return _percent_decoded(raw.replace(b"+", b" ") if b"+" in raw else raw, "query")
+def query_text(raw: bytes) -> str:
+    """Decode a name or a value of a query, like `path_text`. A plus is a space."""
+    return path_text(raw.replace(b"+", b" "), "query")
 
 
-def _percent_decoded(raw: bytes, where: str) -> str:
-    if b"%" in raw:
+def path_text(raw: bytes, where: str = "path") -> str:
+    """Decode percent-encoded UTF-8.
+
+    Raises:
+        InvalidRequestError: the encoding is invalid.
+    """
+    if _PERCENT in raw:
         if _BROKEN_ESCAPE.search(raw):
             raise InvalidRequestError(f"the {where} has a % without two hex digits after it: write %25 for a %")
         # Quoted-printable differs only in the sign, and its decoder is fast: urllib needs 40 ms for a key of 64 KiB.

@@ -12,6 +12,7 @@ from uvicorn.server import ServerState
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError
 from kvcore.http.answers import Answer
+from kvcore.http.bulk import BulkPath
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.server.system import connections_allowed
 from kvcore.node.metrics import Limit, Metrics
@@ -110,6 +111,7 @@ class Connections(ServerState):
             "close": 1.0,
         }
         self.is_draining = False  # each connection ends with its next answer
+        self.bulk: BulkPath | None = None  # without it, the application gets all requests
         self.held = 0
         self._max_held = settings.limits.buffered_bytes
         self._max_connections = connections_allowed(settings.limits.connections)

@@ -10,11 +10,12 @@ from urllib.parse import unquote
 
 import uvicorn
 from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser
-from uvicorn.protocols.http.httptools_impl import STATUS_LINE, HttpToolsProtocol, RequestResponseCycle
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
 from uvicorn.server import ServerState
 
 from kvcore.errors import OverloadedError
-from kvcore.http.answers import Answer
+from kvcore.http.answers import STATUS_LINES, Answer
+from kvcore.http.bulk import PlainRequest
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.reading.headers import http_date
 from kvcore.http.reading.requests import RAW_PREFIX
@@ -39,8 +40,8 @@ _LARGE_HEAD: Final = problem(
 class HttpProtocol(Connection, HttpToolsProtocol):
     """One connection.
 
-    uvicorn's class parses requests and speaks ASGI with the application. This one adds limits, answers requests in order,
-    and lets the client read the last answer before the connection closes.
+    uvicorn's class parses requests and speaks ASGI with the application. This one adds limits, passes plain requests to
+    the bulk path, answers requests in order, and lets the client read the last answer before the connection closes.
     """
 
     cycle: Any  # the last request, or None if it is answered
@@ -55,7 +56,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
     ) -> None:
         super().__init__(config, server_state, app_state, _loop)
         self.shared = cast("Connections", server_state)
-        self._unanswered: deque[RequestResponseCycle] = deque()
+        self._unanswered: deque[Any] = deque()  # each a RequestResponseCycle or a PlainRequest
         self._is_serving = False  # the first of them
         self._arriving: Literal["", "head", "body"] = ""
         self._fields = self._field_bytes = 0  # of a head, or after a chunked body
@@ -74,6 +75,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell every request that its client is gone. uvicorn tells only the last one."""
+        self.cycle = None
         super().connection_lost(exc)
         self.shared.forget(self)
         self._disconnect_requests()
@@ -114,7 +116,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         """Begin to read a request."""
-        super().on_message_begin()
+        self.url, self.headers = b"", []
         self._arriving = "head"
         self._fields = self._field_bytes = self._unparsed = 0
         self.since = self.loop.time()
@@ -123,35 +125,54 @@ class HttpProtocol(Connection, HttpToolsProtocol):
     def on_header(self, name: bytes, value: bytes) -> None:
         """Read a header field. Fields after a chunked body are counted and ignored."""
         self._fields += 1
-        self._field_bytes += len(name) + len(value) + len(": \r\n")
+        self._field_bytes += len(name) + len(value) + 4  # colon, space and line end
         if self._fields > _MAX_FIELDS or len(self.url) + self._field_bytes > MAX_HEAD_BYTES:
             self._fail(_LARGE_HEAD, "head-size")
         if self._arriving == "head":
-            super().on_header(name, value)
+            self.headers.append((name.lower(), value))
 
     def on_headers_complete(self) -> None:
         """Serve a request, or let it wait for those before it."""
-        if self.parser.get_method() == b"CONNECT":
+        parser, bulk = self.parser, self.shared.bulk
+        method = parser.get_method()
+        if method == b"CONNECT":
             self._fail(problem("malformed-http", "this is not a proxy: it does not support CONNECT"))
-        if self.parser.should_upgrade():
+        if parser.should_upgrade():
             return  # `_parse` repeats the head
         if len(self._unanswered) >= _MAX_PIPELINED:
             detail = f"more than {_MAX_PIPELINED} requests wait on this connection"
             self._fail(problem("malformed-http", detail), "pipelined-requests")
+        plain = None
+        if bulk is not None and parser.get_http_version() == "1.1":
+            plain = bulk.recognise(self, method, self.url, self.headers, parser.should_keep_alive())
+        if plain is None:
+            self._begin_asgi()
+        else:
+            self.cycle = plain
+            self._unanswered.append(plain)
+        self._arriving = "body"
+        self._fields = self._field_bytes = 0
+        self.since = self.loop.time()
+        if self.shared.is_draining:
+            self.cycle.keep_alive = False
+
+    def _begin_asgi(self) -> None:
+        """Give the head to uvicorn, which makes a request for the application."""
+        target, headers = self.url, self.headers
+        super().on_message_begin()
+        self.url = target
+        for name, value in headers:
+            super().on_header(name, value)
         self._check_fields()
         self.cycle = None  # so that uvicorn leaves the order to `_serve_next`
-        target = self.url
         if target.startswith(b"/"):
             self.url = b"/"  # uvicorn cannot split a target of more than 65,535 bytes
             super().on_headers_complete()
             self._split_target(target)
         else:
             super().on_headers_complete()
-        self._arriving = "body"
-        self._fields = self._field_bytes = 0
-        self.since = self.loop.time()
         self.cycle.transport = self  # see `write`
-        if self.expect_100_continue or self.shared.is_draining:
+        if self.expect_100_continue:
             # A client that expects 100 may send its body after another answer, or not: the next request cannot be found.
             self.cycle.keep_alive = False
 
@@ -177,15 +198,21 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         """Read a part of a body, and ignore it if the request is answered."""
         self._unparsed = 0
         self.progressed(len(body))
-        if self.cycle is not None:
+        if type(self.cycle) is PlainRequest:
+            self.cycle.body += body
+        elif self.cycle is not None:
             super().on_body(body)
 
     def on_message_complete(self) -> None:
         """Note that a request is complete."""
-        if not self.parser.should_upgrade():
-            self._arriving = ""
-            if self.cycle is not None:
-                super().on_message_complete()
+        if self.parser.should_upgrade():
+            return
+        self._arriving = ""
+        if type(self.cycle) is PlainRequest:
+            self.cycle.more_body = False
+            self._serve_next()
+        elif self.cycle is not None:
+            super().on_message_complete()
 
     # --- answering them in order --------------------------------------------------------------------------------------
 
@@ -195,9 +222,23 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
     def _serve_next(self) -> None:
         """Serve the oldest request, unless one is being served, or the client does not read its answers."""
-        if self._unanswered and not (self._is_serving or self.flow.write_paused or self.is_closing()):
+        if not self._unanswered or self._is_serving or self.flow.write_paused or self.is_closing():
+            return
+        request = self._unanswered[0]
+        if type(request) is not PlainRequest:
             self._is_serving = True
-            super()._start_asgi_task(self._unanswered[0], self.app)
+            super()._start_asgi_task(request, self.app)
+        elif self.shared.bulk is not None and not request.more_body:
+            self._is_serving = True
+            self.shared.bulk.add(request)
+
+    def send_answer(self, request: PlainRequest, data: bytes) -> None:
+        """Write the whole answer to a plain request, and go on with the next one."""
+        if not (request.disconnected or self.transport.is_closing()):
+            self.transport.write(data)
+            if not request.keep_alive:
+                self.close()
+            self.on_response_complete()
 
     def on_response_complete(self) -> None:
         """Go on with the next request. uvicorn calls this."""
@@ -267,7 +308,8 @@ class HttpProtocol(Connection, HttpToolsProtocol):
     def _disconnect_requests(self) -> None:
         for request in self._unanswered:
             request.disconnected = True
-            request.message_event.set()
+            if type(request) is not PlainRequest:
+                request.message_event.set()
 
     def eof_received(self) -> bool:  # type: ignore[override]  # uvicorn's always closes
         """Return True to keep the connection until a client that sends nothing more, such as `nc -N`, has its answers."""
@@ -339,8 +381,8 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
 def _encoded(answer: Answer) -> bytes:
     """Return a whole answer, after which the connection closes."""
-    fields = [*answer.headers, (b"date", http_date(time.time())), (b"connection", b"close")]
-    return STATUS_LINE[answer.status] + b"".join(b"%s: %s\r\n" % field for field in fields) + b"\r\n" + answer.body
+    last = b"date: %s\r\nconnection: close\r\n\r\n" % http_date(int(time.time()))
+    return STATUS_LINES[answer.status] + answer.fields + last + answer.body
 
 
 def _explained(data: bytes, error: HttpParserError) -> str:

@@ -21,11 +21,12 @@ from kvcore.config import Resolved
 from kvcore.config.plugins import Plugins
 from kvcore.errors import KvcoreError
 from kvcore.http.app import build_app, build_worker_app
+from kvcore.http.bulk import BulkPath
 from kvcore.http.server.connections import Connections
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.system import bound, notify_ready
 from kvcore.logs import announce, name_node
-from kvcore.node.runtime import Instance, WorkerInstance, open_node, open_worker
+from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
 
 __all__ = ("run_node", "run_worker")
 
@@ -65,7 +66,7 @@ async def _serve_node(resolved: Resolved, plugins: Plugins) -> None:
     with bound("http", settings.host, settings.port) as listener:
         async with open_node(resolved, plugins) as node:
             name_node(node.tag)
-            await NodeServer(build_app(node, plugins), node, settings.shutdown_s).serve([listener])
+            await NodeServer(node, plugins).serve([listener])
     announce(f"kvcore has stopped, process {os.getpid()}")
 
 
@@ -148,6 +149,12 @@ class NodeServer(InstanceServer):
     """Serves a node. With `http.drain_s` above 0, it answers the requests of all clients that could connect."""
 
     pages = (("console", "/"), ("docs", "/docs"), *InstanceServer.pages)
+
+    def __init__(self, node: Node, plugins: Plugins) -> None:
+        app = build_app(node, plugins)
+        super().__init__(app, node, node.settings.http.shutdown_s)
+        if node.tracer is None:  # spans need a context for each request
+            self.connections.bulk = BulkPath(app, node.service, self.connections.tasks)
 
     async def drain(self, listeners: list[socket.socket]) -> None:
         """Serve on until load balancers have noticed, close the port, and give the last connections time for a request."""
