@@ -10,7 +10,8 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterator
+from contextlib import contextmanager
 from typing import Any, Final, Protocol
 
 import msgspec
@@ -62,6 +63,7 @@ class PlainRequest(msgspec.Struct, eq=False):
     kind: _Kind
     fields: dict[bytes, bytes]
     raw_key: bytes
+    id: bytes
     began_s: float
     keep_alive: bool
     more_body: bool = True
@@ -115,7 +117,8 @@ class BulkPath:
             fields.get(b"authorization"),
             fields.get(b"content-type", b""),
         )
-        return PlainRequest(connection, kind, fields, raw_key, time.perf_counter(), keep_alive)
+        request_id = self.middleware.request_id(fields.get(b"x-request-id"))
+        return PlainRequest(connection, kind, fields, raw_key, request_id, time.perf_counter(), keep_alive)
 
     def _is_short(self, method: bytes, length: bytes) -> bool:
         """Return True if a body is short enough to wait for it, and to parse it in the event loop."""
@@ -229,18 +232,25 @@ class _Group:
 
     async def _send_large(self, request: PlainRequest, found: Found, size: int) -> None:
         await self._path.large_answers.wait(size)
-        self._send_found([(request, found)])
+        if not request.response_started:  # else its group has failed
+            self._send_found([(request, found)])
 
     def _send_found(self, results: list[tuple[PlainRequest, Found]]) -> None:
         now_s = int(time.time())
-        self._send((request, found_answer(found, self._is_raw, now_s)) for request, found in results)
+        answers = []
+        for request, found in results:
+            try:
+                answers.append((request, found_answer(found, self._is_raw, now_s)))
+            except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the others
+                self.fail(request, error)
+        self._send(answers)
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
     async def _write(self, requests: list[PlainRequest], grant: Grant) -> None:
         writes, ack = self._raw_writes(requests, grant) if self._is_raw else self._json_writes(requests, grant)
         results = await self._path.service.write(writes, ack=ack, caller=grant.name)
-        self._send(zip(_unanswered(requests), map(written_answer, writes, results), strict=True))
+        self._send(list(zip(_unanswered(requests), map(written_answer, writes, results), strict=True)))
 
     def _json_writes(self, requests: list[PlainRequest], grant: Grant) -> tuple[list[Write], Ack | None]:
         query = read_query(self._query, WriteQuery)
@@ -275,50 +285,47 @@ class _Group:
 
     def fail(self, request: PlainRequest, error: BaseException) -> None:
         """Answer a request with an error, unless it has its answer."""
+        if request.response_started:
+            return
         if isinstance(error, KvcoreError):
-            self._send([(request, problem_of(error))])
-        elif not isinstance(error, Exception):
-            self._send([(request, stopped())])
-        elif not request.response_started:
-            request_id = request.fields[b"x-request-id"] = self._middleware.request_id(
-                request.fields.get(b"x-request-id")
-            )
-            entered = ORIGIN.set(_origin(request, request_id))
-            answer = internal_error(request.key, error)
-            ORIGIN.reset(entered)
-            self._send([(request, answer)])
+            answer = problem_of(error)
+        elif isinstance(error, Exception):
+            with _logging_for(request):
+                answer = internal_error(request.key, error)
+        else:
+            answer = stopped()
+        self._send([(request, answer)])
 
-    def _send(self, answers: Iterable[tuple[PlainRequest, Answer]]) -> None:
-        middleware, common = self._middleware, common_fields()
+    def _send(self, answers: list[tuple[PlainRequest, Answer]]) -> None:
+        middleware, common = self._middleware, common_fields() + b"x-request-id: "
+        encoded = []
         for request, answer in answers:
-            if request.response_started:
-                continue
-            request.response_started = True
-            middleware.in_progress -= 1
-            request_id = middleware.request_id(request.fields.get(b"x-request-id"))
             end = b"\r\n\r\n" if request.keep_alive else b"\r\nconnection: close\r\n\r\n"
-            parts = (
-                STATUS_LINES[answer.status],
-                answer.fields,
-                common,
-                b"x-request-id: ",
-                request_id,
-                end,
-                answer.body,
-            )
-            request.connection.send_answer(request, b"".join(parts))
-            seconds = time.perf_counter() - request.began_s
-            middleware.durations(self._operation, answer.status).observe(seconds)
+            parts = (STATUS_LINES[answer.status], answer.fields, common, request.id, end, answer.body)
+            encoded.append((request, b"".join(parts)))
+        # System calls in a row are cheaper: the peer does not fall asleep between them.
+        for request, data in encoded:
+            request.response_started = True
+            request.connection.send_answer(request, data)
+        middleware.in_progress -= len(answers)
+        now_s = time.perf_counter()
+        for request, answer in answers:
+            middleware.durations(self._operation, answer.status).observe(now_s - request.began_s)
             if middleware.logs_requests:
-                entered = ORIGIN.set(_origin(request, request_id))
-                middleware.log(request.scope(), request.key, self._operation, answer.status, seconds)
-                ORIGIN.reset(entered)
+                with _logging_for(request):
+                    middleware.log(request.scope(), request.key, self._operation, answer.status, now_s - request.began_s)
 
 
 def _unanswered(requests: list[PlainRequest]) -> list[PlainRequest]:
     return [request for request in requests if not request.response_started]
 
 
-def _origin(request: PlainRequest, request_id: bytes) -> Origin:
+@contextmanager
+def _logging_for(request: PlainRequest) -> Iterator[None]:
+    """Give lines of the log the ids of a request and its trace."""
     traceparent = request.traceparent()
-    return Origin(request_id.decode(), (traceparent,) if traceparent else ())
+    entered = ORIGIN.set(Origin(request.id.decode(), (traceparent,) if traceparent else ()))
+    try:
+        yield
+    finally:
+        ORIGIN.reset(entered)
