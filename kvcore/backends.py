@@ -22,11 +22,12 @@ from __future__ import annotations
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
+from pkgutil import resolve_name
 from typing import Any, ClassVar, Final, Generic, Literal, Protocol, TypeVar
 
 import msgspec
 
-from kvcore.errors import UnsupportedError
+from kvcore.errors import PluginError, UnsupportedError
 from kvcore.model import Entry, Limits, Mutation, Outcome, Version
 from kvcore.slots import Reservation
 
@@ -60,6 +61,7 @@ __all__ = (
     "Scanned",
     "Store",
     "StoreStats",
+    "deferred",
     "require",
 )
 
@@ -474,7 +476,7 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
 
     Attributes:
         name: The name, such as "redis".
-        backend: The class of the backend.
+        backend: The class of the backend, or only its abilities if it is imported later: see `deferred`.
         settings: A frozen msgspec Struct. It is the table `[<kind>.<name>]` in the configuration.
         open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError` if
             the settings cannot work. It does not raise if the server is down.
@@ -484,7 +486,7 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
     """
 
     name: str
-    backend: type[Any]
+    backend: type[Any] | frozenset[Ability]
     settings: type[msgspec.Struct]
     open: Callable[[Any], AbstractAsyncContextManager[B]]
     diagnose: Callable[[Any], Coroutine[Any, Any, Diagnosis]] | None = None
@@ -493,8 +495,25 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
     @property
     def abilities(self) -> frozenset[Ability]:
         """The abilities of the backend."""
-        declared: frozenset[Ability] = self.backend.abilities
-        return declared
+        return self.backend if isinstance(self.backend, frozenset) else self.backend.abilities
+
+
+def deferred(name: str) -> Callable[..., Any]:
+    """Return a function that imports "module:function" and calls it. It raises `PluginError` if the import fails.
+
+    Every process loads every installed plugin. With this, only processes that use a backend import its driver.
+    """
+
+    def call(*arguments: Any) -> Any:
+        try:
+            function = resolve_name(name)
+        except Exception as error:  # a module can raise anything while it is imported
+            raise PluginError(
+                f"cannot import {name} ({type(error).__name__}: {error}): reinstall its plugin"
+            ) from error
+        return function(*arguments)
+
+    return call
 
 
 def require(backend: Cache | Queue | Store, ability: Ability) -> Any:

@@ -27,7 +27,7 @@ from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node
 from kvcore.node.service import Found
 from kvcore.testing.waiting import eventually
-from kvcore_store_cockroach import CockroachStore
+from kvcore_store_cockroach.store import CockroachStore
 from tests.fixtures import required
 from tests.topology import Topology
 

@@ -6,13 +6,15 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvcore.access import Authentication
+from kvcore.backends import deferred
 from kvcore.hookspecs import hookimpl
-from kvcore_auth_jwt.authenticator import JwtAuthenticator, open_jwt
 from kvcore_auth_jwt.settings import JwtSettings
 
-__all__ = ("AUTHENTICATION", "JwtAuthenticator", "JwtSettings", "kvcore_authenticate", "open_jwt")
+__all__ = ("AUTHENTICATION", "JwtSettings", "kvcore_authenticate")
 
-AUTHENTICATION: Final = Authentication(name="jwt", settings=JwtSettings, open=open_jwt)
+AUTHENTICATION: Final = Authentication(
+    name="jwt", settings=JwtSettings, open=deferred("kvcore_auth_jwt.authenticator:open_jwt")
+)
 
 
 @hookimpl

@@ -16,6 +16,7 @@ import msgspec
 from kvcore.backends import READ_BYTES, Ability, CacheStats, Install, PoolStats, Refresh, Reserve
 from kvcore.model import Entry, Version
 from kvcore.slots import Reservation
+from kvcore_cache_redis import ABILITIES
 from kvcore_cache_redis.connections import translating
 from kvcore_cache_redis.master import Argument, Script
 from kvcore_cache_redis.settings import RedisSettings
@@ -43,7 +44,7 @@ T = TypeVar("T")
 class RedisCache:
     """A cache in Redis: see `kvcore.backends.Cache`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.SHARED, Ability.POOL})
+    abilities: ClassVar[frozenset[Ability]] = ABILITIES
 
     def __init__(self, watch: Watch, settings: RedisSettings) -> None:
         self._watch = watch

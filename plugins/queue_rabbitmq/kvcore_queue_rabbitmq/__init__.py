@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Factory, Queue
+from kvcore.backends import Ability, Factory, Queue, deferred
 from kvcore.hookspecs import hookimpl
-from kvcore_queue_rabbitmq.diagnosis import diagnose
-from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("FACTORY", "RabbitQueue", "RabbitSettings", "kvcore_queues")
+__all__ = ("ABILITIES", "FACTORY", "RabbitSettings", "kvcore_queues")
+
+ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.PREFETCHING, Ability.POOL})
 
 FACTORY: Factory[Queue] = Factory(
-    name="rabbitmq", backend=RabbitQueue, settings=RabbitSettings, open=open_rabbitmq, diagnose=diagnose
+    name="rabbitmq",
+    backend=ABILITIES,
+    settings=RabbitSettings,
+    open=deferred("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
+    diagnose=deferred("kvcore_queue_rabbitmq.diagnosis:diagnose"),
 )
 
 

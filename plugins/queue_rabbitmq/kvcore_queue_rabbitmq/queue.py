@@ -15,6 +15,7 @@ from typing import ClassVar, Final, NamedTuple, get_args
 from kvcore.backends import Ability, Channel, DeadLetter, Delivery, PoolStats, QueueStats
 from kvcore.errors import UnavailableError
 from kvcore.model import Mutation, Outcome
+from kvcore_queue_rabbitmq import ABILITIES
 from kvcore_queue_rabbitmq.connection import Connection, connected, in_background, tls_context, translated
 from kvcore_queue_rabbitmq.consuming import Consumer, Counting
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
@@ -48,9 +49,7 @@ class Session(NamedTuple):
 class RabbitQueue:
     """Quorum queues of RabbitMQ: see `kvcore.backends.Queue` and `DeadLetters`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset(
-        {Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.PREFETCHING, Ability.POOL}
-    )
+    abilities: ClassVar[frozenset[Ability]] = ABILITIES
 
     def __init__(self, settings: RabbitSettings, tls: ssl.SSLContext | None, idle_s: float) -> None:
         self._settings = settings

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import Ability, Factory, Store, deferred
 from kvcore.hookspecs import hookimpl
-from kvcore_store_cockroach.diagnosis import diagnose
-from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.settings import CockroachSettings
-from kvcore_store_cockroach.store import CockroachStore, open_cockroach
 
-__all__ = ("CockroachSettings", "CockroachStore", "diagnose", "kvcore_stores", "migrate", "open_cockroach")
+__all__ = ("ABILITIES", "CockroachSettings", "kvcore_stores")
+
+ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.LISTING, Ability.IDEMPOTENCY, Ability.POOL})
 
 
 @hookimpl
@@ -20,10 +19,10 @@ def kvcore_stores() -> Iterable[Factory[Store]]:
     return [
         Factory(
             name="cockroach",
-            backend=CockroachStore,
+            backend=ABILITIES,
             settings=CockroachSettings,
-            open=open_cockroach,
-            diagnose=diagnose,
-            migrate=migrate,
+            open=deferred("kvcore_store_cockroach.store:open_cockroach"),
+            diagnose=deferred("kvcore_store_cockroach.diagnosis:diagnose"),
+            migrate=deferred("kvcore_store_cockroach.schema:migrate"),
         )
     ]

@@ -12,6 +12,7 @@ from psycopg.types.numeric import Int8
 
 from kvcore.backends import READ_BYTES, Ability, Limits, PoolStats, Purged, Scanned, StoreStats
 from kvcore.model import Entry, Mutation, Outcome, Version
+from kvcore_store_cockroach import ABILITIES
 from kvcore_store_cockroach.connection import LEAST_LIMITS, Server
 from kvcore_store_cockroach.database import Database
 from kvcore_store_cockroach.settings import CockroachSettings
@@ -40,9 +41,7 @@ async def open_cockroach(settings: CockroachSettings) -> AsyncIterator[Cockroach
 class CockroachStore:
     """Entries in CockroachDB or PostgreSQL."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset(
-        {Ability.DURABLE, Ability.SHARED, Ability.LISTING, Ability.IDEMPOTENCY, Ability.POOL}
-    )
+    abilities: ClassVar[frozenset[Ability]] = ABILITIES
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -3,24 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import AbstractAsyncContextManager
 from typing import Final
 
+from kvcore.backends import deferred
 from kvcore.hookspecs import hookimpl
-from kvcore.tracing import Tracer, Tracing
+from kvcore.tracing import Tracing
 from kvcore_tracing_otel.settings import OtelSettings
 
-__all__ = ("TRACING", "OtelSettings", "kvcore_tracers", "open_otel")
+__all__ = ("TRACING", "OtelSettings", "kvcore_tracers")
 
-
-def open_otel(settings: OtelSettings, node: str) -> AbstractAsyncContextManager[Tracer]:
-    """Open a tracer whose spans go to the collector; see `kvcore.tracing.Tracing`."""
-    from kvcore_tracing_otel.exporting import exporting  # noqa: PLC0415 - the SDK takes long to import, and few commands use it
-
-    return exporting(settings, node)
-
-
-TRACING: Final = Tracing(name="otel", settings=OtelSettings, open=open_otel)
+TRACING: Final = Tracing(name="otel", settings=OtelSettings, open=deferred("kvcore_tracing_otel.exporting:exporting"))
 
 
 @hookimpl

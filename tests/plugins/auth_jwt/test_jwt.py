@@ -23,7 +23,8 @@ from kvcore.config import resolve
 from kvcore.config.plugins import load_plugins
 from kvcore.errors import SettingsError
 from kvcore.testing import AuthenticatorConformance
-from kvcore_auth_jwt import JwtAuthenticator, JwtSettings, open_jwt
+from kvcore_auth_jwt import JwtSettings
+from kvcore_auth_jwt.authenticator import JwtAuthenticator, open_jwt
 from kvcore_auth_jwt.settings import Algorithm
 
 NOW = 1_800_000_000

@@ -22,7 +22,7 @@ from kvcore.node.runtime import open_node
 from kvcore.secret import Secret
 from kvcore.testing.waiting import eventually
 from kvcore.tracing import Tracer, trace_id_of, traceparent_in
-from kvcore_tracing_otel import OtelSettings, open_otel
+from kvcore_tracing_otel import TRACING, OtelSettings
 
 SAMPLED = f"00-{'a1' * 16}-{'b2' * 8}-01"
 OTHER = f"00-{'c3' * 16}-{'d4' * 8}-01"
@@ -63,7 +63,7 @@ class Collector:
     @asynccontextmanager
     async def tracer(self, **settings: Any) -> AsyncIterator[Tracer]:
         """Open a tracer that sends its spans here; they have arrived when it is closed."""
-        async with open_otel(OtelSettings(endpoint=self.endpoint, **settings), "node-1") as tracer:
+        async with TRACING.open(OtelSettings(endpoint=self.endpoint, **settings), "node-1") as tracer:
             yield tracer
 
 
@@ -233,7 +233,7 @@ def test_a_node_serves_and_stops_without_its_collector(listens: bool) -> None:
 async def test_refuses_invalid_settings(settings: dict[str, Any]) -> None:
     """The error names the setting and does not repeat a secret."""
     with pytest.raises(SettingsError, match=rf"tracing\.otel\.{next(iter(settings))}") as refused:
-        async with open_otel(OtelSettings(**settings), "node"):
+        async with TRACING.open(OtelSettings(**settings), "node"):
             pass
     assert "s3cret" not in str(refused.value)
 

@@ -15,7 +15,8 @@ from deploy.servers.group import find_executable
 from deploy.servers.ports import free_port
 from deploy.servers.reaper import Reaper
 from kvcore.secret import Secret
-from kvcore_cache_redis import RedisCache, RedisSettings, open_redis
+from kvcore_cache_redis import RedisSettings
+from kvcore_cache_redis.cache import RedisCache, open_redis
 from tests.fixtures import required
 
 StartRedis = Callable[..., ServerProcess]

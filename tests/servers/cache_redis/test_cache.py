@@ -17,7 +17,8 @@ from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Entry
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, read_all
-from kvcore_cache_redis import RedisCache, RedisSettings, open_redis
+from kvcore_cache_redis import RedisSettings
+from kvcore_cache_redis.cache import RedisCache, open_redis
 from kvcore_cache_redis.connections import translating
 
 MakeSettings = Callable[..., RedisSettings]

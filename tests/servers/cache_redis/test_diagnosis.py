@@ -16,7 +16,9 @@ from kvcore.model import Entry
 from kvcore.secret import Secret
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually
-from kvcore_cache_redis import RedisSettings, diagnose, open_redis
+from kvcore_cache_redis import RedisSettings
+from kvcore_cache_redis.cache import open_redis
+from kvcore_cache_redis.diagnosis import diagnose
 from tests.servers.certificates import make_certificates
 
 pytestmark = pytest.mark.slow

@@ -15,7 +15,8 @@ from kvcore.errors import UnavailableError
 from kvcore.model import Entry
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually
-from kvcore_cache_redis import RedisCache, RedisSettings, open_redis
+from kvcore_cache_redis import RedisSettings
+from kvcore_cache_redis.cache import RedisCache, open_redis
 from kvcore_cache_redis.master import USABLE_S
 from kvcore_cache_redis.settings import Address
 from kvcore_cache_redis.watch import Watch

@@ -12,7 +12,8 @@ from aio_pika.abc import AbstractChannel
 
 from deploy.servers import RabbitCluster
 from kvcore.secret import Secret
-from kvcore_queue_rabbitmq import RabbitQueue, RabbitSettings
+from kvcore_queue_rabbitmq import RabbitSettings
+from kvcore_queue_rabbitmq.queue import RabbitQueue
 from tests.servers.queue_rabbitmq.steps import opened
 
 

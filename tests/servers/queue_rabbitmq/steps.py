@@ -11,8 +11,8 @@ from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, Outcome, Verdict
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually
-from kvcore_queue_rabbitmq import RabbitQueue, RabbitSettings
-from kvcore_queue_rabbitmq.queue import open_rabbitmq
+from kvcore_queue_rabbitmq import RabbitSettings
+from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
 
 APPLIED = Outcome(Verdict.APPLIED)
 REJECTED = Outcome(Verdict.REJECTED, reason="for a test")

@@ -19,8 +19,9 @@ from kvcore.backends import Finding
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.secret import Secret
 from kvcore.testing.waiting import eventually
-from kvcore_queue_rabbitmq import FACTORY, RabbitQueue, RabbitSettings
+from kvcore_queue_rabbitmq import FACTORY, RabbitSettings
 from kvcore_queue_rabbitmq.diagnosis import diagnose
+from kvcore_queue_rabbitmq.queue import RabbitQueue
 from tests.fixtures import required
 from tests.servers.certificates import make_certificates
 from tests.servers.queue_rabbitmq.steps import REJECTED, accepts, following, opened

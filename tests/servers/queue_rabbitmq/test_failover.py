@@ -15,9 +15,9 @@ from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually
-from kvcore_queue_rabbitmq import RabbitQueue, RabbitSettings
+from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq.diagnosis import diagnose
-from kvcore_queue_rabbitmq.queue import open_rabbitmq
+from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
 from tests.servers.queue_rabbitmq.steps import APPLIED, mutations
 
 pytestmark = pytest.mark.slow

@@ -18,11 +18,11 @@ from kvcore.backends import Channel
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Outcome, Verdict
 from kvcore.testing.waiting import eventually
-from kvcore_queue_rabbitmq import RabbitQueue, RabbitSettings
+from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq import settings as settings_module
 from kvcore_queue_rabbitmq.diagnosis import diagnose
 from kvcore_queue_rabbitmq.publishing import pack
-from kvcore_queue_rabbitmq.queue import open_rabbitmq
+from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
 from tests.servers.queue_rabbitmq.steps import APPLIED, REJECTED, accepts, drained, following, mutations, opened
 
 

@@ -11,7 +11,7 @@ import pytest
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, Version
 from kvcore.testing.samples import version
-from kvcore_store_cockroach import CockroachStore
+from kvcore_store_cockroach.store import CockroachStore
 
 __all__ = ("calls", "put", "refuses")
 

@@ -8,8 +8,10 @@ import pytest
 
 from deploy.servers import Database
 from kvcore.secret import Secret
-from kvcore_store_cockroach import CockroachSettings, CockroachStore, migrate, open_cockroach
+from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
+from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.store import CockroachStore, open_cockroach
 
 SettingsOf = Callable[[str], CockroachSettings]
 

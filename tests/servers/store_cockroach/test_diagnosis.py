@@ -15,8 +15,11 @@ from deploy.servers.ports import free_port
 from kvcore.backends import Finding
 from kvcore.errors import UnavailableError
 from kvcore.secret import Secret
-from kvcore_store_cockroach import CockroachSettings, diagnose, migrate, open_cockroach
+from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
+from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.store import open_cockroach
 from tests.fixtures import required
 from tests.servers.certificates import make_certificates
 

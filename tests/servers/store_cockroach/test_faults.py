@@ -18,8 +18,10 @@ from kvcore.backends import PoolStats
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Mutation
 from kvcore.testing import eventually
-from kvcore_store_cockroach import CockroachSettings, CockroachStore, database, diagnose, open_cockroach
+from kvcore_store_cockroach import CockroachSettings, database
 from kvcore_store_cockroach.connection import Connection
+from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.store import CockroachStore, open_cockroach
 from tests.servers.store_cockroach.calls import calls, put, refuses
 
 pytestmark = pytest.mark.slow

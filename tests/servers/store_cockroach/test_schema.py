@@ -12,10 +12,11 @@ from deploy.servers import Database
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, Verdict
 from kvcore.testing.samples import version
-from kvcore_store_cockroach import CockroachSettings, migrate, open_cockroach
+from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
-from kvcore_store_cockroach.schema import migrations
+from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
+from kvcore_store_cockroach.store import open_cockroach
 from tests.servers.store_cockroach.calls import put, refuses
 
 Execute = Callable[[str], Awaitable[None]]

@@ -7,7 +7,8 @@ from hashlib import sha256
 import pytest
 
 from kvcore.model import ZERO, Entry, Mutation, Verdict, Version
-from kvcore_store_cockroach import CockroachStore, walking
+from kvcore_store_cockroach import walking
+from kvcore_store_cockroach.store import CockroachStore
 
 pytestmark = pytest.mark.slow
 

@@ -17,8 +17,9 @@ from kvcore.errors import UnavailableError
 from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
-from kvcore_store_cockroach import CockroachSettings, CockroachStore, database, open_cockroach
+from kvcore_store_cockroach import CockroachSettings, database
 from kvcore_store_cockroach.connection import Connection, connect
+from kvcore_store_cockroach.store import CockroachStore, open_cockroach
 from tests.servers.store_cockroach.calls import put
 
 KEY = "marked"

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from importlib.metadata import EntryPoint
 from types import SimpleNamespace
 
 import pytest
 
+from kvcore.backends import deferred
 from kvcore.config.plugins import GROUP, load_plugins
 from kvcore.errors import PluginError
 from kvcore.hookspecs import hookimpl
@@ -64,3 +67,18 @@ def test_hooks_that_are_called_later_may_give_nothing_but_not_fail() -> None:
     for broken in (bug, late_bug):
         with pytest.raises(PluginError, match=r"fake.*ZeroDivisionError"):
             fake_plugins(plugin(kvcore_routes=broken)).given("kvcore_routes")
+
+
+def test_installed_plugins_import_no_drivers() -> None:
+    """The drivers of the production profile would add 30 MB to every embedded node."""
+    code = "import sys, kvcore.config.plugins as p; p.load_plugins().listing(); print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert "kvcore_cache_redis" in modules
+    assert not {"aio_pika", "cryptography", "opentelemetry", "psycopg", "redis"} & set(modules)
+
+
+def test_a_missing_driver_is_reported_when_it_is_needed() -> None:
+    """The message names the module."""
+    open_store = deferred("kvcore_not_there:open_store")
+    with pytest.raises(PluginError, match="kvcore_not_there"):
+        open_store(None)
