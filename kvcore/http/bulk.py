@@ -313,7 +313,9 @@ class _Group:
             middleware.durations(self._operation, answer.status).observe(now_s - request.began_s)
             if middleware.logs_requests:
                 with _logging_for(request):
-                    middleware.log(request.scope(), request.key, self._operation, answer.status, now_s - request.began_s)
+                    middleware.log(
+                        request.scope(), request.key, self._operation, answer.status, now_s - request.began_s
+                    )
 
 
 def _unanswered(requests: list[PlainRequest]) -> list[PlainRequest]:

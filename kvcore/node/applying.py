@@ -140,7 +140,7 @@ def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lif
         mutation, stored, entry = write.mutation, outcome.version, None
         if outcome.verdict is Verdict.REJECTED:
             stored = max(stored, _above(mutation.version))
-        elif stored == mutation.version and not mutation.restored:
+        elif stored == mutation.entry.version and not mutation.restored:
             # The store may have had the version of a restored entry before, with another value.
             entry = mutation.entry
         known = found.get(mutation.key)
@@ -172,14 +172,18 @@ class WriteReport:
     def add(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome]) -> None:
         """Report mutations with their outcomes."""
         pairs = list(zip(mutations, outcomes, strict=True))
-        self._metrics.count(outcome for mutation, outcome in pairs if not mutation.is_probe)
+        self._metrics.count([outcome for one, outcome in pairs if one.expected is None or not one.is_probe])
         if self._logs_mutations:
             for mutation, outcome in pairs:
                 verdict = outcome.verdict.value
                 logger.info("a mutation was %s", verdict, extra=about_mutation(mutation, verdict=verdict))
         # Another version means that the request was answered before.
         self._applied(
-            [one for one, outcome in pairs if outcome.verdict is Verdict.APPLIED and outcome.version == one.version]
+            [
+                one
+                for one, outcome in pairs
+                if outcome.verdict is Verdict.APPLIED and outcome.version == one.entry.version
+            ]
         )
 
 

@@ -44,17 +44,22 @@ class HybridClock:
         """Return the wall clock in Unix milliseconds."""
         return self._now_ms()
 
-    def stamp(self) -> Version:
+    def stamp(self, now_ms: int | None = None) -> Version:
         """Return a version above every version that was stamped or absorbed before.
+
+        Callers that stamp many versions at once pass `now_ms`.
 
         Raises:
             ClockSkewError: the version would be too far ahead of the wall clock.
         """
-        now = self._now_ms()
-        following = max(now << _COUNTER_BITS, self._last + 1)
-        self._refuse_ahead(following >> _COUNTER_BITS, now)
+        now = self._now_ms() if now_ms is None else now_ms
+        following = self._last + 1
+        if following >> _COUNTER_BITS < now:
+            following = now << _COUNTER_BITS
+        else:
+            self._refuse_ahead(following >> _COUNTER_BITS, now)
         self._last = following
-        return Version(f"{following:016x}{self.tag}")
+        return Version(following.to_bytes(8).hex() + self.tag)
 
     def absorb(self, version: Version) -> None:
         """Stamp higher versions than this one from now on.

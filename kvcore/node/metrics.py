@@ -186,7 +186,7 @@ class WriteMetrics:
 
     def count(self, outcomes: Iterable[Outcome]) -> None:
         """Count the outcomes of mutations."""
-        for verdict, number in collections.Counter(outcome.verdict for outcome in outcomes).items():
+        for verdict, number in collections.Counter([outcome.verdict for outcome in outcomes]).items():
             self._mutations.labels(verdict.value).inc(number)
 
 

@@ -143,7 +143,7 @@ class KeyValueService:
         self._metrics = metrics
         self._reads = metrics.reads.results
         self._writes = metrics.writes
-        self._tokens = itertools.count()
+        self._new_token = map(f"{clock.tag}%x".__mod__, itertools.count()).__next__
         # Requests that wait for a version may take half of the places, so that others are served meanwhile.
         self._awaiting, self._most_awaiting = 0, max(1, settings.limits.concurrent_requests // 2)
         self._store = store.backend
@@ -442,7 +442,7 @@ class KeyValueService:
             one.seen = version
         if self.accepts:
             await self._catch_up([one for one in pending if one.write.expected in (ZERO, PRESENT)])
-        traceparent = ORIGIN.get().traceparent
+        traceparent, now_ms = ORIGIN.get().traceparent, self._clock.now_ms()
         sent: list[LeasedMutation] = []
         for one, token in zip(pending, tokens, strict=True):
             if one.result is not None:
@@ -456,7 +456,7 @@ class KeyValueService:
             try:
                 if one.seen is not None:
                     self._clock.absorb(one.seen)
-                version = self._clock.stamp()
+                version = self._clock.stamp(now_ms)
             except ClockSkewError as error:
                 one.result = error
                 continue
@@ -516,9 +516,6 @@ class KeyValueService:
         (entry,) = await self._read_path.cached([key])
         is_live = isinstance(entry, Entry) and entry.is_live(self._clock.now_ms())
         return _at_another_version(entry.version if isinstance(entry, Entry) and is_live else None)
-
-    def _new_token(self) -> str:
-        return f"{self._clock.tag}{next(self._tokens):x}"
 
     # --- restoring ----------------------------------------------------------------------------------------------------
 

@@ -247,7 +247,10 @@ def parse_many(
             f"the body has {len(items)} {name}, and at most {limits.batch_operations} are allowed: send several requests",
             problem="too-many-operations",
         )
-    check_parts(body, _PARTS.decode(body)[name], limits.max_value_bytes)
+    if len(body) <= limits.max_value_bytes:
+        check_content(body)
+    else:  # in parts, so that the event loop never waits longer than for one value
+        check_parts(body, _PARTS.decode(body)[name], limits.max_value_bytes)
     converted: dict[str, T] = {}
     for item in items:
         try:

@@ -29,9 +29,8 @@ _MANY: Final = 4096
 _LONG: Final = 309
 """The number of digits of the smallest integer that does not fit into a double."""
 _LONG_RUN: Final = b"0" * _LONG
-_DIGITS: Final = bytes(ord("0") if chr(byte).isdecimal() and byte < 128 else ord(" ") for byte in range(256))
-_FAR: Final = re.compile(rb"[eE][+-]?[0-9]{3}")
-"""Appears in every number near the limits of a double."""
+_SHAPES: Final = bytes.maketrans(b"123456789E+", b"000000000e-")
+"""Makes all digits and exponents alike, so that a plain search finds them."""
 
 
 def _float(text: str) -> float:
@@ -81,8 +80,10 @@ def check_content(body: bytes, whole: bytes = b"") -> None:
             body.decode()
         except UnicodeDecodeError as error:
             raise invalid_json(fault_in(whole or body, error)) from None
-    is_far = _FAR.search(body) is not None
-    if not is_far and body.count(b":") < 2 and not _has_long_number(body):
+    shapes = body.translate(_SHAPES)
+    is_far = shapes.find(b"e000") >= 0 or shapes.find(b"e-000") >= 0  # as in all numbers near the limits of a double
+    is_long = shapes.find(_LONG_RUN) >= 0  # also for digits in a string
+    if not (is_far or is_long) and body.count(b":") < 2:
         return  # nothing can be wrong
     try:
         encoded = _again(body, _decode_far if is_far else _decode)
@@ -90,7 +91,7 @@ def check_content(body: bytes, whole: bytes = b"") -> None:
         raise invalid_json(far_number(whole or body)) from None
     if _colons(body) != encoded.count(b":"):
         raise invalid_json(repeated_member(body))
-    if _has_long_number(encoded) and _has_large_integer(encoded):
+    if is_long and _has_large_integer(encoded):
         raise invalid_json(far_number(whole or body))
 
 
@@ -142,15 +143,10 @@ def _brackets(body: bytes) -> bytes:
 
 def _colons(body: bytes) -> int:
     """Count the colons, including escaped ones: msgspec does not escape them."""
-    if rb"\u003" not in body:
+    if body.find(b"\\") < 0:
         return body.count(b":")
     plain = body.replace(rb"\\", b"")
     return plain.count(b":") + len(_ESCAPED_COLON.findall(plain))
-
-
-def _has_long_number(body: bytes) -> bool:
-    """Return True if there may be an integer that does not fit into a double. This includes digits in strings."""
-    return len(body) >= _LONG and _LONG_RUN in body.translate(_DIGITS)
 
 
 def _has_large_integer(encoded: bytes) -> bool:

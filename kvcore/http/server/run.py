@@ -30,6 +30,8 @@ from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_
 
 __all__ = ("run_node", "run_worker")
 
+_YOUNG_OBJECTS: Final = 10_000
+"""New objects that start a garbage collection. With the default, each batch would start several that free nothing."""
 _FIRST_REQUEST_S: Final = 1.0
 """Between a connection and its first request, at the end of a node."""
 
@@ -118,6 +120,7 @@ class InstanceServer(uvicorn.Server):
         # Objects that live until the end need no collection: a full one would block all requests for some 40 ms.
         gc.collect()
         gc.freeze()
+        gc.set_threshold(_YOUNG_OBJECTS)
         if self._instance.phase == "starting":
             self._instance.phase = "ready"
         for kind, tier in health.components.items():

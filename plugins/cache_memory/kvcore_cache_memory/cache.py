@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import time
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -45,7 +44,7 @@ class _Held(msgspec.Struct, gc=False):
 
 
 class MemoryCache:
-    """The cache: see `kvcore.backends.Cache`. Each new slot frees up to two expired ones."""
+    """The cache: see `kvcore.backends.Cache`. Each write frees up to two expired slots."""
 
     abilities: ClassVar[frozenset[Ability]] = frozenset()
 
@@ -63,17 +62,17 @@ class MemoryCache:
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         now_s = self._clock_s()
         entries: list[Entry | None] = []
+        misses = 0
         for key in keys:
-            entry = None
             held = self._held.get(key)
-            if held is not None and held.ends_s > now_s:
-                entry = slots.read(held.slot)
+            if held is not None and held.ends_s > now_s and isinstance(held.slot, Entry):
                 self._held.move_to_end(key)
-            if entry is None:
-                self._misses += 1
+                entries.append(held.slot)
             else:
-                self._hits += 1
-            entries.append(entry)
+                misses += 1
+                entries.append(None)
+        self._misses += misses
+        self._hits += len(keys) - misses
         return entries
 
     async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
@@ -85,6 +84,7 @@ class MemoryCache:
             if after is not before:
                 self._put(ask.key, after, now_s, ask.lifetime_ms)
             reservations.append(reservation)
+        self._make_room(now_s, len(asked))
         return reservations
 
     async def install(self, installs: Sequence[Install]) -> None:
@@ -94,6 +94,7 @@ class MemoryCache:
             after = slots.install(before, fill.entry, fill.token)
             if after is not before:
                 self._put(fill.key, after, now_s, fill.lifetime_ms)
+        self._make_room(now_s, len(installs))
 
     async def refresh(self, refreshes: Sequence[Refresh]) -> None:
         now_s = self._clock_s()
@@ -103,6 +104,7 @@ class MemoryCache:
             # The slot may already have the same object, and needs a new lifetime.
             if after is not before or (after is not None and after is fresh.entry):
                 self._put(fresh.key, after, now_s, fresh.lifetime_ms)
+        self._make_room(now_s, len(refreshes))
 
     async def clear(self) -> None:
         self._held.clear()
@@ -140,21 +142,20 @@ class MemoryCache:
             return
         self._held[key] = _Held(slot, now_s + lifetime_ms / 1000, size_bytes)
         self._bytes += size_bytes
-        self._make_room(now_s)
 
     def _remove(self, key: str) -> None:
         held = self._held.pop(key, None)
         if held is not None:
             self._bytes -= held.size_bytes
 
-    def _make_room(self, now_s: float) -> None:
-        """Evict slots until the limits are met, and free up to two expired ones."""
-        spared = 2
-        while True:
+    def _make_room(self, now_s: float, writes: int) -> None:
+        """Evict slots until the limits are met, and free some expired ones."""
+        spared = 2 * writes
+        while self._held:
             key, oldest = next(iter(self._held.items()))
             crowded = len(self._held) > self._max_keys or self._bytes > self._max_bytes
             ended = oldest.ends_s <= now_s
-            if not crowded and not (ended and spared):
+            if not crowded and not (ended and spared > 0):
                 return
             self._remove(key)
             if ended:
@@ -164,10 +165,11 @@ class MemoryCache:
 
 
 def _size_bytes(key: str, slot: Entry | slots.Lease) -> int:
+    # For texts and bytes, `sys.getsizeof` returns the same, and takes four times as long.
     if isinstance(slot, slots.Lease):
-        return _SLOT_BYTES + sys.getsizeof(key) + sys.getsizeof(slot.token)
-    size = _SLOT_BYTES + sys.getsizeof(key) + sys.getsizeof(slot.version) + sys.getsizeof(slot.media_type)
-    return size if slot.value is None else size + sys.getsizeof(slot.value)
+        return _SLOT_BYTES + key.__sizeof__() + slot.token.__sizeof__()
+    size = _SLOT_BYTES + key.__sizeof__() + slot.version.__sizeof__() + slot.media_type.__sizeof__()
+    return size if slot.value is None else size + slot.value.__sizeof__()
 
 
 @asynccontextmanager
