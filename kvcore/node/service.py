@@ -222,7 +222,7 @@ class KeyValueService:
         from_store: bool = False,
         take: Take | None = None,
     ) -> AsyncIterator[Mapping[str, Found | KvcoreError]]:
-        """Yield the results of `read` by key as soon as they are known, so that cached keys do not wait for the store."""
+        """Yield the result of `read` for each key once, as soon as it is known, so that cached keys do not wait for the store."""
         if invalid := self.bounds.invalid_keys(keys):
             yield invalid
             keys = [key for key in keys if key not in invalid]
@@ -268,7 +268,8 @@ class KeyValueService:
                 rest[key] = "bypass"
                 reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
         self._absorb(versions)
-        return found, rest
+        # A key that is asked twice can be in two calls to the cache, with different results.
+        return found, {key: use for key, use in rest.items() if key not in found} if rest else rest
 
     def _found(
         self, entries: Mapping[str, Entry | KvcoreError], uses: Mapping[str, CacheUse]

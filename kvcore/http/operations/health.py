@@ -23,7 +23,7 @@ from kvcore.wire.kv import NoQuery
 
 __all__ = ("health_handlers", "stats_handlers")
 
-_RETRY: Final = (b"retry-after", b"1")
+_RETRY: Final = b"retry-after: 1\r\n"
 _EXPOSITIONS_PER_S: Final = 10.0
 _EXPOSITIONS_AT_ONCE: Final = 20
 
@@ -57,9 +57,9 @@ def health_handlers(instance: Instance) -> list[HTTPRouteHandler]:
         """
         read_query(request.scope["query_string"], NoQuery)
         if instance.phase != "ready":
-            return problem("draining", f"this process is {instance.phase}", [_RETRY, NO_STORE], outcome="not-applied")
+            return problem("draining", f"this process is {instance.phase}", _RETRY + NO_STORE, outcome="not-applied")
         if fault := await instance.store_fault():
-            return problem("unavailable", fault, [_RETRY, NO_STORE], outcome="not-applied")
+            return problem("unavailable", fault, _RETRY + NO_STORE, outcome="not-applied")
         return json_answer(Ready(), NO_STORE)
 
     return [health, live, ready, _metrics_handler(instance.metrics.registry)]

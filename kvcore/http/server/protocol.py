@@ -176,6 +176,14 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             # A client that expects 100 may send its body after another answer, or not: the next request cannot be found.
             self.cycle.keep_alive = False
 
+    def _hand_over_upload(self) -> None:
+        """Give a plain request whose body is late to the application, which can count or refuse it without the body."""
+        if type(self.cycle) is PlainRequest and self._arriving == "body":
+            plain = self._unanswered.pop()
+            self._begin_asgi()
+            self.cycle.keep_alive = plain.keep_alive
+            super().on_body(plain.body)
+
     def _check_fields(self) -> None:
         """Refuse a request if a proxy could see the end of its body elsewhere. Ignore `Expect` before HTTP/1.1."""
         is_current = self.parser.get_http_version() == "1.1"
@@ -320,6 +328,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
     def shutdown(self) -> None:
         """Close after the answers to the requests that are here. uvicorn calls this when the server stops."""
+        self._hand_over_upload()
         if self._unanswered:
             self._unanswered[-1].keep_alive = False
         else:
@@ -349,6 +358,11 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.transport.close()  # there is no place to wait for the client
 
     # --- limits -------------------------------------------------------------------------------------------------------
+
+    def check(self, now: float) -> None:
+        """End the connection if the client has kept the node waiting for too long."""
+        self._hand_over_upload()
+        super().check(now)
 
     def _limit_received(self, size: int) -> None:
         """Refuse a head without end, and what there is no room for."""

@@ -16,12 +16,12 @@ from kvcore.node.runtime import Node, open_node
 from tests.unit.core.fakes import loop_ms
 from tests.unit.core.given_plugins import fake_plugins
 
-__all__ = ("serving",)
+__all__ = ("application", "serving")
 
 
 @asynccontextmanager
-async def serving(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
-    """Give a node on the memory profile, or on the fakes of a plugin, and a client. `limits__page_bytes` sets `limits.page_bytes`."""
+async def application(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, Any]]:
+    """Yield a node on the memory profile, or on the fakes of a plugin, and its app. `limits__page_bytes` sets `limits.page_bytes`."""
     given = {name.replace("__", "."): value for name, value in settings.items()}
     if plugin is None:
         plugins, clock = load_plugins(), None
@@ -30,6 +30,14 @@ async def serving(plugin: object | None = None, **settings: str) -> AsyncIterato
         plugins, clock = fake_plugins(plugin), HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
         flags = {"cache.backend": "fake", "queue.backend": "none", "store.backend": "fake"}
     async with open_node(resolve(plugins, environment={}, flags=flags | given), plugins, clock=clock) as node:
-        app: Any = build_app(node, plugins)  # httpx and Litestar type applications differently
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
-            yield node, client
+        yield node, build_app(node, plugins)
+
+
+@asynccontextmanager
+async def serving(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
+    """Yield such a node, and a client of its application."""
+    async with (
+        application(plugin, **settings) as (node, app),
+        httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client,
+    ):
+        yield node, client
