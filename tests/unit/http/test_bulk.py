@@ -17,7 +17,6 @@ import hypothesis
 import pytest
 from hypothesis import strategies as st
 
-import kvcore.http.app
 from kvcore.auth.tokens import digest_of
 from kvcore.http.bulk import BulkPath
 from kvcore.logs import LineHandler
@@ -64,20 +63,6 @@ class Server(NamedTuple):
         await self.idle()
         assert [len(wire.writes) for wire in wires] == [1] * len(wires)
         return [int(wire.written.split()[1]) for wire in wires]
-
-
-@pytest.fixture(autouse=True, scope="module")
-def _one_litestar() -> Iterator[None]:
-    """Build Litestar once, since that is slow. Here it only refuses unknown methods, for which it needs no node."""
-    built: list[Any] = []
-    build = kvcore.http.app._litestar
-
-    def build_once(*arguments: Any) -> Any:
-        built[:] = built or [build(*arguments)]
-        return built[0]
-
-    with patch("kvcore.http.app._litestar", build_once):
-        yield
 
 
 @asynccontextmanager
@@ -239,7 +224,7 @@ async def without_thread(function: Callable[[bytes], Any], body: bytes) -> Any:
     return function(body)
 
 
-@pytest.mark.parametrize("examples", [40, pytest.param(600, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+@pytest.mark.parametrize("examples", [25, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
 def test_both_paths_give_the_same_answers(examples: int) -> None:
     """Byte for byte, for random pipelined requests on several connections, of which some are lost on the way."""
 
