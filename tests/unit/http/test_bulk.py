@@ -32,7 +32,7 @@ from tests.unit.http.wire import CLOSE, Stage, Wire
 TOKENS = json.dumps(
     [
         {"name": name, "sha256": digest_of(name).hex(), "scopes": scopes, "prefixes": [prefix]}
-        for name, scopes, prefix in (("all", ["read", "write"], ""), ("read", ["read"], ""), ("a", ["write"], "a"))
+        for name, scopes, prefix in (("all", ["read", "write"], ""), ("read", ["read"], ""), ("a", ["read", "write"], "a"))
     ]
 )
 OLD = version_at(EPOCH_MS - 5000)
@@ -297,9 +297,13 @@ async def test_requests_that_arrive_together_need_one_task() -> None:
 async def test_each_request_needs_its_own_token() -> None:
     """A valid token does not let in the requests that arrive with it."""
     async with serving(auth__tokens=TOKENS) as server:
-        sent = [("b", "all"), ("b", "wrong"), ("b", "read"), ("a", "a"), ("b", "a")]
-        puts = [request(f"PUT /kv/{key}", b"1", (HOST, f"Authorization: Bearer {token}")) for key, token in sent]
-        assert await server.statuses(*puts) == [200, 401, 403, 200, 403]
+        sent = [("b", "all"), ("b", "wrong"), ("b", "read"), ("a+", "a"), ("b", "a")]
+        heads = [(key, (HOST, f"Authorization: Bearer {token}")) for key, token in sent]
+        puts = [request(f"PUT /kv/{key}", b"1", fields) for key, fields in heads]
+        puts += [request("PUT /kv", b'{"data":{"key":"%s","value":1}}' % key.encode(), fields) for key, fields in heads]
+        assert await server.statuses(*puts) == [200, 401, 403, 200, 403] * 2
+        gets = [request(f"GET /kv/{key}", None, fields) for key, fields in heads]
+        assert await server.statuses(*gets) == [200, 401, 200, 200, 403]
 
 
 @pytest.mark.parametrize(
@@ -357,7 +361,8 @@ async def test_a_bad_entry_harms_no_other_request() -> None:
 async def test_a_late_body_is_left_to_the_handlers() -> None:
     """They refuse the request without waiting for the rest, or write all of it."""
     async with serving(auth__tokens=TOKENS) as server:
-        protocol, _ = server.stage.connect(request("PUT /kv/a", b"123")[:-1])
+        protocol, _ = server.stage.connect(request("GET /kv/a") + request("PUT /kv/a", b"123")[:-1])
+        await server.idle()
         (refused,) = server.send(request("PUT /kv/a", b"123", (HOST,))[:-1])
         server.stage.wait()
         protocol.data_received(b"3")
