@@ -344,7 +344,7 @@ class LogSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     level: Annotated[Literal["debug", "info", "warning", "error"], Meta(description="Lowest level to log.")] = "info"
     requests: Annotated[
         bool,
-        Meta(description="Log a line for each request and each write. A line costs more than a request."),
+        Meta(description="Log a line for each request and each write. This takes more CPU time than serving them."),
     ] = False
     keys: Annotated[
         Literal["hashed", "plain"],

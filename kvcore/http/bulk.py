@@ -24,10 +24,10 @@ from kvcore.http.operations.kv import found_answer, written_answer
 from kvcore.http.operations.large_bodies import LARGE_ANSWER_BYTES, LONG_BODY_BYTES, LargeAnswers
 from kvcore.http.problems import problem_of
 from kvcore.http.reading.headers import OPTION_FIELDS, read_media_type
-from kvcore.http.reading.requests import check_json, parse_put, path_text, query_text, read_query
+from kvcore.http.reading.requests import check_json, parse_put, percent_decoded, query_text, read_query
 from kvcore.model import JSON, Ack
 from kvcore.node.batching import let_grow
-from kvcore.node.service import Found, KeyValueService, Write
+from kvcore.node.service import Found, KeyValueService, Write, Written
 from kvcore.tracing import NO_ORIGIN, ORIGIN, Origin, traceparent_in
 from kvcore.wire.kv import RawPutQuery, WriteQuery
 
@@ -35,6 +35,8 @@ __all__ = ("BulkPath", "PlainRequest")
 
 _ENOUGH: Final = 256
 """A group of this size does not wait for more requests."""
+_ANSWERS_AT_ONCE: Final = 64
+"""Limits the memory of answers that are built and not yet written."""
 _UNUSUAL: Final = OPTION_FIELDS | {b"expect", b"transfer-encoding"}
 _TARGETS: Final = {
     b"GET": re.compile(rb"/kv(?:(/)|\?key=)([!-%'->@-~]*)()").fullmatch,
@@ -43,7 +45,7 @@ _TARGETS: Final = {
 """They find the slash of `/kv/{key}`, the key in ASCII, and the query. A read with more parameters does not match."""
 
 
-class Client(Protocol):
+class AnsweringConnection(Protocol):
     """The connection of a request."""
 
     client: tuple[str, int] | None
@@ -59,7 +61,7 @@ _Kind = tuple[bytes, bytes, bytes, bytes | None, bytes | None, bytes]
 class PlainRequest(msgspec.Struct, eq=False):
     """A request for the bulk path. `key` is set when it has been decoded. The flags are those of uvicorn's requests."""
 
-    connection: Client
+    connection: AnsweringConnection
     kind: _Kind
     fields: dict[bytes, bytes]
     raw_key: bytes
@@ -99,7 +101,12 @@ class BulkPath:
         self._collecting: dict[_Kind, list[PlainRequest]] = {}
 
     def recognise(
-        self, connection: Client, method: bytes, target: bytes, headers: list[tuple[bytes, bytes]], keep_alive: bool
+        self,
+        connection: AnsweringConnection,
+        method: bytes,
+        target: bytes,
+        headers: list[tuple[bytes, bytes]],
+        keep_alive: bool,
     ) -> PlainRequest | None:
         """Return the plain request that has this HTTP/1.1 head. None: a handler must serve it."""
         found = _TARGETS[method](target) if method in _TARGETS else None
@@ -141,7 +148,7 @@ class BulkPath:
         return task
 
     async def _serve(self, kind: _Kind) -> None:
-        ORIGIN.set(NO_ORIGIN)  # the task has the context of the request that was answered before
+        ORIGIN.set(NO_ORIGIN)  # do not inherit the id of the previous request
         requests = self._collecting[kind]
         group = _Group(self, kind)
         try:
@@ -206,7 +213,7 @@ class _Group:
     # --- reads --------------------------------------------------------------------------------------------------------
 
     async def _read(self, requests: list[PlainRequest], grant: Grant) -> None:
-        decode = path_text if self._is_raw else query_text
+        decode = percent_decoded if self._is_raw else query_text
         for request in requests:
             try:
                 request.key = decode(request.raw_key)
@@ -226,7 +233,8 @@ class _Group:
                     sending.append(self._path.start(self._send_large(request, found, size)))
                 else:
                     small.append((request, found))
-            self._send_found(small)
+            for start in range(0, len(small), _ANSWERS_AT_ONCE):
+                self._send_found(small[start : start + _ANSWERS_AT_ONCE])
         for task in sending:
             await task
 
@@ -249,8 +257,14 @@ class _Group:
 
     async def _write(self, requests: list[PlainRequest], grant: Grant) -> None:
         writes, ack = self._raw_writes(requests, grant) if self._is_raw else self._json_writes(requests, grant)
-        results = await self._path.service.write(writes, ack=ack, caller=grant.name)
-        self._send(list(zip(_unanswered(requests), map(written_answer, writes, results), strict=True)))
+        requests = _unanswered(requests)
+
+        def early(position: int, written: Written) -> None:
+            self._send([(requests[position], written_answer(writes[position], written))])
+
+        results = await self._path.service.write(writes, ack=ack, caller=grant.name, early=early)
+        answers = zip(requests, map(written_answer, writes, results), strict=True)
+        self._send([(request, answer) for request, answer in answers if not request.response_started])
 
     def _json_writes(self, requests: list[PlainRequest], grant: Grant) -> tuple[list[Write], Ack | None]:
         query = read_query(self._query, WriteQuery)
@@ -272,7 +286,7 @@ class _Group:
         writes = []
         for request in requests:
             try:
-                key = request.key = path_text(request.raw_key)
+                key = request.key = percent_decoded(request.raw_key)
                 grant.check("write", key)
                 if media_type == JSON:
                     check_json(request.body)
@@ -303,11 +317,11 @@ class _Group:
             end = b"\r\n\r\n" if request.keep_alive else b"\r\nconnection: close\r\n\r\n"
             parts = (STATUS_LINES[answer.status], answer.fields, common, request.id, end, answer.body)
             encoded.append((request, b"".join(parts)))
-        # System calls in a row are cheaper: the peer does not fall asleep between them.
+        # Writing the answers in a row wakes a proxy less often, which saves CPU time.
         for request, data in encoded:
             request.response_started = True
+            middleware.in_progress -= 1
             request.connection.send_answer(request, data)
-        middleware.in_progress -= len(answers)
         now_s = time.perf_counter()
         for request, answer in answers:
             middleware.durations(self._operation, answer.status).observe(now_s - request.began_s)

@@ -172,7 +172,7 @@ class WriteReport:
     def add(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome]) -> None:
         """Report mutations with their outcomes."""
         pairs = list(zip(mutations, outcomes, strict=True))
-        self._metrics.count([outcome for one, outcome in pairs if one.expected is None or not one.is_probe])
+        self._metrics.count([outcome for one, outcome in pairs if not one.is_probe])
         if self._logs_mutations:
             for mutation, outcome in pairs:
                 verdict = outcome.verdict.value

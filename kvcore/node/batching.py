@@ -15,6 +15,8 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence, Sized
 from typing import Any, Final, Generic, TypeVar
 
+import msgspec
+
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
 from kvcore.tracing import ORIGIN, joined
 
@@ -45,23 +47,23 @@ async def let_grow(batch: Sized, enough: int) -> None:
 class _Caller:
     """One call of a batcher: the results so far, and one future for all of them."""
 
-    __slots__ = ("_checked", "_take", "future", "missing", "origin", "results")
+    __slots__ = ("_check", "_checked", "future", "missing", "origin", "results")
 
     def __init__(self, count: int, take: Callable[[Any], None] | None) -> None:
         self.future: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
         self.results = [_PENDING] * count
         self.missing = count
         self.origin = ORIGIN.get()
-        self._take = take
+        self._check = take
         self._checked = 0
 
     def advance(self) -> None:
         """Pass new results to `take`, in order. Wake the caller if it has all results, or wants no more."""
         results, refusal = self.results, None
-        while self._take is not None and self._checked < len(results) and results[self._checked] is not _PENDING:
+        while self._check is not None and self._checked < len(results) and results[self._checked] is not _PENDING:
             try:
                 if not isinstance(results[self._checked], KvcoreError):
-                    self._take(results[self._checked])
+                    self._check(results[self._checked])
             except KvcoreError as error:
                 results[self._checked] = refusal = error
             self._checked += 1
@@ -79,8 +81,13 @@ class _Caller:
             self.results = self.results.copy()  # late results must not change what the caller got
 
 
-_Waiting = tuple[Any, int, _Caller, int]
-"""An item, its bytes, its caller, and its position among the items of that caller."""
+class _Waiting(msgspec.Struct, gc=False):
+    """An item, its bytes, its caller, and its position among the items of that caller."""
+
+    item: Any
+    weight: int
+    caller: _Caller
+    position: int
 
 
 class Batcher(Generic[Item, Result]):
@@ -161,13 +168,13 @@ class Batcher(Generic[Item, Result]):
 
     def _add(self, items: Sequence[Item], caller: _Caller) -> None:
         weights = list(map(self._weigh, items))
-        added = list(zip(items, weights, itertools.repeat(caller), itertools.count()))
+        added = list(map(_Waiting, items, weights, itertools.repeat(caller), itertools.count()))
         self._bytes += sum(weights)
         refused: list[_Waiting] = []
         while added and (
-            len(self._waiting) + len(added) > self._bound or self._bytes - added[-1][1] >= self._bound_bytes
+            len(self._waiting) + len(added) > self._bound or self._bytes - added[-1].weight >= self._bound_bytes
         ):
-            self._bytes -= added[-1][1]
+            self._bytes -= added[-1].weight
             refused.append(added.pop())
         if refused:
             _fail(refused, OverloadedError(f"too many requests wait for {self._name}: try again"))
@@ -191,8 +198,8 @@ class Batcher(Generic[Item, Result]):
         count, weight = len(self._waiting), self._bytes
         if count > self._batch or weight > self._batch_bytes:
             count = self._count_fitting()
-            weight = sum(waiting[1] for waiting in self._waiting[:count])
-        taken = [waiting for waiting in self._waiting[:count] if not waiting[2].future.done()]
+            weight = sum(waiting.weight for waiting in self._waiting[:count])
+        taken = [waiting for waiting in self._waiting[:count] if not waiting.caller.future.done()]
         del self._waiting[:count]
         self._bytes -= weight
         return taken
@@ -200,10 +207,10 @@ class Batcher(Generic[Item, Result]):
     def _count_fitting(self) -> int:
         different: set[Any] = set()
         total = 0
-        for count, (item, weight, _, _) in enumerate(self._waiting):
-            identity = item if self._joined else count
-            if identity not in different:
-                total += weight
+        for count, waiting in enumerate(self._waiting):
+            identity = waiting.item if self._joined else count
+            if identity not in different and not waiting.caller.future.done():
+                total += waiting.weight
                 if len(different) == self._batch or (different and total > self._batch_bytes):
                     return count
                 different.add(identity)
@@ -211,7 +218,8 @@ class Batcher(Generic[Item, Result]):
 
     async def _run(self) -> None:
         """Make a bulk call. If one or two items trigger a bug in the backend, find them and serve the others."""
-        await let_grow(self._waiting, self._batch)
+        if self._bytes <= self._batch_bytes:
+            await let_grow(self._waiting, self._batch)
         taken = self._take()
         self._is_collecting = False
         self._arrange()
@@ -236,10 +244,10 @@ class Batcher(Generic[Item, Result]):
             return taken[: len(taken) // 2], taken[len(taken) // 2 :]
         items = self._items(taken)
         first = set(items[: len(items) // 2])
-        return [one for one in taken if one[0] in first], [one for one in taken if one[0] not in first]
+        return [one for one in taken if one.item in first], [one for one in taken if one.item not in first]
 
     def _items(self, taken: list[_Waiting]) -> list[Item]:
-        items = [waiting[0] for waiting in taken]
+        items = [waiting.item for waiting in taken]
         return list(dict.fromkeys(items)) if self._joined else items
 
     async def _try(self, taken: list[_Waiting]) -> BackendError | None:
@@ -248,7 +256,7 @@ class Batcher(Generic[Item, Result]):
         if self._observe is not None:
             self._observe(len(items))
         if self._traced:
-            ORIGIN.set(joined(caller.origin for _, _, caller, _ in taken))
+            ORIGIN.set(joined(waiting.caller.origin for waiting in taken))
         try:
             results = await self._call(items)
             if not 0 < len(results) <= len(items):
@@ -271,21 +279,22 @@ class Batcher(Generic[Item, Result]):
         """Return what has a result, and the result of each. The rest waits again, in front."""
         if self._joined:
             by_item = dict(zip(items, results, strict=False))
-            rest = [waiting for waiting in taken if waiting[0] not in by_item]
-            taken = [waiting for waiting in taken if waiting[0] in by_item]
-            results = [by_item[waiting[0]] for waiting in taken]
+            rest = [waiting for waiting in taken if waiting.item not in by_item]
+            taken = [waiting for waiting in taken if waiting.item in by_item]
+            results = [by_item[waiting.item] for waiting in taken]
         else:
             taken, rest = taken[: len(results)], taken[len(results) :]
         self._waiting[:0] = rest
-        self._bytes += sum(waiting[1] for waiting in rest)
+        self._bytes += sum(waiting.weight for waiting in rest)
         return taken, results
 
 
 def _record(taken: list[_Waiting], results: Sequence[Any]) -> list[_Caller]:
     """Give each result to its caller. Return the callers."""
     callers: dict[_Caller, None] = {}
-    for (_, _, caller, position), result in zip(taken, results, strict=True):
-        caller.results[position] = result
+    for waiting, result in zip(taken, results, strict=True):
+        caller = waiting.caller
+        caller.results[waiting.position] = result
         caller.missing -= 1
         callers[caller] = None
     return list(callers)

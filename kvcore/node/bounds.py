@@ -49,7 +49,7 @@ class Bounds:
 
     def invalid_keys(self, keys: Sequence[str]) -> dict[str, RequestError]:
         """Return the keys that `check_key` refuses, with their errors."""
-        text = "".join(keys)
+        text = "".join(keys)  # the rules of `check_key`, for all keys at once
         if (
             text.isascii()
             and "\0" not in text

@@ -111,10 +111,14 @@ class Restored(msgspec.Struct, frozen=True, gc=False):
     what: Literal["restored", "newer", "expired"]
 
 
+Early = Callable[[int, Written], None]
+
+
 class _Pending(msgspec.Struct, gc=False):
     """A write that is under way. `seen`: the version in the cache before this try. `overtaken`: a try was superseded."""
 
     write: Write
+    position: int
     result: Written | KvcoreError | None = None
     seen: Version | None = None
     overtaken: bool = False
@@ -236,9 +240,14 @@ class KeyValueService:
         if not rest:
             return
         until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
-        async for entries in self._read_path.filled([key for key in rest if rest[key] == "miss"], until_s, take):
-            yield self._found(entries | await self._awaited(entries, min_version, wait_s), rest)
-        if entries := await self._read_path.stored([key for key in rest if rest[key] != "miss"], until_s, take):
+        entries: dict[str, Entry | KvcoreError] = {}
+        async for filled in self._read_path.filled([key for key in rest if rest[key] == "miss"], until_s, take):
+            if min_version == ZERO:
+                yield self._found(filled, rest)
+            else:
+                entries |= filled  # all keys wait for the version together
+        entries |= await self._read_path.stored([key for key in rest if rest[key] != "miss"], until_s, take)
+        if entries:
             yield self._found(entries | await self._awaited(entries, min_version, wait_s), rest)
 
     async def _read_cache(
@@ -374,17 +383,18 @@ class KeyValueService:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def write(
-        self, writes: Iterable[Write], *, ack: Ack | None = None, caller: str = ""
+        self, writes: Iterable[Write], *, ack: Ack | None = None, caller: str = "", early: Early | None = None
     ) -> list[Written | KvcoreError]:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
         `ack` is the least that a result may mean; None: `default_ack`. A conditional write is always stored. `caller`
-        separates the idempotency keys of different callers.
+        separates the idempotency keys of different callers. If some writes must be sent again, `early` first gets the position
+        and the result of each write that has succeeded.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was changed),
         `UnavailableError` (`outcome` says whether the write may have happened).
         """
-        pending = list(map(_Pending, writes))
+        pending = list(map(_Pending, writes, itertools.count()))
         accepts = self.accepts and (ack or self.default_ack) == "accepted"
         accepted: list[_Pending] = []
         awaited: list[_Pending] = []
@@ -396,9 +406,11 @@ class KeyValueService:
             else:
                 (accepted if accepts and one.write.expected is None else awaited).append(one)
         if accepted and awaited:
-            await asyncio.gather(self._write(accepted, caller, accept=True), self._write(awaited, caller, accept=False))
+            await asyncio.gather(
+                self._write(accepted, caller, early, accept=True), self._write(awaited, caller, early, accept=False)
+            )
         else:
-            await self._write(accepted or awaited, caller, accept=bool(accepted))
+            await self._write(accepted or awaited, caller, early, accept=bool(accepted))
         return [one.result if isinstance(one.result, Written) else _failure(one.write, one.result) for one in pending]
 
     def _check(self, write: Write) -> None:
@@ -415,7 +427,7 @@ class KeyValueService:
                     f"{type(self._store).__name__} does not remember requests: leave out Idempotency-Key"
                 )
 
-    async def _write(self, rest: list[_Pending], caller: str, *, accept: bool) -> None:
+    async def _write(self, rest: list[_Pending], caller: str, early: Early | None, *, accept: bool) -> None:
         """Send writes until each has a result or the deadline has passed."""
         loop = asyncio.get_running_loop()
         until_s, pause_s = loop.time() + self._settings.limits.write_deadline_s, _FIRST_POLL_S
@@ -429,14 +441,17 @@ class KeyValueService:
                     one.result = self._decided(one, leased.mutation, outcome)
                 else:
                     one.result = outcome or Written(leased.mutation.entry.version, stored=False)
-            rest = [one for one in rest if one.result is None]
+            tried, rest = rest, [one for one in rest if one.result is None]
             if rest:
+                for one in tried:
+                    if early is not None and isinstance(one.result, Written):
+                        early(one.position, one.result)
                 self._writes.retries.inc(len(rest))
                 await asyncio.sleep(pause_s)  # other writers need time to finish
                 pause_s = min(2 * pause_s, _LONGEST_POLL_S)
 
     async def _stamped(self, pending: list[_Pending], caller: str, began_ms: int) -> list[LeasedMutation]:
-        """Reserve the keys in the cache, and return the mutations to send. Other writes get their error as the result."""
+        """Reserve the keys in the cache, and return the mutations to send. Writes that cannot be sent get an error."""
         tokens = [self._new_token() for _ in pending]
         versions = await self._write_path.reserve([one.write.key for one in pending], tokens)
         for one, version in zip(pending, versions, strict=True):
@@ -452,6 +467,7 @@ class KeyValueService:
             if _is_past(one.seen, condition):
                 if not write.idempotency_key:
                     one.result = await self._condition_failed(write.key)
+                    now_ms = self._clock.now_ms()
                     continue
                 condition = NEVER  # the key may be past it by this very request: only the store remembers
             try:
@@ -491,7 +507,7 @@ class KeyValueService:
         if outcome.verdict is Verdict.APPLIED:
             return Written(outcome.version if mutation.request_id else mutation.entry.version, stored=True)
         if not self._must_repeat(mutation, outcome, one.seen, overtaken=one.overtaken):
-            return _not_applied(mutation, outcome, one.write.expected)
+            return _final_result(mutation, outcome, one.write.expected)
         try:
             self._clock.absorb(outcome.version)
         except ClockSkewError as error:
@@ -604,7 +620,7 @@ def _request_id(write: Write, caller: str) -> bytes:
     return hashlib.sha256(msgspec.msgpack.encode(parts)).digest()
 
 
-def _not_applied(mutation: Mutation, outcome: Outcome, expected: Version | None) -> Written | KvcoreError:
+def _final_result(mutation: Mutation, outcome: Outcome, expected: Version | None) -> Written | KvcoreError:
     if outcome.verdict is Verdict.CONFLICT:
         # A store that lags behind the cache may have the expected version: it is not the one to go on with.
         is_known = outcome.exists and outcome.version != expected

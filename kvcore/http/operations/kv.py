@@ -5,6 +5,7 @@ The second form reads the key from the undecoded path. Routers do not distinguis
 
 from __future__ import annotations
 
+import re
 import time
 from typing import Final, Literal
 
@@ -60,7 +61,7 @@ _CACHE_STATUS: Final = {
 }
 _SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
 """Keeps a browser from running a script that somebody stored as a value."""
-_CONTROLS: Final = bytes([*range(9), *range(10, 32), 127])
+_CONTROL: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _PUT: Final = {200: WrittenAnswer, 201: WrittenAnswer, 202: WrittenAnswer}
 _DELETED: Final = {200: WrittenAnswer, 202: WrittenAnswer}
 
@@ -211,6 +212,8 @@ def found_answer(found: Found, is_raw: bool, now_s: int, is_known: bool = False)
     entry, fields = found.entry, _CACHE_STATUS[found.cache]
     if entry is None or entry.value is None:
         return problem("key-not-found", KEY_NOT_FOUND, fields)
+    if not entry.version.isalnum() or (is_raw and _CONTROL.search(entry.media_type)):
+        raise ValueError("the entry has a damaged version or media type")  # a line break would add header fields
     written_s = version_ms(entry.version) // 1000
     modified = http_date(min(written_s, now_s))  # the clock of another node can be ahead
     fields += b'etag: "%s"\r\nlast-modified: %s\r\n' % (entry.version.encode(), modified)
@@ -219,9 +222,7 @@ def found_answer(found: Found, is_raw: bool, now_s: int, is_known: bool = False)
     if is_known:
         return Answer(304, fields)
     if is_raw:
-        # Another program may have written to the store, and a line break would end the field.
-        media_type = entry.media_type.encode().translate(None, _CONTROLS)
-        return answer_with(entry.value, media_type, fields + _SANDBOX)
+        return answer_with(entry.value, entry.media_type.encode(), fields + _SANDBOX)
     if entry.media_type != JSON:
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it as /kv/{{key}}"
         return problem("not-json", detail, fields)

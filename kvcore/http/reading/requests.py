@@ -29,7 +29,7 @@ __all__ = (
     "parse_json",
     "parse_many",
     "parse_put",
-    "path_text",
+    "percent_decoded",
     "query_text",
     "read_body",
     "read_query",
@@ -123,15 +123,15 @@ def read_rest(raw_path: bytes, prefix: bytes) -> str:
     """
     if not raw_path.startswith(prefix):
         raise InvalidRequestError(f"do not percent-encode {prefix.decode()} in the path", problem="no-such-resource")
-    return path_text(raw_path[len(prefix) :])
+    return percent_decoded(raw_path[len(prefix) :])
 
 
 def query_text(raw: bytes) -> str:
-    """Decode a name or a value of a query, like `path_text`. A plus is a space."""
-    return path_text(raw.replace(b"+", b" "), "query")
+    """Decode a name or a value of a query, like `percent_decoded`. A plus is a space."""
+    return percent_decoded(raw.replace(b"+", b" "), "query")
 
 
-def path_text(raw: bytes, where: str = "path") -> str:
+def percent_decoded(raw: bytes, where: str = "path") -> str:
     """Decode percent-encoded UTF-8.
 
     Raises:

@@ -177,7 +177,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.cycle.keep_alive = False
 
     def _hand_over_upload(self) -> None:
-        """Give a plain request whose body is late to the application, which can count or refuse it without the body."""
+        """Give a plain request whose body is incomplete to the application, which can count or refuse it at once."""
         if type(self.cycle) is PlainRequest and self._arriving == "body":
             plain = self._unanswered.pop()
             self._begin_asgi()

@@ -64,13 +64,14 @@ class MemoryCache:
         entries: list[Entry | None] = []
         misses = 0
         for key in keys:
+            entry = None
             held = self._held.get(key)
-            if held is not None and held.ends_s > now_s and isinstance(held.slot, Entry):
+            if held is not None and held.ends_s > now_s:
+                entry = slots.read(held.slot)
                 self._held.move_to_end(key)
-                entries.append(held.slot)
-            else:
+            if entry is None:
                 misses += 1
-                entries.append(None)
+            entries.append(entry)
         self._misses += misses
         self._hits += len(keys) - misses
         return entries

@@ -19,12 +19,14 @@ from hypothesis import strategies as st
 
 from kvcore.auth.tokens import digest_of
 from kvcore.http.bulk import BulkPath
+from kvcore.http.server.protocol import HttpProtocol
+from kvcore.http.server.run import NodeServer
 from kvcore.logs import LineHandler
-from kvcore.model import Entry, version_at
+from kvcore.model import Entry, Version, version_at
 from kvcore.node.runtime import Node
 from kvcore.slots import Lease
-from tests.unit.core.fakes import EPOCH_MS, FakeCache, FakeStore
-from tests.unit.core.given_plugins import FakePlugin
+from tests.unit.core.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms
+from tests.unit.core.given_plugins import FakePlugin, fake_plugins
 from tests.unit.core.virtual_time import VirtualTimeLoop
 from tests.unit.http.nodes import application
 from tests.unit.http.wire import CLOSE, Stage, Wire
@@ -32,7 +34,11 @@ from tests.unit.http.wire import CLOSE, Stage, Wire
 TOKENS = json.dumps(
     [
         {"name": name, "sha256": digest_of(name).hex(), "scopes": scopes, "prefixes": [prefix]}
-        for name, scopes, prefix in (("all", ["read", "write"], ""), ("read", ["read"], ""), ("a", ["read", "write"], "a"))
+        for name, scopes, prefix in (
+            ("all", ["read", "write"], ""),
+            ("read", ["read"], ""),
+            ("a", ["read", "write"], "a"),
+        )
     ]
 )
 OLD = version_at(EPOCH_MS - 5000)
@@ -199,6 +205,8 @@ async def played(scripts: list[Script], settings: dict[str, str], *, store_fails
             size = min(len(sent) // script.parts + 1, 100_000)
             for start in range(0, len(sent), size):
                 protocol.data_received(sent[start : start + size])
+                if script.parts % 3 == 0:
+                    protocol.check(server.stage.clock.now_s)  # gives an incomplete upload to the handlers
             if script.end == "eof":
                 protocol.eof_received()
             elif script.end == "lost":
@@ -228,7 +236,7 @@ async def without_thread(function: Callable[[bytes], Any], body: bytes) -> Any:
 def test_both_paths_give_the_same_answers(examples: int) -> None:
     """Byte for byte, for random pipelined requests on several connections, of which some are lost on the way."""
 
-    @hypothesis.settings(max_examples=examples)
+    @hypothesis.settings(max_examples=examples, phases=[hypothesis.Phase.generate])  # shrinking would take minutes
     @hypothesis.given(st.lists(SCRIPTS, min_size=4, max_size=8), st.sampled_from(SETTINGS), mostly(False, [True]))
     def compare(scripts: list[Script], settings: dict[str, str], store_fails: bool) -> None:
         seen = []
@@ -311,7 +319,7 @@ async def test_each_request_needs_its_own_token() -> None:
 )
 async def test_limits_count_each_request_of_a_group(limit: str, status: int) -> None:
     """Only those beyond the limit are refused."""
-    settings = {f"limits__{limit.replace('burst', 'rate_per_s')}": "0.001", f"limits__{limit}": "3"}
+    settings: dict[str, Any] = {f"limits__{limit.replace('burst', 'rate_per_s')}": "0.001", f"limits__{limit}": "3"}
     async with serving(auth__tokens=TOKENS, **settings) as server:
         assert Counter(await server.statuses(*[request("GET /kv/a")] * 5)) == {404: 3, status: 2}
 
@@ -353,9 +361,37 @@ async def test_a_bad_entry_harms_no_other_request() -> None:
         server.store.entries["type"] = Entry(OLD, b"1", "a/b\r\nset-cookie: x")
         server.store.entries["future"] = Entry(version_at(2 * EPOCH_MS), b"1")
         assert await server.statuses(request("PUT /kv/future", b"2"), request("PUT /kv/a", b"2")) == [503, 200]
-        (wire,) = server.send(request("GET /kv/type"))
-        assert await server.statuses(request("GET /kv/date"), request("GET /kv/a")) == [500, 200]
-        assert b"\nset-cookie" not in wire.written
+        server.store.entries["version"] = Entry(Version(OLD + "\r\nset-cookie: x"), b"1")
+        gets = [request(f"GET /kv/{key}") for key in ("date", "type", "version", "a")]
+        assert await server.statuses(*gets) == [500, 500, 500, 200]
+
+
+async def test_a_write_does_not_wait_for_the_second_try_of_another() -> None:
+    """The other one has lost against a node whose clock is ahead."""
+    async with serving() as server:
+        server.store.entries["hot"] = Entry(version_at(loop_ms() + 1000), b"1")
+        hot, other = server.send(request("PUT /kv/hot", b"2"), request("PUT /kv/other", b"2"))
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (hot.answers(200), other.answers(200)) == (0, 1)
+        await server.idle()
+        assert (hot.answers(200), other.answers(200)) == (1, 1)
+
+
+async def test_the_server_of_a_node_serves_all_four_forms_in_bulk() -> None:
+    """There is one task for each form. The handlers would need one for each request."""
+    async with application(FakePlugin()) as (node, _):
+        server = NodeServer(node, fake_plugins())
+        forms = [
+            request("GET /kv?key=a"),
+            request("GET /kv/a"),
+            request("PUT /kv", b"1"),
+            request("PUT /kv/a?ttl=5", b"1"),
+        ]
+        for sent in forms * 3:
+            protocol = HttpProtocol(server.config, server.connections, {})
+            protocol.connection_made(Wire())
+            protocol.data_received(sent)
+        assert len(await asyncio.gather(*server.connections.tasks)) == 4
 
 
 async def test_a_late_body_is_left_to_the_handlers() -> None:
