@@ -149,8 +149,8 @@ def _parameters(type_: type[msgspec.Struct], place: str) -> list[Schema]:
 def _answer(status: int, type_: Any) -> Schema:
     answer: Schema = {"description": HTTPStatus(status).phrase}
     if type_ is bytes:
-        # Some generators do not support `*/*`.
-        answer["content"] = {"application/octet-stream": _BYTES, "*/*": _BYTES}
+        # Some generators do not support `*/*`. It has no schema, since a JSON value need not be a string.
+        answer["content"] = {"application/octet-stream": _BYTES, "*/*": {}}
     elif type_ is str:
         answer["content"] = {"text/plain": {"schema": {"type": "string"}}}
     elif type_ is not None:

@@ -14,7 +14,7 @@ from schemathesis.openapi.checks import RejectedPositiveData
 REFUSED_FOR_A_REASON = {
     # These depend on what a key holds, not on the request.
     406: ("the value has the media type",),
-    412: ("the key is not as the condition wants it",),
+    412: ("the condition does not hold",),
     400: (
         # Versions and cursors that were made up.
         "min_version",
