@@ -59,7 +59,7 @@ SETTINGS_HEAD: Final = """\
 
 <!-- Made by docs/generate.py from the settings themselves: change those. -->
 
-A setting is known by its path, such as `http.port`. What is in force comes from these layers, each over the one before:
+Each setting has a path, such as `http.port`. Its value comes from these sources. Later ones override earlier ones:
 
 1. the defaults below;
 2. the profile: `memory`, `embedded` (the default) or `production`;
@@ -68,7 +68,7 @@ A setting is known by its path, such as `http.port`. What is in force comes from
 5. flags: `--set http.port=9000`, and those with names of their own, such as `--port`.
 
 A list is written as JSON in the environment and in flags: `KVCORE_QUEUE__RABBITMQ__HOSTS='["a:5672", "b:5672"]'`.
-A secret is shown nowhere, and can be read from a file: its name with `_file` at the end names that.
+kvcore never shows secrets. To read a secret from a file, add `_file` to the setting's name and give the path.
 
 In the environment:
 
@@ -79,7 +79,7 @@ In the environment:
   So are those of Docker's links.
 
 Unknown names, wrong types and combinations that cannot work are refused, with the path and where the value came from. `kvctl config show`
-prints what is in force and why, `kvctl config check` tells whether it can work, and `kvctl config init` writes a commented file.
+prints each value and its source, `kvctl config check` validates the settings, and `kvctl config init` writes a commented file.
 
 """
 

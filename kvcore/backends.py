@@ -88,7 +88,7 @@ class Ability(StrEnum):
     DEAD_LETTERS = "dead-letters"
     """A queue keeps mutations that the store refused: see `DeadLetters`."""
     PREFETCHING = "prefetching"
-    """Consumers of a queue receive messages in advance, and can stop that: see `Prefetching`."""
+    """Consumers of a queue receive messages in advance, and can stop prefetching: see `Prefetching`."""
     LISTING = "listing"
     """A store lists keys by prefix: see `Listing`."""
     IDEMPOTENCY = "idempotency"

@@ -109,7 +109,7 @@ def up(
 
 @app.command()
 def down(folder: Folder = None) -> None:
-    """End everything, and remove all data. What a crash has left is removed too."""
+    """Stop all processes and delete all data, including leftovers from a crash."""
     place = _place(folder)
     try:
         supervisor = members(ask(place, Request("down")))[:1]

@@ -123,8 +123,8 @@ class _Handler(socketserver.StreamRequestHandler):
             request = msgspec.json.decode(self.rfile.readline(), type=Request)
             self._send(Result(self.server.answer(request, lambda text: self._send(Said(text)))))
         except ConnectionError:
-            pass  # whoever has asked does not want to know any more
-        except Exception as error:  # noqa: BLE001 - whatever goes wrong is told to whoever has asked, not to the terminal of the supervisor
+            pass  # the client disconnected
+        except Exception as error:  # noqa: BLE001 - the client gets every error
             self._send(Refusal(str(error) or repr(error)))
 
     def _send(self, reply: Reply) -> None:

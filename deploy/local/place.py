@@ -35,7 +35,7 @@ def default_folder() -> Path:
 
 @contextmanager
 def claimed(folder: Path) -> Iterator[int]:
-    """Have the folder for oneself, and empty. What a crash has left in it is ended and removed first.
+    """Lock and empty the folder. First stop any processes left by a crash.
 
     Gives the descriptor of a lock, which is on the folder itself: while anybody has that open, nobody else moves in. At the end
     the folder is removed, if that has not been done.
@@ -47,7 +47,7 @@ def claimed(folder: Path) -> Iterator[int]:
     ends_s = time.monotonic() + _CLEARED_WITHIN_S
     while (lock := _claim(folder)) is None:
         if time.monotonic() > ends_s:
-            raise PlaceError(f"{folder} is not cleared within {_CLEARED_WITHIN_S:g} s by whoever has used it before")
+            raise PlaceError(f"{folder} is still locked by the previous run after {_CLEARED_WITHIN_S:g} s")
         time.sleep(0.05)  # between two looks: a lock that is free tells nobody
     try:
         yield lock
@@ -58,7 +58,7 @@ def claimed(folder: Path) -> Iterator[int]:
 
 
 def is_in_use(folder: Path) -> bool:
-    """Tell whether somebody uses the folder, or is about to remove it."""
+    """Return True if somebody uses the folder, or is about to remove it."""
     with suppress(FileNotFoundError), opened(folder) as lock:
         return not _is_locked(lock)
     return False
@@ -107,7 +107,7 @@ def _claim(folder: Path) -> int | None:
 
 
 def _is_locked(lock: int) -> bool:
-    """Tell whether the lock is ours now."""
+    """Return True if the lock is ours now."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -116,7 +116,7 @@ def _is_locked(lock: int) -> bool:
 
 
 def _is_at(lock: int, folder: Path) -> bool:
-    """Tell whether the folder that was locked is still the one at that path: it may have been removed meanwhile, and made anew."""
+    """Return True if the locked folder is still at that path. Another process may have recreated it."""
     with suppress(FileNotFoundError):
         return os.path.samestat(os.fstat(lock), folder.stat())
     return False

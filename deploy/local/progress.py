@@ -12,7 +12,7 @@ from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 __all__ = ("Say", "note", "waiting_for")
 
 Say = Callable[[str], None]
-"""Takes a word of progress for whoever has asked for something."""
+"""Reports progress to the user."""
 
 
 def note(text: str) -> None:

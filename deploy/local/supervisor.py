@@ -121,7 +121,7 @@ class _Supervisor:
 
 
 def is_coloured() -> bool:
-    """Tell whether what is printed may have colours."""
+    """Return True if what is printed may have colours."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
@@ -131,7 +131,7 @@ def _interruptible() -> Iterator[Callable[[], Any]]:
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         for one in _SIGNALS:
-            signal.signal(one, signal.SIG_IGN)  # what it begins, nothing is to disturb
+            signal.signal(one, signal.SIG_IGN)  # do not interrupt the shutdown
         raise KeyboardInterrupt
 
     for number in _SIGNALS:

@@ -42,7 +42,7 @@ def _first_outgoing_port() -> int:
 
 
 def is_free(port: int) -> bool:
-    """Tell whether a server could listen on a TCP port of 127.0.0.1."""
+    """Return True if a server could listen on a TCP port of 127.0.0.1."""
     with socket.socket() as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:

@@ -87,7 +87,7 @@ def group_of(user: str | None) -> int | None:
 class ServerProcess:
     """One server: a command, its folder, and its port on 127.0.0.1, which it keeps when it is started again.
 
-    It runs in a session of its own, so that a terminal's Ctrl-C reaches only whoever has started it, who then ends it.
+    It runs in a session of its own, so that a terminal's Ctrl-C reaches only its parent, which then stops it.
     `log` is the file with all that it says.
 
     Args:
@@ -168,7 +168,7 @@ class ServerProcess:
         return None if self._process is None else self._process.poll()
 
     def is_ready(self) -> bool:
-        """Tell whether it answers as it should; as a condition for `wait_until`.
+        """Return True if it answers as it should; as a condition for `wait_until`.
 
         Raises:
             OSError: it does not answer.

@@ -46,7 +46,7 @@ _DEBIAN = "/usr/lib/rabbitmq/bin"
 class RabbitCluster(ServerGroup):
     """Three RabbitMQ nodes on disk. One that is silent for about ten seconds counts as gone.
 
-    When it then speaks again, the cluster takes itself for partitioned, and `autoheal` has the losing side start anew. With
+    When it returns, the cluster detects a partition, and `autoheal` restarts the losing side. With
     `pause_minority`, a node that was paused for so long stays outside until it is started again.
 
     Attributes:

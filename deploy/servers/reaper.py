@@ -1,7 +1,7 @@
 """A process that outlives its parent for a moment, to remove what the parent has left behind.
 
 A test run can end without a chance to clean up: by kill -9, by a timeout that ends the process, by a second Ctrl-C. Its
-servers would then stay for ever.
+servers would then keep running.
 """
 
 from __future__ import annotations

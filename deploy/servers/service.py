@@ -129,6 +129,6 @@ def _get(port: int, path: str) -> _Answer:
 
 
 def _toml(settings: Mapping[str, SettingValue]) -> str:
-    """Return settings as TOML, with a dotted name for each: JSON's notation is TOML's, but for DEL, which TOML wants escaped."""
+    """Return settings as TOML, with a dotted name for each: values use JSON notation, with DEL escaped."""
     lines = (f"{path} = {json.dumps(value, ensure_ascii=False)}\n" for path, value in settings.items())
     return "".join(lines).replace("\x7f", "\\u007f")

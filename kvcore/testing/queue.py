@@ -422,7 +422,7 @@ class QueueConformance(BackendConformance):
                 await self._assert_empty(second)
 
     async def test_ends_the_waiting_of_everyone_when_it_is_closed(self, settings: msgspec.Struct, prefix: str) -> None:
-        """Who waits for an outcome while the queue is closed is told that it is unknown, and does not wait for ever."""
+        """Closing the queue ends each wait for an outcome. The outcome is unknown."""
         async with self.factory.open(settings) as queue:
             submitted = asyncio.ensure_future(queue.submit([_mutation(prefix, 1)]))
             await self._until(queue, "waiting", 1)

@@ -148,7 +148,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         assert list(await store.get([prefix])) == [Entry(version(1), value)]
 
     async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str) -> None:
-        """A value as large as the limit (but for this test 16 MiB at most) comes back whole."""
+        """A value as large as the limit (at most 16 MiB in this test) comes back whole."""
         size_bytes = min(store.limits.max_value_bytes, LARGE_BYTES)
         entry = Entry(version(1), (bytes(range(256)) * (size_bytes // 256 + 1))[:size_bytes])
         await self.keep(store, {prefix: entry})
@@ -189,7 +189,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         assert list(await store.get(keys)) == [Entry(version(30), b"30")] * 40
 
     async def test_a_get_sees_what_was_applied_before_it(self, store: Store, prefix: str) -> None:
-        """Whoever reads after an apply has returned finds it, however many do so at once."""
+        """A read sees every completed apply, even with concurrent callers."""
 
         async def use(key: str) -> None:
             for n in range(1, 6):

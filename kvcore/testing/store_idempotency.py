@@ -89,7 +89,7 @@ class IdempotencyTests(StoreOpening):
 
     @pytest.mark.parametrize("expected", [ZERO, PRESENT, version(1)], ids=["create", "present", "update"])
     async def test_applies_one_of_many_overlapping_copies(self, store: Store, prefix: str, expected: Version) -> None:
-        """Of one request in any number of calls at once, each stamped anew, exactly one is applied, and all are told of that."""
+        """Concurrent copies of a request, each with its own version, are applied once. All get the same outcome."""
         if not self.remembers:
             return
         for trial in range(3):
@@ -130,7 +130,7 @@ class IdempotencyTests(StoreOpening):
         assert list(await store.apply([early])) == [Outcome(Verdict.APPLIED, version(10), True)]
 
     async def test_has_no_answer_for_a_stamp_that_came_too_late(self, store: Store, prefix: str) -> None:
-        """A request that is superseded is stamped anew: only what becomes of that is remembered."""
+        """A superseded request is retried with a new version. The store remembers only the outcome of the retry."""
         if not self.remembers:
             return
         await self.keep(store, {prefix: Entry(version(9), b"nine")})

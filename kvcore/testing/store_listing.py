@@ -171,7 +171,7 @@ class ListingTests(StoreOpening):
         lasting, dice, numbers = [f"{prefix}{n:03}" for n in range(100)], random.Random(1), itertools.count(2)
 
         async def change() -> None:
-            """Write and delete keys around those that last, write some of these anew, and sometimes purge."""
+            """Write and delete keys around those that last, rewrite some of these, and sometimes purge."""
             number = next(numbers)
             passing = [f"{key}{dice.choice(' /x')}" for key in dice.sample(lasting, 20)]
             entries = {key: Entry(version(number), dice.choice((b"x", None))) for key in passing}
@@ -187,7 +187,7 @@ class ListingTests(StoreOpening):
             assert set(lasting) <= set(seen)
 
     async def test_lists_what_was_applied_before_it(self, store: Store, prefix: str) -> None:
-        """Whoever lists after an apply has returned finds it, however many do so at once."""
+        """A listing sees every completed apply, even with concurrent callers."""
         if (listing := self.listing(store)) is None:
             return
 

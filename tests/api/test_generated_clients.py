@@ -16,7 +16,7 @@ from tests.fixtures import do_without
 PAGE = (Path(__file__).parents[2] / "docs" / "generated-clients.md").read_text(encoding="utf-8")
 FILES = {"typescript": "example.mts", "java": "Example.java", "python": "example.py"}
 
-# The generator's jar has all libraries that its Java clients need, but for this annotation.
+# The generator's jar has all libraries that its Java clients need, except this annotation.
 GENERATED = (
     "package javax.annotation; public @interface Generated { String[] value(); String date(); String comments(); }"
 )

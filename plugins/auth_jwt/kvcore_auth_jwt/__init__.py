@@ -1,4 +1,4 @@
-"""Lets those in whom an identity provider vouches for: JSON Web Tokens, verified against a file of its keys."""
+"""Accepts tokens from an identity provider: JSON Web Tokens, verified against a file of its keys."""
 
 from __future__ import annotations
 

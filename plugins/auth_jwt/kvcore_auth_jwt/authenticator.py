@@ -41,7 +41,7 @@ class JwtAuthenticator:
     """Takes a token if the provider has signed it, for this audience, and it is valid now.
 
     A signature takes some 50 to 200 µs to verify, so what was verified is remembered, by digest, until it expires or the keys
-    change. How long a refusal takes tells only how far a token is right, which whoever made it knows: the keys are public.
+    change. The timing of a refusal reveals no secret: the keys are public.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class JwtAuthenticator:
             )
             return self._valid(claims)
         except (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError):
-            return None  # whatever is wrong with it: it is none of ours
+            return None  # the token is invalid
 
     def _valid(self, claims: dict[str, Any]) -> _Verified | None:
         """Return what verified claims allow, and until when; None: not yet, or something that is needed has a wrong form."""

@@ -66,7 +66,7 @@ class Watch:
         """Return the current master.
 
         Raises:
-            UnavailableError: There is none that may be used, or read from, now.
+            UnavailableError: No usable server is available now.
         """
         master, now_s = self._master, asyncio.get_running_loop().time()
         if master is None:

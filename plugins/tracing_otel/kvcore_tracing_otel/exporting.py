@@ -92,7 +92,7 @@ async def _close(provider: TracerProvider, exporter: _SayingOnce) -> None:
 
     def close() -> None:
         provider.shutdown()
-        with suppress(RuntimeError):  # the loop is no more, and so is whoever waited
+        with suppress(RuntimeError):  # the loop is closed, so no caller is waiting
             loop.call_soon_threadsafe(closed.set)
 
     Thread(target=close, name="close tracing", daemon=True).start()

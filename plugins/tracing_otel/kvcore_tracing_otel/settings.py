@@ -45,12 +45,12 @@ class OtelSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     ] = 1.0
 
     def __post_init__(self) -> None:
-        """Refuse an endpoint that is none, above all one with a password, before anybody shows it."""
+        """Refuse an invalid endpoint early, so that a password in it is never shown."""
         _check_endpoint(self.endpoint)
 
 
 def _check_endpoint(endpoint: str) -> None:
-    """Return if spans can be sent there.
+    """Return True if spans can be sent there.
 
     Raises:
         SettingsError: it is not a URL of HTTP, or has a password in it.

@@ -1,4 +1,4 @@
-"""The alerts: tested, described for whoever is on call, and in step with the settings."""
+"""The alerts: tested, described for the on-call engineer, and in step with the settings."""
 
 from __future__ import annotations
 

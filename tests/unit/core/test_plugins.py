@@ -35,7 +35,7 @@ def late_bug() -> Iterator[str]:
 
 @pytest.mark.parametrize("value", ["kvcore_not_there", "kvcore_store_memory:nothing"])
 def test_a_broken_plugin_does_not_stop_the_others(value: str) -> None:
-    """Whoever asks for a missing backend learns which are installed, and which plugin is broken."""
+    """The error for a missing backend says which are installed, and which plugin is broken."""
     points = {"bad": value, "good": "kvcore_store_memory"}
     plugins = load_plugins([EntryPoint(name, value, GROUP) for name, value in points.items()])
     assert (set(plugins.loaded), [broken.name for broken in plugins.broken]) == ({"good"}, ["bad"])

@@ -111,7 +111,7 @@ async def test_a_rejected_mutation_harms_no_others(kind: str, reason: str) -> No
 
 
 async def test_a_key_for_which_the_store_is_unavailable_stops_no_others() -> None:
-    """Its write is tried again until the store takes it, whoever waits for it or not."""
+    """Its write is tried again until the store takes it, even if no client is waiting."""
     stage = Stage()
     stage.store.stuck.add(b"stuck")
     async with stage.working():

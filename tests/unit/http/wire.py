@@ -72,7 +72,7 @@ class Wire(asyncio.Transport):
 
 
 class Clock:
-    """Stands in for the event loop of a connection. Its time passes only in `Stage.wait`."""
+    """A fake event loop for a connection. Its time passes only in `Stage.wait`."""
 
     now_s = 1000.0
 
