@@ -33,7 +33,7 @@ PARTS: Final = {  # in the order of their start
     "browser": ["pytest tests/browser"],
     "deployment": ["pytest tests/deployment"],
     "install": ["pytest tests/install"],
-    "lint": ["ruff check", "ruff format --check", "lint-imports --no-logo"],
+    "lint": ["ruff check", "ruff format --check", "lint-imports --no-logo", "python scripts/wording.py"],
 }
 
 PROGRESS_EVERY_S: Final = 60.0
