@@ -12,14 +12,13 @@ import pytest
 
 from kvcore.backends import MAX_KEY_BYTES, Ability, Store, StoreStats
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, version_at
-from kvcore.node.clock import HybridClock
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, key_of_bytes, odd_keys, version
 from kvcore.testing.store_expiry import ExpiryTests
 from kvcore.testing.store_idempotency import IdempotencyTests
 from kvcore.testing.store_listing import ListingTests
 from kvcore.testing.store_model import CONDITIONS, FUTURE_MS, HELD, NOW_MS, PAST_MS, StoreModel, below, histories
 from kvcore.testing.store_opening import purge_all
-from kvcore.testing.waiting import cancel_midway, for_all, read_all
+from kvcore.testing.waiting import cancel_midway, for_all, now_ms, read_all
 
 __all__ = ("StoreConformance",)
 
@@ -251,7 +250,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         """Limits allow for something, and the newest version, where it is known, is one that was applied or a newer one."""
         assert store.limits.max_key_bytes >= 255
         assert store.limits.max_value_bytes >= 65_536
-        applied = HybridClock(max_ahead_ms=60_000).stamp()
+        applied = version(int(version_at(now_ms()), 16) + 0xFFFF_FFFF)  # with the tag of a node
         await self.keep(store, {prefix: Entry(applied, b"value")})
         stats = await store.stats()
         assert isinstance(stats, StoreStats)

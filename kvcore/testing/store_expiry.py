@@ -7,11 +7,10 @@ import pytest
 
 from kvcore.backends import Ability, Store
 from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version
-from kvcore.node.clock import HybridClock
 from kvcore.testing.samples import version
 from kvcore.testing.store_model import FUTURE_MS, PAST_MS
 from kvcore.testing.store_opening import StoreOpening
-from kvcore.testing.waiting import eventually
+from kvcore.testing.waiting import eventually, now_ms
 
 __all__ = ("ExpiryTests",)
 
@@ -45,7 +44,7 @@ class ExpiryTests(StoreOpening):
 
     async def test_conditions_see_an_entry_until_it_expires(self, store: Store, prefix: str) -> None:
         """A key exists until its expiry, and from then on may be created again, though nobody has touched it."""
-        soon_ms = HybridClock(max_ahead_ms=60_000).now_ms() + SOON_MS
+        soon_ms = now_ms() + SOON_MS
         entry = Entry(version(5), b"value", expires_at_ms=soon_ms)
         await self.keep(store, {prefix: entry})
 

@@ -14,11 +14,10 @@ import pytest
 from kvcore.backends import MAX_KEY_BYTES, Ability, Listed, Listing, Store, require
 from kvcore.errors import UnsupportedError
 from kvcore.model import Entry, Mutation, version_at
-from kvcore.node.clock import HybridClock
 from kvcore.testing.samples import VALUES, odd_keys, version
 from kvcore.testing.store_model import FUTURE_MS, PAST_MS, StoreModel, below, histories
 from kvcore.testing.store_opening import StoreOpening
-from kvcore.testing.waiting import eventually, for_all
+from kvcore.testing.waiting import eventually, for_all, now_ms
 
 __all__ = ("ListingTests",)
 
@@ -202,7 +201,7 @@ class ListingTests(StoreOpening):
         """From its expiry on a key is listed no more, though nobody has touched it."""
         if (listing := self.listing(store)) is None:
             return
-        soon_ms = HybridClock(max_ahead_ms=60_000).now_ms() + 300
+        soon_ms = now_ms() + 300
         await self.keep(store, {prefix: Entry(version(1), b"value", expires_at_ms=soon_ms)})
 
         async def ended() -> bool:

@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from typing import Any, TypeVar
 
 from hypothesis import HealthCheck, given, settings
 from hypothesis.strategies import SearchStrategy
 
-__all__ = ("cancel_midway", "eventually", "for_all", "read_all")
+__all__ = ("cancel_midway", "eventually", "for_all", "now_ms", "read_all")
 
 T = TypeVar("T")
+
+
+def now_ms() -> int:
+    """Return the wall clock in Unix milliseconds."""
+    return time.time_ns() // 1_000_000
 
 
 async def eventually(probe: Callable[[], Awaitable[T]], *, within_s: float = 60.0, what: str = "the condition") -> T:
