@@ -1,4 +1,4 @@
-"""The conformance suite of authenticators: what they must refuse, and what they must not tell."""
+"""The conformance suite for authenticators: what they must refuse, and what they must not reveal."""
 
 from __future__ import annotations
 
@@ -34,18 +34,18 @@ class AuthenticatorConformance:
 
     @abstractmethod
     def opened(self) -> AbstractAsyncContextManager[Authenticator]:
-        """Open it."""
+        """Open the authenticator."""
 
     @pytest.fixture
     async def authenticator(self, good: Mapping[str, Grant], bad: Mapping[str, str]) -> AsyncIterator[Authenticator]:
-        """Give it, open."""
+        """Yield the open authenticator."""
         async with self.opened() as authenticator:
             yield authenticator
 
     async def test_a_good_token_gets_its_grant_each_time(
         self, authenticator: Authenticator, good: Mapping[str, Grant]
     ) -> None:
-        """What a token allows is told the first time, the second time, and to many at once."""
+        """A token gets the same grant in repeated and concurrent calls."""
         assert good
         for token, grant in good.items():
             assert await authenticator.authenticate(token) == grant
@@ -65,7 +65,7 @@ class AuthenticatorConformance:
     async def test_a_token_that_is_almost_right_is_refused(
         self, authenticator: Authenticator, good: Mapping[str, Grant]
     ) -> None:
-        """A single character that is changed, missing or too many makes it another token, after a good one was seen too."""
+        """A token with one changed, missing or extra character is refused, even after the valid one was accepted."""
         for token in good:
             await authenticator.authenticate(token)
             changed = [_changed(token, place) for place in range(len(token))]
@@ -79,7 +79,7 @@ class AuthenticatorConformance:
         bad: Mapping[str, str],
         caplog: pytest.LogCaptureFixture,
     ) -> None:
-        """No token, and no long part of one, is logged or stands in a grant."""
+        """Logs and grants contain no token, and no long part of one."""
         caplog.set_level(logging.DEBUG)
         told = [repr(await authenticator.authenticate(token)) for token in (*good, *bad.values())]
         written = caplog.text + "".join(told) + repr(authenticator)
@@ -87,7 +87,7 @@ class AuthenticatorConformance:
             assert not any(token[place : place + 12] in written for place in range(len(token) - 11))
 
     async def test_opens_again_after_closing(self, good: Mapping[str, Grant]) -> None:
-        """Closing leaves nothing behind, and what was known is known again."""
+        """Tokens still work after reopening."""
         for _ in range(2):
             async with self.opened() as authenticator:
                 for token, grant in good.items():

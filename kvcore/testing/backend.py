@@ -18,7 +18,7 @@ __all__ = ("BackendConformance",)
 
 
 class BackendConformance:
-    """Opens the backend for each test. `patience_s`: after this time, what has not come is taken for lost."""
+    """Opens the backend for each test. A result that takes longer than `patience_s` counts as lost."""
 
     pytestmark = pytest.mark.anyio
 
@@ -33,7 +33,7 @@ class BackendConformance:
 
     @pytest.fixture
     def settings(self) -> msgspec.Struct:
-        """Return the settings to open with; opening with them again must lead to the same data, where there is such."""
+        """Return the settings of the backend. Reopening with them must lead to the same data, if it is durable."""
         return self.factory.settings()
 
     @pytest.fixture
@@ -43,7 +43,7 @@ class BackendConformance:
 
     @asynccontextmanager
     async def opened_twice(self, settings: msgspec.Struct) -> AsyncIterator[tuple[Any, Any]]:
-        """Open two instances at once; the second is None where that is refused, as a backend that is not shared may."""
+        """Open two instances at once. The second is None if a backend that is not shared refuses to open twice."""
         async with self.factory.open(settings) as first, AsyncExitStack() as stack:
             try:
                 second = await stack.enter_async_context(self.factory.open(settings))
@@ -74,7 +74,7 @@ class BackendConformance:
             assert backend.abilities <= set(Ability)
 
     async def test_tells_of_its_connections_if_declared(self, settings: msgspec.Struct) -> None:
-        """A backend with the ability tells, at any time, how many connections it has; one without is refused."""
+        """A backend reports its connections at any time, if it declares the ability."""
         async with self.factory.open(settings) as backend:
             if Ability.POOL not in self.factory.abilities:
                 with pytest.raises(UnsupportedError):
@@ -82,7 +82,7 @@ class BackendConformance:
                 return
             pooled = require(backend, Ability.POOL)
             await backend.ping()
-            for stats in [pooled.pool(), *await _looked_at_meanwhile(pooled, (backend.ping() for _ in range(100)))]:
+            for stats in [pooled.pool(), *await _pool_stats_during(pooled, (backend.ping() for _ in range(100)))]:
                 assert isinstance(stats, PoolStats)
                 assert 0 <= stats.in_use <= stats.open
                 assert stats.open >= 1
@@ -91,20 +91,20 @@ class BackendConformance:
         assert pooled.pool().open == 0
 
     async def test_answers_a_ping(self, settings: msgspec.Struct) -> None:
-        """A ping returns, with the name of what serves, when the backend can serve."""
+        """A ping returns the name of the server."""
         async with self.factory.open(settings) as backend:
             served_by = await backend.ping()
             assert isinstance(served_by, str)
             assert served_by
 
     async def test_opens_again_after_closing(self, settings: msgspec.Struct) -> None:
-        """Closing leaves nothing behind that is in the way of the next opening."""
+        """A closed backend can be opened again."""
         for _ in range(3):
             async with self.factory.open(settings) as backend:
                 await backend.ping()
 
     async def test_closes_under_an_exception_and_lets_it_pass(self, settings: msgspec.Struct) -> None:
-        """An exception of those who use the backend passes through its closing unchanged."""
+        """An exception of the caller propagates unchanged when the backend closes."""
         with pytest.raises(ZeroDivisionError, match="of the user"):
             async with self.factory.open(settings):
                 raise ZeroDivisionError("of the user")
@@ -130,8 +130,8 @@ class BackendConformance:
             await backend.ping()
 
 
-async def _looked_at_meanwhile(pooled: Pooled, calls: Iterable[Coroutine[Any, Any, Any]]) -> list[PoolStats]:
-    """Make calls all at once, and return what is told of the connections meanwhile and afterwards."""
+async def _pool_stats_during(pooled: Pooled, calls: Iterable[Coroutine[Any, Any, Any]]) -> list[PoolStats]:
+    """Make concurrent calls, and return the pool statistics during and after them."""
     calling = asyncio.gather(*calls)
     seen = []
     while not calling.done():

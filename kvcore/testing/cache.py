@@ -48,7 +48,7 @@ REQUESTS: Final[dict[str, Request]] = {
 
 
 class CacheConformance(BackendConformance):
-    """What every cache does. The place that `settings` lead to has room for some MB, and forgets nothing by itself meanwhile."""
+    """Tests for every cache. It must have room for a few MB, and evict nothing during a test."""
 
     factory: ClassVar[Factory[Cache]]
 
@@ -73,7 +73,7 @@ class CacheConformance(BackendConformance):
         assert await _look(cache, prefix) == after
 
     async def test_agrees_with_the_pure_functions_on_any_history(self, cache: Cache, prefix: str) -> None:
-        """Whatever is done in whatever order, answers and slots are those of a dictionary and `kvcore.slots`."""
+        """Any sequence of operations gives the same results and slots as the model."""
         numbers = itertools.count()
 
         async def check(history: list[list[Request]]) -> None:
@@ -95,14 +95,14 @@ class CacheConformance(BackendConformance):
     # --- the shape of calls ---
 
     async def test_answers_empty_calls(self, cache: Cache) -> None:
-        """A call that asks for nothing answers nothing."""
+        """An empty call returns an empty result."""
         assert list(await cache.read([])) == []
         assert list(await cache.reserve([])) == []
         await cache.install([])
         await cache.refresh([])
 
     async def test_answers_in_the_order_of_the_question(self, cache: Cache, prefix: str) -> None:
-        """Answers correspond to what was asked by position, hits and misses mixed and keys repeated."""
+        """Results are in the order of the request, including misses and repeated keys."""
         entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 1000, 2)}
         await _fill(cache, entries)
         keys = [f"{prefix}{n}" for n in (*range(999, -1, -1), 4, 4, 5)]
@@ -151,13 +151,13 @@ class CacheConformance(BackendConformance):
     async def test_returns_the_expiry_and_expired_entries_too(
         self, cache: Cache, prefix: str, expires_at_ms: int
     ) -> None:
-        """When a value expires is for the reader to judge: a cache returns the entry all the same."""
+        """A cache returns expired values too: the reader checks the expiry."""
         entry = Entry(version(1), b"value", expires_at_ms=expires_at_ms)
         await _fill(cache, {prefix: entry})
         assert list(await cache.read([prefix])) == [entry]
 
     async def test_a_newer_entry_brings_its_own_expiry(self, cache: Cache, prefix: str) -> None:
-        """A refresh or an install replaces the expiry of the entry before, also by none."""
+        """A refresh or an install replaces or removes the previous expiry."""
         entries = [
             Entry(version(number), b"value", expires_at_ms=expires_at_ms)
             for number, expires_at_ms in enumerate((None, 2_000_000_000_000, None, 1_999_999_999_999, None), start=1)
@@ -181,14 +181,14 @@ class CacheConformance(BackendConformance):
     # --- lifetimes ---
 
     async def test_forgets_an_entry_after_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """An entry is gone after its lifetime, and nobody can install into what is left."""
+        """An entry is gone after its lifetime, and a later install has no effect."""
         await _fill(cache, {prefix: Entry(version(1), b"value")}, lifetime_ms=SHORT_MS)
         await self._gone(cache, prefix)
         await cache.install([Install(prefix, Entry(version(2), b"late"), "seed", LONG_MS)])
         assert list(await cache.read([prefix])) == [None]
 
     async def test_forgets_a_lease_after_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """A lease that nobody used makes way for the next reader after its lifetime."""
+        """After an unused lease expires, the next reader gets a new one."""
         await cache.reserve([Reserve(prefix, "lost", False, SHORT_MS)])
 
         async def granted() -> bool:
@@ -226,13 +226,13 @@ class CacheConformance(BackendConformance):
         assert await _look(cache, prefix) == Lease("mine")
 
     async def test_a_refresh_of_the_same_version_sets_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """An accepted entry that lived long lives on for the time of a stored one, from when the store has it."""
+        """Once an accepted entry is stored, it gets the lifetime of a stored entry."""
         await _fill(cache, {prefix: FIVE})
         await cache.refresh([Refresh(prefix, FIVE.version, FIVE, SHORT_MS)])
         await self._gone(cache, prefix)
 
     async def test_a_new_entry_sets_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """What replaces an entry lives for the time that came with it, and not for what was left of the other's."""
+        """A new entry has its own lifetime, not the remainder of the previous one."""
         await _fill(cache, {prefix: FIVE}, lifetime_ms=SHORT_MS)
         await cache.refresh([Refresh(prefix, version(6), Entry(version(6), b"six"), LONG_MS)])
         await self._let_pass(cache, prefix)
@@ -260,11 +260,11 @@ class CacheConformance(BackendConformance):
         assert list(await cache.read([prefix])) == [Entry(version(102), b"102")]
 
     async def test_overlapping_calls_get_their_own_answers(self, cache: Cache, prefix: str) -> None:
-        """However many calls are under way, each answer goes to the one who asked."""
+        """Concurrent callers each get their own result."""
         await asyncio.gather(*(_use(cache, f"{prefix}{n}", n) for n in range(200)))
 
     async def test_stays_usable_when_calls_are_cancelled(self, cache: Cache, prefix: str) -> None:
-        """Whatever was cancelled, at whatever point, the answers after it are those of the questions after it."""
+        """Calls after a cancelled call get their own results."""
         for round_ in range(5):
             await cancel_midway(_use(cache, f"{prefix}cancelled {round_} {n}", n) for n in range(50))
             await asyncio.gather(*(_use(cache, f"{prefix}{round_} {n}", n) for n in range(50)))
@@ -272,7 +272,7 @@ class CacheConformance(BackendConformance):
     # --- the rest ---
 
     async def test_clear_forgets_entries_and_leases(self, cache: Cache, prefix: str) -> None:
-        """After a clear every slot is absent, so that nobody can fill by an old lease."""
+        """Clearing removes all slots and invalidates their leases."""
         await _fill(cache, {f"{prefix}entry": FIVE})
         await cache.reserve([Reserve(f"{prefix}lease", "mine", False, LONG_MS)])
         await cache.clear()
@@ -280,7 +280,7 @@ class CacheConformance(BackendConformance):
         assert list(await cache.read([f"{prefix}entry", f"{prefix}lease"])) == [None, None]
 
     async def test_counts_keys_hits_and_misses(self, cache: Cache, prefix: str) -> None:
-        """The numbers move with what happens."""
+        """The statistics reflect the operations."""
         before = await cache.stats()
         await _fill(cache, {f"{prefix}{n}": FIVE for n in range(5)})
         await cache.read([f"{prefix}{n}" for n in range(9)])
@@ -348,7 +348,7 @@ async def _bring_about(cache: Cache, key: str, slot: Slot) -> None:
 
 
 async def _look(cache: Cache, key: str) -> Slot:
-    """Tell what a slot is, by what it does; an absent one becomes a lease on the way."""
+    """Identify a slot by its behaviour. This turns an absent slot into a lease."""
     (entry,) = await cache.read([key])
     if entry is not None:
         return entry
@@ -360,7 +360,7 @@ async def _look(cache: Cache, key: str) -> Slot:
 
 
 async def _use(cache: Cache, key: str, number: int) -> None:
-    """Do one of each with a key that nobody else uses, and check every answer."""
+    """Run each operation on an unused key, and check the results."""
     token, entry = f"token {number}", Entry(version(number + 1), b"%d" % number)
     assert list(await cache.reserve([Reserve(key, token, True, LONG_MS)])) == [Reservation(granted=True)]
     await cache.install([Install(key, entry, token, LONG_MS)])

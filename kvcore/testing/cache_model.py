@@ -54,7 +54,7 @@ def below(prefix: str, request: Request) -> Request:
 
 
 def histories() -> st.SearchStrategy[list[list[Request]]]:
-    """Draw calls, each of one or more requests of one sort, on few keys, tokens and versions, so that they meet."""
+    """Generate calls with requests of one type each. Keys, tokens and versions are few, so that they collide."""
     keys, tokens, long = st.sampled_from(KEYS), st.sampled_from(TOKENS), st.just(LONG_MS)
     versions = st.integers(0, 5).map(version)
     entries = st.builds(Entry, versions, st.sampled_from((None, b"", b"x")))

@@ -37,7 +37,7 @@ CHANNELS: tuple[Channel, ...] = get_args(Channel)
 
 
 class QueueConformance(BackendConformance):
-    """What every queue does. The place that `settings` lead to is empty, and nothing but the test uses it."""
+    """Tests for every queue. It must be empty, and used only by the test."""
 
     factory: ClassVar[Factory[Queue]]
 
@@ -50,7 +50,7 @@ class QueueConformance(BackendConformance):
     # --- publish and consume ---
 
     async def test_takes_empty_calls(self, queue: Queue) -> None:
-        """A call with nothing in it does nothing, and nobody has to answer it."""
+        """An empty call does nothing, and needs no consumer."""
         await queue.publish("writes", [])
         assert list(await self._soon(queue.submit([]))) == []
 
@@ -63,7 +63,7 @@ class QueueConformance(BackendConformance):
         assert _sorted(message.mutation for message in received) == _sorted(mutations)
 
     async def test_delivers_a_message_as_often_as_it_was_published(self, queue: Queue, prefix: str) -> None:
-        """Nothing is taken for a duplicate: of a mutation published three times three come, of one key many."""
+        """The queue does not deduplicate: a mutation that is published three times arrives three times."""
         same, other = _mutation(prefix, 1), _mutation(prefix, 2)
         await queue.publish("writes", [same, other, same])
         await queue.publish("writes", [same])
@@ -129,7 +129,7 @@ class QueueConformance(BackendConformance):
         await self._assert_empty(queue)
 
     async def test_what_is_not_settled_is_given_back_on_leaving(self, queue: Queue, prefix: str) -> None:
-        """Messages of a consumer who leaves come again, marked as redelivered; what it had settled does not."""
+        """When a consumer leaves, only its unsettled messages are delivered again, marked as redelivered."""
         mutations = [_mutation(f"{prefix}{n}", n) for n in range(1, 7)]
         for mutation in mutations:  # each for itself: what was published in one call may be given back as a whole
             await queue.publish("writes", [mutation])
@@ -159,7 +159,7 @@ class QueueConformance(BackendConformance):
         assert message.redelivered
 
     async def test_a_consumer_who_waits_gets_what_another_gives_back(self, queue: Queue, prefix: str) -> None:
-        """A message that was in the hands of one who left goes to one who is waiting already."""
+        """When a consumer leaves, its unsettled message goes to a waiting consumer."""
         async with queue.consume("writes", 1) as patient:
             async with queue.consume("writes", 1) as leaving:
                 # The first consumer does not ask for messages yet, so the second one gets one, however they are shared
@@ -200,7 +200,7 @@ class QueueConformance(BackendConformance):
     # --- submit ---
 
     async def test_submit_answers_with_the_outcomes_of_the_worker(self, queue: Queue, prefix: str) -> None:
-        """Each mutation gets the outcome that it was settled with, in the order of the question, all fields included."""
+        """Each mutation gets its complete outcome, in the order of the request."""
         outcomes = {
             f"{prefix}{n}": Outcome(verdict, version(n), n % 2 == 0, f"reason {n} é😀")
             for n, verdict in enumerate(verdict for verdict in (*Verdict, *Verdict) if verdict is not Verdict.REJECTED)
@@ -210,7 +210,7 @@ class QueueConformance(BackendConformance):
             assert list(await self._soon(queue.submit(submitted))) == list(outcomes.values())
 
     async def test_submit_answers_each_of_many_callers(self, queue: Queue, prefix: str) -> None:
-        """However many wait, and whatever is published between, everyone gets the outcomes of their own mutations."""
+        """Concurrent callers each get their own outcomes, even with other messages in between."""
         outcomes = {f"{prefix}{n}": Outcome(Verdict.APPLIED, version(n), True) for n in range(300)}
         async with self._worker(queue, outcomes):
             calls = []
@@ -240,7 +240,7 @@ class QueueConformance(BackendConformance):
             assert list(await self._soon(submitted)) == [Outcome(Verdict.APPLIED, version(1), True)]
 
     async def test_who_stops_waiting_takes_nothing_back(self, queue: Queue, prefix: str) -> None:
-        """A submitted mutation is handled though nobody waits for its outcome any more, and the queue goes on."""
+        """A submitted mutation is processed even if its caller stops waiting."""
         submitted = asyncio.ensure_future(queue.submit([_mutation(f"{prefix}left", 1)]))
         async with queue.consume("writes", 10) as deliveries:
             delivery = await self._next(deliveries)
@@ -288,7 +288,7 @@ class QueueConformance(BackendConformance):
     # --- numbers ---
 
     async def test_counts_messages_and_consumers(self, queue: Queue, prefix: str) -> None:
-        """The numbers come to tell what waits, what is in hand, and who consumes, by channel."""
+        """The statistics eventually count the waiting messages, unsettled messages and consumers of each channel."""
         assert isinstance(await queue.stats(), QueueStats)
         for n in range(1, 4):
             await queue.publish("refreshes", [_mutation(f"{prefix}{n}", n)])
@@ -307,7 +307,7 @@ class QueueConformance(BackendConformance):
     # --- dead letters ---
 
     async def test_keeps_what_was_rejected_if_declared(self, queue: Queue, prefix: str) -> None:
-        """With dead letters: what was rejected is there, with its reason, when the one who waits is told; nothing else is."""
+        """Only rejected mutations become dead letters. They are listed with their reason before the caller gets the outcome."""
         rejected = [mutation for mutation in _odd_mutations(prefix) if len(mutation.key) < 1000][:40]
         outcomes = {
             mutation.key: Outcome(Verdict.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
@@ -341,7 +341,7 @@ class QueueConformance(BackendConformance):
         assert [letter.mutation.key for letter in await dead.dead_letters(99)] == [f"{prefix}{n}" for n in range(5)]
 
     async def test_replays_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
-        """With dead letters: those named go back to the channel "writes" and are dead no longer; unknown ids are passed over."""
+        """Replayed dead letters move back to the channel "writes". Unknown ids are ignored."""
         dead = await self._dead_letters(queue)
         if dead is None:
             return
@@ -356,7 +356,7 @@ class QueueConformance(BackendConformance):
         await self._assert_empty(queue)
 
     async def test_discards_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
-        """With dead letters: those named are forgotten and come nowhere again; unknown ids are passed over."""
+        """Discarded dead letters are deleted permanently. Unknown ids are ignored."""
         dead = await self._dead_letters(queue)
         if dead is None:
             return
@@ -370,7 +370,7 @@ class QueueConformance(BackendConformance):
     # --- prefetching ---
 
     async def test_who_stops_is_given_what_was_sent_ahead_if_declared(self, queue: Queue, prefix: str) -> None:
-        """With prefetching: who stops gets all that it has received and then the end; what comes later is new to another."""
+        """A stopped consumer still gets its prefetched messages. Later messages go to another one as first deliveries."""
         early = [_mutation(f"{prefix}early {n}", n) for n in range(1, 11)]
         late = [_mutation(f"{prefix}late {n}", n) for n in range(11, 21)]
         received: list[Message] = []
@@ -422,7 +422,7 @@ class QueueConformance(BackendConformance):
                 await self._assert_empty(second)
 
     async def test_ends_the_waiting_of_everyone_when_it_is_closed(self, settings: msgspec.Struct, prefix: str) -> None:
-        """Closing the queue ends each wait for an outcome. The outcome is unknown."""
+        """Closing the queue fails waiting calls with the outcome "unknown"."""
         async with self.factory.open(settings) as queue:
             submitted = asyncio.ensure_future(queue.submit([_mutation(prefix, 1)]))
             await self._until(queue, "waiting", 1)
@@ -459,7 +459,7 @@ class QueueConformance(BackendConformance):
         return received
 
     async def _assert_empty(self, queue: Queue) -> None:
-        """Assert that nothing waits: of all channels only markers come that are published now."""
+        """Assert that all channels are empty: only newly published markers arrive."""
         for channel in CHANNELS:
             marker = _mutation(f"marker on {channel}", 1)
             await queue.publish(channel, [marker])
@@ -513,7 +513,7 @@ class QueueConformance(BackendConformance):
         return None if dead is None else await dead.dead_letters(1000)
 
     async def _reject(self, queue: Queue, *keys: str) -> None:
-        """Bring dead letters about, one after the other."""
+        """Create dead letters, in order."""
         outcome = Outcome(Verdict.REJECTED, reason="for a test")
         async with self._worker(queue, dict.fromkeys(keys, outcome)):
             for n, key in enumerate(keys):

@@ -34,7 +34,7 @@ WRITES: Final[dict[str, Entry]] = {
 
 
 class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
-    """What every store does. The place that `settings` lead to may hold other keys; the suite purges what ended before 2001."""
+    """Tests for every store. It may contain other keys; the suite purges entries that ended before 2001."""
 
     # --- the guarded apply ---
 
@@ -44,7 +44,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
     async def test_decides_as_the_pure_function_does(
         self, store: Store, prefix: str, held_name: str, condition_name: str, write_name: str
     ) -> None:
-        """Every write under every condition on whatever is held has the outcome, and leaves the entry, of `judge`."""
+        """Every combination of write, condition and existing entry gives the same result as `judge`."""
         held = HELD[held_name]
         # A version has one content: a write of the version that is held is the same write again.
         entry = held if held is not None and write_name == "same-version" else WRITES[write_name]
@@ -57,7 +57,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         assert list(await store.get([prefix])) == [after]
 
     async def test_agrees_with_the_pure_function_on_any_history(self, store: Store, prefix: str) -> None:
-        """Whatever is applied in whatever order, outcomes and entries are those of a dictionary and `judge`."""
+        """Any sequence of mutations gives the same outcomes and entries as the model."""
         numbers = itertools.count()
 
         async def check(history: list[list[Mutation]]) -> None:
@@ -107,13 +107,13 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
     # --- the shape of calls ---
 
     async def test_answers_empty_calls(self, store: Store) -> None:
-        """A call that asks for nothing answers nothing."""
+        """An empty call returns an empty result."""
         assert list(await store.get([])) == []
         assert list(await store.versions([])) == []
         assert list(await store.apply([])) == []
 
     async def test_answers_in_the_order_of_the_question(self, store: Store, prefix: str) -> None:
-        """Answers correspond to what was asked by position, missing keys mixed in and keys repeated."""
+        """Results are in the order of the request, including missing and repeated keys."""
         entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 2000, 2)}
         outcomes = await store.apply([Mutation(key, entry) for key, entry in reversed(entries.items())])
         assert [outcome.version for outcome in outcomes] == [entry.version for entry in reversed(entries.values())]
@@ -147,7 +147,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         assert list(await store.get([prefix])) == [Entry(version(1), value)]
 
     async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str) -> None:
-        """A value as large as the limit (at most 16 MiB in this test) comes back whole."""
+        """A value of the maximum size, capped at 16 MiB here, is returned intact."""
         size_bytes = min(store.limits.max_value_bytes, LARGE_BYTES)
         entry = Entry(version(1), (bytes(range(256)) * (size_bytes // 256 + 1))[:size_bytes])
         await self.keep(store, {prefix: entry})
@@ -179,7 +179,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         assert held == writes[verdicts.index(Verdict.APPLIED)].entry
 
     async def test_the_highest_version_of_many_overlapping_writes_stays(self, store: Store, prefix: str) -> None:
-        """Calls on the same keys, in different orders, neither block each other for good nor leave anything but the newest."""
+        """Concurrent calls with the same keys in different orders do not deadlock, and the newest version wins."""
         dice, keys = random.Random(1), [f"{prefix}{n}" for n in range(40)]
         numbers = dice.sample(range(1, 31), 30)
         calls = [[Mutation(key, Entry(version(n), b"%d" % n)) for key in dice.sample(keys, 40)] for n in numbers]
@@ -188,7 +188,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         assert list(await store.get(keys)) == [Entry(version(30), b"30")] * 40
 
     async def test_a_get_sees_what_was_applied_before_it(self, store: Store, prefix: str) -> None:
-        """A read sees every completed apply, even with concurrent callers."""
+        """A write is visible to reads as soon as `apply` returns, even under concurrency."""
 
         async def use(key: str) -> None:
             for n in range(1, 6):
@@ -201,7 +201,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
         await asyncio.gather(*(use(f"{prefix}{n:03}") for n in range(100)))
 
     async def test_stays_usable_when_calls_are_cancelled(self, store: Store, prefix: str) -> None:
-        """A cancelled apply happened or did not, key by key, and what is asked afterwards is answered rightly."""
+        """A cancelled apply is atomic for each key, and later calls return correct results."""
         keys = [f"{prefix}{n:02}" for n in range(40)]
         for number in range(1, 6):
             entry = Entry(version(number), b"%d" % number)
@@ -216,7 +216,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
     # --- purging ---
 
     async def test_purges_what_ended_before_and_nothing_else(self, store: Store, prefix: str) -> None:
-        """Tombstones written and entries expired before the bound are removed; at the bound and later, and what lives, stay."""
+        """A purge removes only tombstones and expired entries that are older than the bound."""
         bound, early, late = version_at(PAST_MS), version_at(PAST_MS - 1), version_at(PAST_MS + 1)
         await purge_all(store, bound)
         gone = {"deleted": Entry(early), "expired": Entry(early, b"x", expires_at_ms=PAST_MS - 1)}
@@ -247,7 +247,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
     # --- the rest ---
 
     async def test_tells_its_limits_and_numbers(self, store: Store, prefix: str) -> None:
-        """Limits allow for something, and the newest version, where it is known, is one that was applied or a newer one."""
+        """Limits meet the minimum, and the newest version, if reported, is at least the one just applied."""
         assert store.limits.max_key_bytes >= 255
         assert store.limits.max_value_bytes >= 65_536
         applied = version(int(version_at(now_ms()), 16) + 0xFFFF_FFFF)  # with the tag of a node

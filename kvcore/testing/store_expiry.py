@@ -25,7 +25,7 @@ class ExpiryTests(StoreOpening):
     async def test_a_write_replaces_the_expiry_of_the_one_before(
         self, store: Store, prefix: str, expected: Version | None, expires_at_ms: int | None
     ) -> None:
-        """An entry lives as long as its own write says: one without an expiry lives on, whatever was said before."""
+        """A write without an expiry removes the previous expiry."""
         await self.keep(store, {prefix: Entry(version(5), b"five", expires_at_ms=FUTURE_MS)})
         entry = Entry(version(6), b"six", expires_at_ms=expires_at_ms)
         (outcome,) = await store.apply([Mutation(prefix, entry, expected)])
@@ -43,7 +43,7 @@ class ExpiryTests(StoreOpening):
         assert list(await store.get([prefix])) == [again]
 
     async def test_conditions_see_an_entry_until_it_expires(self, store: Store, prefix: str) -> None:
-        """A key exists until its expiry, and from then on may be created again, though nobody has touched it."""
+        """A key expires without being accessed, and can then be created again."""
         soon_ms = now_ms() + SOON_MS
         entry = Entry(version(5), b"value", expires_at_ms=soon_ms)
         await self.keep(store, {prefix: entry})

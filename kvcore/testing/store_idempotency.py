@@ -35,7 +35,7 @@ def _stamped(key: str, stamp: Version, expected: Version, value: bytes | None = 
 
 
 def _decided() -> Iterator[tuple[str, str]]:
-    """Yield the names of what is held, and of a condition, where these give an answer for good."""
+    """Yield the names of the entries and conditions that give a final outcome."""
     for (held_name, held), (name, expected) in itertools.product(HELD.items(), CONDITIONS.items()):
         if expected is not None:
             mutation = _request("key", 6, expected)
@@ -44,14 +44,14 @@ def _decided() -> Iterator[tuple[str, str]]:
 
 
 class IdempotencyTests(StoreOpening):
-    """A request is answered once, and whenever it comes again, with that answer."""
+    """A repeated request gets its original outcome."""
 
     @pytest.mark.parametrize("value", [b"six", None], ids=["put", "delete"])
     @pytest.mark.parametrize(("held_name", "condition_name"), tuple(_decided()))
     async def test_answers_a_request_as_the_first_time_whatever_has_happened_since(
         self, store: Store, prefix: str, held_name: str, condition_name: str, value: bytes | None
     ) -> None:
-        """An answer stands, and nothing is changed again, after the key was written, deleted and left to expire since."""
+        """A repeated request changes nothing, even after the key was written, deleted or has expired."""
         if not self.remembers:
             return
         held, expected = HELD[held_name], CONDITIONS[condition_name]
@@ -70,7 +70,7 @@ class IdempotencyTests(StoreOpening):
             await self.keep(store, {prefix: since})
 
     async def test_answers_requests_among_others(self, store: Store, prefix: str) -> None:
-        """In a call of requests old and new, and writes that are none, each has its own answer, in the order of the question."""
+        """New requests, repeated requests and plain writes in one call each get their own outcome, in order."""
         if not self.remembers:
             return
         first = [_request(f"{prefix}{n:03}", 5, ZERO) for n in range(0, 300, 3)]
@@ -89,7 +89,7 @@ class IdempotencyTests(StoreOpening):
 
     @pytest.mark.parametrize("expected", [ZERO, PRESENT, version(1)], ids=["create", "present", "update"])
     async def test_applies_one_of_many_overlapping_copies(self, store: Store, prefix: str, expected: Version) -> None:
-        """Concurrent copies of a request, each with its own version, are applied once. All get the same outcome."""
+        """Exactly one of the concurrent copies of a request is applied, and all get its outcome."""
         if not self.remembers:
             return
         for trial in range(3):
@@ -130,7 +130,7 @@ class IdempotencyTests(StoreOpening):
         assert list(await store.apply([early])) == [Outcome(Verdict.APPLIED, version(10), True)]
 
     async def test_has_no_answer_for_a_stamp_that_came_too_late(self, store: Store, prefix: str) -> None:
-        """A superseded request is retried with a new version. The store remembers only the outcome of the retry."""
+        """A superseded request is retried with a new version. Only the outcome of the retry is recorded."""
         if not self.remembers:
             return
         await self.keep(store, {prefix: Entry(version(9), b"nine")})
@@ -153,7 +153,7 @@ class IdempotencyTests(StoreOpening):
             assert list(await store.apply([mutation])) == [outcome]
 
     async def test_agrees_with_a_dictionary_of_answers_on_any_history(self, store: Store, prefix: str) -> None:
-        """Whatever is applied in whatever order, requests among it, outcomes and entries are those of the model."""
+        """Any sequence of mutations and requests gives the same outcomes and entries as the model."""
         if not self.remembers:
             return
         numbers = itertools.count()
@@ -242,7 +242,7 @@ _ENDS = (
 
 
 async def _one_answer(copies: list[tuple[Store, Mutation]]) -> None:
-    """Apply copies of one request at once, and assert that one of them is applied, and all are told so, now and again."""
+    """Apply concurrent copies of a request. Assert that one is applied, and that all copies and retries get its outcome."""
     outcomes = [outcome for (outcome,) in await asyncio.gather(*(store.apply([copy]) for store, copy in copies))]
     answers = {outcome for outcome in outcomes if outcome.verdict is not Verdict.SUPERSEDED}
     assert len(answers) == 1, f"one request has several answers: {answers}"

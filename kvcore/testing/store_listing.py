@@ -29,7 +29,7 @@ class ListingTests(StoreOpening):
     """A listing has the keys that exist, in order, and comes to its end, in pages of any size."""
 
     async def test_lists_what_exists_with_its_particulars(self, store: Store, prefix: str) -> None:
-        """A line tells version, size, media type and expiry; tombstones and expired entries have none."""
+        """A listing has the version, size, media type and expiry of each key. It omits tombstones and expired entries."""
         if (listing := self.listing(store)) is None:
             return
         live = Entry(version(1), b"12345", "text/plain", FUTURE_MS)
@@ -39,14 +39,14 @@ class ListingTests(StoreOpening):
 
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
     async def test_tells_the_size_of_any_value(self, store: Store, prefix: str, value: bytes) -> None:
-        """A line tells how many bytes the value has; an empty one is a value, and no tombstone."""
+        """A listing has the size of each value. An empty value is not a tombstone."""
         if (listing := self.listing(store)) is None:
             return
         await self.keep(store, {prefix: Entry(version(1), value)})
         assert [line.size_bytes for line in await everything(listing, prefix)] == [len(value)]
 
     async def test_lists_as_a_dictionary_would_after_any_history(self, store: Store, prefix: str) -> None:
-        """Whatever is applied in whatever order, the listing is that of a dictionary and `judge`, also in the smallest pages."""
+        """Any sequence of mutations gives the same listing as the model, even with the smallest pages."""
         if (listing := self.listing(store)) is None:
             return
         numbers = itertools.count()
@@ -95,7 +95,7 @@ class ListingTests(StoreOpening):
         ],
     )
     async def test_a_prefix_means_its_characters_and_nothing_else(self, store: Store, prefix: str, inner: str) -> None:
-        """No character of a prefix is a wildcard, and its last one, even the highest there is, ends the listing rightly."""
+        """A prefix has no wildcards, and may end with the highest code point."""
         if (listing := self.listing(store)) is None:
             return
         keys = [key for key in odd_keys(prefix) if len(key) < 1000]
@@ -138,7 +138,7 @@ class ListingTests(StoreOpening):
         assert [line.key for line in (await listing.scan("", f"{prefix}im", 3)).listed] == keys
 
     async def test_goes_on_after_a_key_that_is_gone(self, store: Store, prefix: str) -> None:
-        """A listing goes on where it was, though the last key that it told of has been deleted, and even purged, since."""
+        """A listing continues even if its last key was deleted or purged."""
         if (listing := self.listing(store)) is None:
             return
         keys = [f"{prefix}{n}" for n in range(6)]
@@ -150,7 +150,7 @@ class ListingTests(StoreOpening):
         assert [line.key for line in await everything(listing, prefix, 2, first.after)] == keys[3:]
 
     async def test_passes_over_many_deleted_keys(self, store: Store, prefix: str) -> None:
-        """Among any number of deleted and expired keys each call gets on, and those that exist are all found."""
+        """Each call makes progress through deleted and expired keys, and all existing keys are found."""
         if (listing := self.listing(store)) is None:
             return
         keys = [f"{prefix}{n:06}" for n in range(MANY)]
@@ -170,7 +170,7 @@ class ListingTests(StoreOpening):
         lasting, dice, numbers = [f"{prefix}{n:03}" for n in range(100)], random.Random(1), itertools.count(2)
 
         async def change() -> None:
-            """Write and delete keys around those that last, rewrite some of these, and sometimes purge."""
+            """Write and delete keys around the permanent ones, rewrite some of those, and sometimes purge."""
             number = next(numbers)
             passing = [f"{key}{dice.choice(' /x')}" for key in dice.sample(lasting, 20)]
             entries = {key: Entry(version(number), dice.choice((b"x", None))) for key in passing}
@@ -186,7 +186,7 @@ class ListingTests(StoreOpening):
             assert set(lasting) <= set(seen)
 
     async def test_lists_what_was_applied_before_it(self, store: Store, prefix: str) -> None:
-        """A listing sees every completed apply, even with concurrent callers."""
+        """A write is visible to listings as soon as `apply` returns, even under concurrency."""
         if (listing := self.listing(store)) is None:
             return
 
@@ -198,7 +198,7 @@ class ListingTests(StoreOpening):
         await asyncio.gather(*(use(f"{prefix}{n:03}") for n in range(50)))
 
     async def test_lists_an_entry_until_it_expires(self, store: Store, prefix: str) -> None:
-        """From its expiry on a key is listed no more, though nobody has touched it."""
+        """An expired key disappears from listings without being accessed."""
         if (listing := self.listing(store)) is None:
             return
         soon_ms = now_ms() + 300

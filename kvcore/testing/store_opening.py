@@ -1,4 +1,4 @@
-"""What the parts of the suite for stores share: the open store, and bringing about what it holds."""
+"""Fixtures that open a store and fill it, for all parts of its suite."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ class StoreOpening(BackendConformance):
 
     @pytest.fixture
     async def store(self, settings: msgspec.Struct) -> AsyncIterator[Store]:
-        """Yield the open store, which has met its server: only then are its limits those of the server."""
+        """Yield the open store after it has connected, so that it knows the limits of its server."""
         async with self.factory.open(settings) as store:
             await store.ping()
             yield store
 
     async def keep(self, store: Store, entries: Mapping[str, Entry]) -> None:
-        """Have the store hold entries."""
+        """Write entries to the store."""
         outcomes = await store.apply([Mutation(key, entry) for key, entry in entries.items()])
         refused = [outcome for outcome in outcomes if outcome.verdict is not Verdict.APPLIED]
         assert not refused, f"not applied: {refused}"
