@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 _PROBE_S: Final = 5.0
 """How long a node waits for its probe to return."""
-_PATIENCE_S: Final = 30.0
+_SLOW_OPERATION_S: Final = 30.0
 """How long a node may take when there is much to do."""
 
 
@@ -172,7 +172,7 @@ class AdminOperations:
         return count
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
-        call = Call(method="GET", target=f"/admin{path}", read=reading(type_), wait_s=_PATIENCE_S)
+        call = Call(method="GET", target=f"/admin{path}", read=reading(type_), wait_s=_SLOW_OPERATION_S)
         return (yield from self._retrying.result(call)).data
 
 
@@ -227,7 +227,7 @@ def _post(path: str, body: Any, read: Callable[[httpx.Response], T]) -> Call[T]:
         headers={"Content-Type": JSON},
         body=msgspec.json.encode(body),
         writes=True,
-        wait_s=_PATIENCE_S,
+        wait_s=_SLOW_OPERATION_S,
         read=read,
     )
 

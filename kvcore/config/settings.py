@@ -47,7 +47,7 @@ _LONGEST_S: Final = 100 * 366 * 86_400.0
 """A hundred years. Longer times would overflow in milliseconds."""
 Seconds = Annotated[float, Meta(gt=0, le=_LONGEST_S)]
 Count = Annotated[int, Meta(ge=1)]
-Patience = Annotated[float, Meta(ge=1, le=_LONGEST_S)]
+ClientTimeout = Annotated[float, Meta(ge=1, le=_LONGEST_S)]
 """Timeouts of clients, which are checked once a second."""
 Rate = Annotated[float, Meta(gt=0, le=1e6)]
 
@@ -154,16 +154,16 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         ),
     ] = ()
     head_timeout_s: Annotated[
-        Patience, Meta(description="Longest time for the head of a request. After it, the client gets 408.")
+        ClientTimeout, Meta(description="Longest time for the head of a request. After it, the client gets 408.")
     ] = 10.0
     body_timeout_s: Annotated[
-        Patience,
+        ClientTimeout,
         Meta(
             description="Longest time that a body may be slower than `http.min_bytes_per_s`. After it, the client gets 408."
         ),
     ] = 10.0
     send_timeout_s: Annotated[
-        Patience,
+        ClientTimeout,
         Meta(
             description="Longest time that a client may read an answer more slowly than `http.min_bytes_per_s`. After it, the"
             " connection is closed."
@@ -173,7 +173,7 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         1024
     )
     keep_alive_s: Annotated[
-        Patience,
+        ClientTimeout,
         Meta(
             description="How long an idle connection stays open. Set it higher than in your load balancer, which often has 60 s."
         ),

@@ -41,10 +41,10 @@ U = TypeVar("U")
 
 _PURGE_ROWS: Final = 1000
 """The most rows that one purge removes."""
-_PATIENCE_S: Final = 30.0
+_SLOW_OPERATION_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
 _PROBE_S: Final = 5.0
-_ASKING: Final = 1000
+_MAX_WAITING: Final = 1000
 """The most requests that may wait for the same operation."""
 
 
@@ -61,7 +61,7 @@ class Administration:
         cache: Tier[Cache] = tiers["cache"]
         store: Tier[Store] = tiers["store"]
         self._cache_stats = cache.guarded("stats", lambda _: cache.backend.stats())
-        self._clear = _patient(cache, "clear", lambda _: cache.backend.clear())
+        self._clear = _with_long_deadline(cache, "clear", lambda _: cache.backend.clear())
         self._purge = store.guarded("purge", partial(store.backend.purge, limit=_PURGE_ROWS))
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
         self._probes = _single("the lag probe", self._probe)
@@ -70,7 +70,7 @@ class Administration:
     # --- cache and store ----------------------------------------------------------------------------------------------
 
     async def cache_stats(self) -> CacheStats:
-        """Return the numbers of the cache, as its backend sees it.
+        """Return the statistics of the cache backend.
 
         Raises:
             UnavailableError: the cache does not answer.
@@ -99,13 +99,13 @@ class Administration:
     # --- queue --------------------------------------------------------------------------------------------------------
 
     async def queue_stats(self) -> QueueStats:
-        """Return the numbers of the queue.
+        """Return the statistics of the queue.
 
         Raises:
             UnsupportedError: there is no queue.
             UnavailableError: the queue does not answer.
         """
-        queue = self._chosen_queue()
+        queue = self._require_queue()
         with Reading():
             return await queue.guarded("stats", lambda _: queue.backend.stats())(None)
 
@@ -116,7 +116,7 @@ class Administration:
             UnsupportedError: there is no queue.
             UnavailableError: the queue does not answer, or no worker answers within five seconds.
         """
-        self._chosen_queue()
+        self._require_queue()
         with Reading():
             try:
                 async with asyncio.timeout(_PROBE_S):
@@ -126,7 +126,7 @@ class Administration:
 
     async def _probe(self, asked: Sequence[None]) -> Sequence[float]:
         """Send a mutation whose condition never holds, so it changes nothing."""
-        queue = self._chosen_queue()
+        queue = self._require_queue()
         submit = queue.guarded("probe", queue.backend.submit, deadline_s=_PROBE_S, slow_is_failure=False)
         probe = Mutation(PROBE_KEY, Entry(self._clock.stamp()), NEVER)
         began = time.perf_counter()
@@ -155,34 +155,36 @@ class Administration:
 
         Raises:
             UnsupportedError: there is no queue, or it has no dead letters.
-            UnavailableError: the queue does not answer. Doing it again is safe.
+            UnavailableError: the queue does not answer. Retrying is safe.
         """
         queue, letters = self._letters()
-        return await _patient(queue, "replay", letters.replay)(ids)
+        return await _with_long_deadline(queue, "replay", letters.replay)(ids)
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many there were. Raises the errors of `replay`."""
         queue, letters = self._letters()
-        return await _patient(queue, "discard", letters.discard)(ids)
+        return await _with_long_deadline(queue, "discard", letters.discard)(ids)
 
     async def _list(self, limits: Sequence[int]) -> Sequence[Sequence[DeadLetter]]:
         queue, letters = self._letters()
-        listed = _patient(queue, "dead-letters", letters.dead_letters)
+        listed = _with_long_deadline(queue, "dead-letters", letters.dead_letters)
         return [await listed(limit) for limit in limits]
 
     def _letters(self) -> tuple[Tier[Queue], DeadLetters]:
-        queue = self._chosen_queue()
+        queue = self._require_queue()
         return queue, require(queue.backend, Ability.DEAD_LETTERS)
 
-    def _chosen_queue(self) -> Tier[Queue]:
+    def _require_queue(self) -> Tier[Queue]:
         if self._queue is None:
             raise UnsupportedError("this node has no queue (queue.backend): it writes straight to the store")
         return self._queue
 
 
-def _patient(tier: Tier[Any], operation: str, call: Callable[[T], Awaitable[U]]) -> Callable[[T], Awaitable[U]]:
-    return tier.guarded(operation, call, deadline_s=_PATIENCE_S, slow_is_failure=False)
+def _with_long_deadline(
+    tier: Tier[Any], operation: str, call: Callable[[T], Awaitable[U]]
+) -> Callable[[T], Awaitable[U]]:
+    return tier.guarded(operation, call, deadline_s=_SLOW_OPERATION_S, slow_is_failure=False)
 
 
 def _single(name: str, call: Callable[[Sequence[T]], Awaitable[Sequence[U]]]) -> Batcher[T, U]:
-    return Batcher(call, name=name, in_flight=1, batch=1, waiting=_ASKING, joined=True)
+    return Batcher(call, name=name, in_flight=1, batch=1, waiting=_MAX_WAITING, joined=True)

@@ -19,7 +19,7 @@ from kvcore.errors import KvcoreError
 
 __all__ = ("Examined", "clock_findings", "examine")
 
-PATIENCE_S: Final = 20.0
+_TIMEOUT_S: Final = 20.0
 NOTABLE_SKEW_MS: Final = 1000
 
 
@@ -51,13 +51,13 @@ async def _examine_tier(resolved: Resolved, plugins: Plugins, kind: Kind) -> Dia
     factory = plugins.choose(kind, name)
     own = resolved.backends[kind]
     try:
-        async with asyncio.timeout(PATIENCE_S):
+        async with asyncio.timeout(_TIMEOUT_S):
             if factory.diagnose is not None:
                 return await factory.diagnose(own)
             async with factory.open(own) as backend:
                 return Diagnosis(findings=[Finding(level="ok", about=f"{kind} {name}", what=await backend.ping())])
     except TimeoutError:
-        what, evidence = "does not answer", f"no answer within {PATIENCE_S:g} s"
+        what, evidence = "does not answer", f"no answer within {_TIMEOUT_S:g} s"
     except KvcoreError as error:
         what, evidence = "cannot serve", str(error)
     except Exception as error:  # noqa: BLE001 - a bug in the backend is a finding too

@@ -32,7 +32,7 @@ class ListQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
 
 
 class DeletePageQuery(WriteQuery, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Which keys to delete, and how. The prefix is required, so that nobody deletes all keys by mistake."""
+    """Which keys to delete, and how. The prefix is required, to avoid deleting all keys by mistake."""
 
     prefix: Prefix
     limit: Limit = 100

@@ -1,4 +1,4 @@
-"""The types of problems that a node answers with (RFC 9457), and the errors that they stand for."""
+"""The types of problems that a node answers with (RFC 9457), and the matching errors."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = ("PROBLEMS", "EncodedProblem", "Problem", "ProblemName", "ProblemType"
 class ProblemType(msgspec.Struct, frozen=True):
     """A type of problem. `meaning` says what is wrong and what to do.
 
-    A node that meets an error of the class `error` answers with this problem, and its client raises the same error.
+    A node reports errors of the class `error` as this problem, and the client raises the same error.
     """
 
     name: str
@@ -111,7 +111,7 @@ _TYPES: Final = (
         " `version` have the current version, if the key exists.",
         ConditionFailedError,
     ),
-    # The first type of an error is the one that a node answers with when it meets the error.
+    # If several types have the same error, the node uses the first.
     ProblemType(
         "value-too-large", 413, "Value too large", "The value has more than `limit_bytes` bytes.", ValueTooLargeError
     ),
@@ -252,7 +252,7 @@ EncodedProblem = Annotated[Raw | UnsetType, Meta(extra_json_schema={"$ref": "#/c
 
 
 def name_of(error: KvcoreError) -> str:
-    """Return the name of the problem that a node answers with when it meets an error."""
+    """Return the name of the problem for an error."""
     return next((_BY_ERROR[kind] for kind in type(error).__mro__ if kind in _BY_ERROR), "internal")
 
 

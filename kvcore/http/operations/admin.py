@@ -61,7 +61,7 @@ def admin_handlers(node: Node, plugins: Plugins) -> list[HTTPRouteHandler]:
     administration, body_bytes = node.administration, node.settings.limits.batch_bytes
     return [
         *_node_handlers(node, plugins),
-        *_upkeep_handlers(administration, body_bytes),
+        *_maintenance_handlers(administration, body_bytes),
         *_queue_handlers(administration),
         *_dead_letter_handlers(administration, body_bytes),
         *_restore_handlers(node.service, node.settings.limits),
@@ -93,7 +93,7 @@ def _node_handlers(node: Node, plugins: Plugins) -> list[HTTPRouteHandler]:
     return [get_config, get_plugins]
 
 
-def _upkeep_handlers(administration: Administration, body_bytes: int) -> list[HTTPRouteHandler]:
+def _maintenance_handlers(administration: Administration, body_bytes: int) -> list[HTTPRouteHandler]:
     @post(
         "/admin/cache/clear",
         status_code=200,
