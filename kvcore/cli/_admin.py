@@ -1,4 +1,4 @@
-"""The commands that look at a running node or look after its tiers."""
+"""The commands that inspect and maintain a running node."""
 
 from __future__ import annotations
 
@@ -12,9 +12,11 @@ from kvcore.cli._connection import TokenFile, Url, connected, explained
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
+    ValueFile,
     in_line,
     note,
     progress,
+    save,
     show,
     shown_key,
     table,
@@ -162,6 +164,7 @@ def list_letters(
 @dead_letters.command("show")
 def show_letter(
     id: Annotated[str, typer.Argument(metavar="ID", show_default=False)],  # noqa: A002 - the name in the API
+    output: ValueFile = None,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
     as_json: AsJson = False,
@@ -172,7 +175,12 @@ def show_letter(
     if letter is None:
         note(f"the dead letter {id!r} does not exist; it may have been replayed or discarded")
         raise typer.Exit(ExitCode.NOT_FOUND)
-    show(letter, _letter_text(letter), as_json=as_json)
+    if output is None:
+        show(letter, _letter_text(letter), as_json=as_json)
+    elif letter.value is None:
+        raise typer.BadParameter("a delete has no value", param_hint="--output")
+    else:
+        save(output, letter.value.data)
 
 
 @dead_letters.command()

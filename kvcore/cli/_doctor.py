@@ -56,10 +56,10 @@ def doctor(
         parts += asyncio.run(examine(resolved, plugins))
     if url:
         from kvcore.cli._findings import judged
-        from kvcore.cli._looking import look_at_all
+        from kvcore.cli._snapshots import take_snapshots
 
         note("checking nodes and workers")
-        parts += judged(asyncio.run(look_at_all(url, token_of(token_file))))
+        parts += judged(asyncio.run(take_snapshots(url, token_of(token_file))))
     show(parts, visible("\n".join(map(_text, parts))), as_json=as_json)
     errors = sum(finding.level == "error" for part in parts for finding in part.findings)
     if errors:

@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from kvcore.backends import Finding
-from kvcore.cli._looking import Look, Samples
+from kvcore.cli._snapshots import Samples, Snapshot
 from kvcore.client import Channel, Health, Plugins, QueueStats
 from kvcore.environment import TOKEN_VARIABLE
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
@@ -39,38 +39,38 @@ class Looked(msgspec.Struct, frozen=True):
     findings: Sequence[Finding]
 
 
-def judged(looks: Sequence[Look]) -> list[Looked]:
+def judged(snapshots: Sequence[Snapshot]) -> list[Looked]:
     """Return the findings about each node and worker, and about all of them together."""
-    looked = [Looked(look.url, list(_about_one(look))) for look in looks]
-    together = list(_about_all(looks))
+    looked = [Looked(snapshot.url, list(_about_one(snapshot))) for snapshot in snapshots]
+    together = list(_about_all(snapshots))
     return [*looked, Looked(None, together)] if together else looked
 
 
 # --- one node or worker -----------------------------------------------------------------------------------------------
 
 
-def _about_one(look: Look) -> Iterator[Finding]:
-    if isinstance(look.health, RequestError | UnavailableError):
-        is_down = isinstance(look.health, UnavailableError)
+def _about_one(snapshot: Snapshot) -> Iterator[Finding]:
+    if isinstance(snapshot.health, RequestError | UnavailableError):
+        is_down = isinstance(snapshot.health, UnavailableError)
         yield Finding(
             level="error",
             about="address",
             what="no node answers at this address" if is_down else "the server at this address is not a node",
-            evidence=str(look.health),
+            evidence=str(snapshot.health),
             remedy="start the node or correct the address; check firewalls and proxies",
         )
         return
-    yield from _health(look)
-    yield from _metrics(look)
-    yield from _lag(look)
-    yield from _not_checked(look)
+    yield from _health(snapshot)
+    yield from _metrics(snapshot)
+    yield from _lag(snapshot)
+    yield from _not_checked(snapshot)
 
 
-def _health(look: Look) -> Iterator[Finding]:
-    health = look.health
+def _health(snapshot: Snapshot) -> Iterator[Finding]:
+    health = snapshot.health
     if isinstance(health, KvcoreError):
         return
-    name = f"{'worker' if look.is_worker else 'node'} {health.node}, kvcore {health.version}"
+    name = f"{'worker' if snapshot.is_worker else 'node'} {health.node}, kvcore {health.version}"
     if health.status == "healthy":
         yield Finding(level="ok", about="health", what=f"{name}, is healthy")
         return
@@ -84,9 +84,9 @@ def _health(look: Look) -> Iterator[Finding]:
     )
 
 
-def _metrics(look: Look) -> Iterator[Finding]:
-    metrics = look.metrics if isinstance(look.metrics, Samples) else Samples({})
-    tiers = look.health.components if isinstance(look.health, Health) else {}
+def _metrics(snapshot: Snapshot) -> Iterator[Finding]:
+    metrics = snapshot.metrics if isinstance(snapshot.metrics, Samples) else Samples({})
+    tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
     open_tiers = metrics.open_breakers() | {tier for tier, one in tiers.items() if one.breaker not in ("", "closed")}
     if open_tiers:
         yield Finding(
@@ -99,12 +99,12 @@ def _metrics(look: Look) -> Iterator[Finding]:
     ahead_s = metrics.total("kvcore_clock_ahead_seconds") or 0.0
     if ahead_s >= _HIGH_SKEW_S:
         yield Finding(
-            level="error" if ahead_s >= look.max_ahead_s else "warning",
+            level="error" if ahead_s >= snapshot.max_ahead_s else "warning",
             about="clock",
             what="versions are ahead of its clock",
             evidence=f"kvcore_clock_ahead_seconds is {ahead_s:.1f}",
             remedy="synchronize the clocks of all machines with NTP; above clock.max_ahead_s"
-            f" ({look.max_ahead_s:g} s) writes are refused",
+            f" ({snapshot.max_ahead_s:g} s) writes are refused",
         )
     oldest_s = metrics.total("kvcore_lag_oldest_seconds") or 0.0
     if oldest_s >= _HIGH_LAG_S:
@@ -117,25 +117,25 @@ def _metrics(look: Look) -> Iterator[Finding]:
         )
 
 
-def _lag(look: Look) -> Iterator[Finding]:
-    if isinstance(look.lag_s, float):
-        what = f"a write takes {look.lag_s * 1000:,.1f} ms through the queue to the store"
+def _lag(snapshot: Snapshot) -> Iterator[Finding]:
+    if isinstance(snapshot.lag_s, float):
+        what = f"a write takes {snapshot.lag_s * 1000:,.1f} ms through the queue to the store"
         yield Finding(level="ok", about="lag", what=what)
-    elif isinstance(look.lag_s, UnavailableError):
+    elif isinstance(snapshot.lag_s, UnavailableError):
         yield Finding(
             level="error",
             about="lag",
             what="writes in the queue do not reach the store",
-            evidence=str(look.lag_s),
+            evidence=str(snapshot.lag_s),
             remedy="check that workers are running (kvctl worker), and that the queue and the store are up",
         )
 
 
-def _not_checked(look: Look) -> Iterator[Finding]:
+def _not_checked(snapshot: Snapshot) -> Iterator[Finding]:
     """Report what could not be read. A worker has no settings and no /admin."""
-    parts: dict[str, object] = {"/health": look.health, "/metrics": look.metrics}
-    if not look.is_worker:
-        parts |= {"/admin/config": look.settings, "/admin/queue": look.queue}
+    parts: dict[str, object] = {"/health": snapshot.health, "/metrics": snapshot.metrics}
+    if not snapshot.is_worker:
+        parts |= {"/admin/config": snapshot.settings, "/admin/queue": snapshot.queue}
     for path, answer in parts.items():
         if isinstance(answer, KvcoreError) and not isinstance(answer, UnsupportedError):
             yield Finding(
@@ -152,17 +152,19 @@ def _not_checked(look: Look) -> Iterator[Finding]:
 # --- all of them ------------------------------------------------------------------------------------------------------
 
 
-def _about_all(looks: Sequence[Look]) -> Iterator[Finding]:
-    yield from _versions(looks)
-    yield from _settings(looks)
-    yield from _backends(looks)
-    yield from _caches(looks)
-    yield from _workers(looks)
-    yield from _dead_letters(looks)
+def _about_all(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    yield from _versions(snapshots)
+    yield from _settings(snapshots)
+    yield from _backends(snapshots)
+    yield from _caches(snapshots)
+    yield from _workers(snapshots)
+    yield from _dead_letters(snapshots)
 
 
-def _versions(looks: Sequence[Look]) -> Iterator[Finding]:
-    urls = _by_value({look.url: look.health.version for look in looks if isinstance(look.health, Health)})
+def _versions(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    urls = _by_value(
+        {snapshot.url: snapshot.health.version for snapshot in snapshots if isinstance(snapshot.health, Health)}
+    )
     if len(urls) > 1:
         yield Finding(
             level="warning",
@@ -173,8 +175,8 @@ def _versions(looks: Sequence[Look]) -> Iterator[Finding]:
         )
 
 
-def _settings(looks: Sequence[Look]) -> Iterator[Finding]:
-    nodes = {look.url: look.settings for look in looks if isinstance(look.settings, list)}
+def _settings(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    nodes = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
     values: dict[str, dict[str, str]] = defaultdict(dict)
     for url, settings in nodes.items():
         for one in settings:
@@ -192,17 +194,17 @@ def _settings(looks: Sequence[Look]) -> Iterator[Finding]:
             )
 
 
-def _backends(looks: Sequence[Look]) -> Iterator[Finding]:
+def _backends(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
     """Find nodes that cannot share data because a backend works in one process only."""
     separate: dict[str, list[str]] = defaultdict(list)
-    for look in looks:
-        if isinstance(look.plugins, Plugins):
-            backends = [one for plugin in look.plugins.loaded for one in plugin.backends]
+    for snapshot in snapshots:
+        if isinstance(snapshot.plugins, Plugins):
+            backends = [one for plugin in snapshot.plugins.loaded for one in plugin.backends]
             shared = {(one.kind, one.name) for one in backends if "shared" in one.abilities}
             for kind in ("cache", "queue", "store"):
-                name = look.value_of(f"{kind}.backend")
+                name = snapshot.value_of(f"{kind}.backend")
                 if name not in (None, "none") and (kind, name) not in shared:
-                    separate[f"{kind} {name}"].append(look.url)
+                    separate[f"{kind} {name}"].append(snapshot.url)
     several = {f"{backend} is not shared": urls for backend, urls in separate.items() if len(urls) > 1}
     if several:
         yield Finding(
@@ -214,13 +216,13 @@ def _backends(looks: Sequence[Look]) -> Iterator[Finding]:
         )
 
 
-def _caches(looks: Sequence[Look]) -> Iterator[Finding]:
+def _caches(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
     urls = _by_value(
         {
-            look.url: cache.server
-            for look in looks
-            if isinstance(look.health, Health)
-            and (cache := look.health.components.get("cache"))
+            snapshot.url: cache.server
+            for snapshot in snapshots
+            if isinstance(snapshot.health, Health)
+            and (cache := snapshot.health.components.get("cache"))
             and cache.status == "up"
         }
     )
@@ -234,10 +236,10 @@ def _caches(looks: Sequence[Look]) -> Iterator[Finding]:
         )
 
 
-def _workers(looks: Sequence[Look]) -> Iterator[Finding]:
-    channels = {url: queue.channels.get("writes", Channel()) for url, queue in _queues(looks).items()}
+def _workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    channels = {url: queue.channels.get("writes", Channel()) for url, queue in _queues(snapshots).items()}
     consumers = [channel.consumers for channel in channels.values() if channel.consumers is not None]
-    workers = [look.url for look in looks if _has_worker(look)]
+    workers = [snapshot.url for snapshot in snapshots if _has_worker(snapshot)]
     if consumers and not min(consumers):
         waiting = _listed(_by_value({url: f"{channel.waiting} messages waiting" for url, channel in channels.items()}))
         yield Finding(
@@ -255,7 +257,7 @@ def _workers(looks: Sequence[Look]) -> Iterator[Finding]:
             evidence=f"the queue has {max(consumers)} consumers, but there are {len(workers)} workers: {', '.join(workers)}",
             remedy="check the health of the workers, and that they have the same queue settings as the nodes",
         )
-    elif not consumers and not workers and _have_queue(looks):
+    elif not consumers and not workers and _have_queue(snapshots):
         yield Finding(
             level="warning",
             about="workers",
@@ -265,8 +267,10 @@ def _workers(looks: Sequence[Look]) -> Iterator[Finding]:
         )
 
 
-def _dead_letters(looks: Sequence[Look]) -> Iterator[Finding]:
-    counts = {url: f"{queue.dead_letters} dead letters" for url, queue in _queues(looks).items() if queue.dead_letters}
+def _dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    counts = {
+        url: f"{queue.dead_letters} dead letters" for url, queue in _queues(snapshots).items() if queue.dead_letters
+    }
     if counts:
         yield Finding(
             level="warning",
@@ -277,18 +281,18 @@ def _dead_letters(looks: Sequence[Look]) -> Iterator[Finding]:
         )
 
 
-def _has_worker(look: Look) -> bool:
+def _has_worker(snapshot: Snapshot) -> bool:
     """Return True for a worker, and for a node that runs one. Only workers have the metric."""
-    has_metric = isinstance(look.metrics, Samples) and look.metrics.total("kvcore_queue_consumers") is not None
-    return look.is_worker or has_metric or bool(look.value_of("worker.in_node"))
+    has_metric = isinstance(snapshot.metrics, Samples) and snapshot.metrics.total("kvcore_queue_consumers") is not None
+    return snapshot.is_worker or has_metric or bool(snapshot.value_of("worker.in_node"))
 
 
-def _queues(looks: Sequence[Look]) -> dict[str, QueueStats]:
-    return {look.url: look.queue for look in looks if isinstance(look.queue, QueueStats)}
+def _queues(snapshots: Sequence[Snapshot]) -> dict[str, QueueStats]:
+    return {snapshot.url: snapshot.queue for snapshot in snapshots if isinstance(snapshot.queue, QueueStats)}
 
 
-def _have_queue(looks: Sequence[Look]) -> bool:
-    return any(isinstance(look.health, Health) and "queue" in look.health.components for look in looks)
+def _have_queue(snapshots: Sequence[Snapshot]) -> bool:
+    return any(isinstance(snapshot.health, Health) and "queue" in snapshot.health.components for snapshot in snapshots)
 
 
 def _by_value(by_url: Mapping[str, str]) -> dict[str, list[str]]:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import shlex
 import sys
-from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 from uuid import uuid4
 
 import typer
@@ -16,19 +15,24 @@ from kvcore.cli._connection import READ_FIRST, SEND_AGAIN, TokenFile, Url, conne
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
+    ValueFile,
     note,
     progress,
+    save,
     show,
     shown_key,
+    table,
     value_members,
     write_value,
 )
 from kvcore.environment import LOCAL_URL
 
 if TYPE_CHECKING:
-    from kvcore.client import Value, Written
+    from kvcore.client import Listed, Value, Written
 
 __all__ = ("Ack", "NoCache", "delete", "get", "list_keys", "put")
+
+T = TypeVar("T")
 
 _PAGE_KEYS: Final = 1000
 
@@ -85,12 +89,18 @@ IdempotencyKey = Annotated[
 
 def get(
     key: Key,
+    output: ValueFile = None,
     min_version: Annotated[
-        str | None,
-        typer.Option(
-            metavar="VERSION", callback=_version, help="Wait up to 10 seconds for this version or a newer one."
-        ),
+        str | None, typer.Option(metavar="VERSION", callback=_version, help="Wait for this version or a newer one.")
     ] = None,
+    wait: Annotated[
+        float, typer.Option(metavar="SECONDS", min=0, max=10, help="How long to wait for --min-version.")
+    ] = 10.0,
+    if_none_match: Annotated[
+        str | None,
+        typer.Option(metavar="VERSION", callback=_version, help="Exit with code 4 if the key still has this version."),
+    ] = None,
+    head: Annotated[bool, typer.Option("--head", help="Print only the version, size, media type and expiry.")] = False,
     no_cache: NoCache = False,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
@@ -105,12 +115,21 @@ def get(
     kvctl get greeting
     kvctl get greeting --json | jq .version
     """
+    if head and (output or if_none_match):
+        raise typer.BadParameter("it cannot be combined with --output or --if-none-match", param_hint="--head")
     with connected(url, token_file) as client:
-        value = client.get(key, min_version=min_version, from_store=no_cache)
-    if value is None:
-        note(f"the key {key!r} does not exist")
-        raise typer.Exit(ExitCode.NOT_FOUND)
-    if as_json or value.is_json:
+        if head:
+            line = _existing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
+            show(line, _metadata(line), as_json=as_json)
+            return
+        found = client.get(key, min_version=min_version, wait_s=wait, from_store=no_cache, if_none_match=if_none_match)
+    if isinstance(found, str):
+        note(f"the key {key!r} still has version {found}")
+        raise typer.Exit(ExitCode.CONDITION_FAILED)
+    value = _existing(key, found)
+    if output:
+        save(output, value.data)
+    elif as_json or value.is_json:
         show({"key": key, **value_members(value)}, _text(value), as_json=as_json)
     else:
         write_value(value.data)
@@ -226,6 +245,9 @@ def list_keys(
         str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
     ] = "",
     limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Print at most N keys.")] = None,
+    cursor: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Continue a listing that --limit has ended.")
+    ] = None,
     values: Annotated[bool, typer.Option("--values", help="Include the values. Needs --json.")] = False,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
@@ -233,7 +255,8 @@ def list_keys(
 ) -> None:
     """List keys in the order of their bytes, one per line.
 
-    A key is printed as a JSON string if it contains control characters or begins with a quote.
+    A key is printed as a JSON string if it contains control characters or begins with a quote. If --limit ends the
+    listing early, the cursor is printed on stderr, or with --json as the member "cursor" of the last line.
 
     \b
     kvctl list
@@ -243,8 +266,24 @@ def list_keys(
     if values and not as_json:
         raise typer.BadParameter("it needs --json, because a value can have several lines", param_hint="--values")
     with connected(url, token_file) as client:
-        for line in islice(client.keys(prefix, values=values, page_size=min(limit or _PAGE_KEYS, _PAGE_KEYS)), limit):
-            show(line, shown_key(line.key), as_json=as_json)
+        remaining = limit or sys.maxsize
+        while remaining > 0:
+            page = client.page(prefix, values=values, limit=min(remaining, _PAGE_KEYS), cursor=cursor)
+            cursor = page.cursor
+            for line in page.lines[:remaining]:
+                remaining -= 1
+                members = _with_cursor(line, cursor) if cursor and not remaining else line
+                show(members, shown_key(line.key), as_json=as_json)
+            if cursor is None:
+                return
+    if not as_json:
+        note(f"there may be more keys: continue with --cursor={cursor}")
+
+
+def _with_cursor(line: Listed, cursor: str) -> dict[str, object]:
+    import msgspec
+
+    return {**msgspec.json.decode(msgspec.json.encode(line), type=dict[str, msgspec.Raw]), "cursor": cursor}
 
 
 def _show_written(written: Written, done: str, *, as_json: bool) -> None:
@@ -262,6 +301,23 @@ def _repeatable(idempotency_key: str | None, *, is_conditional: bool) -> tuple[s
     if name:
         return name, f"repeat the command with --idempotency-key {shlex.quote(name)}"
     return "", READ_FIRST if is_conditional else SEND_AGAIN
+
+
+def _existing(key: str, found: T | None) -> T:
+    if found is None:
+        note(f"the key {key!r} does not exist")
+        raise typer.Exit(ExitCode.NOT_FOUND)
+    return found
+
+
+def _metadata(line: Listed) -> str:
+    rows = [
+        ("version", line.version),
+        ("size", f"{line.size_bytes:,} bytes"),
+        ("media type", line.media_type),
+        ("expires at", line.expires_at.isoformat() if line.expires_at else "never"),
+    ]
+    return table(rows)
 
 
 def _text(value: Value) -> str:

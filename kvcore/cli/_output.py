@@ -9,6 +9,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from enum import IntEnum
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -21,9 +22,11 @@ if TYPE_CHECKING:
 __all__ = (
     "AsJson",
     "ExitCode",
+    "ValueFile",
     "in_line",
     "note",
     "progress",
+    "save",
     "show",
     "shown_key",
     "table",
@@ -51,6 +54,20 @@ class ExitCode(IntEnum):
 
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]
+
+
+ValueFile = Annotated[
+    Path | None, typer.Option("--output", "-o", metavar="FILE", help="Write the exact bytes of the value to this file.")
+]
+
+
+def save(file: Path, data: bytes) -> None:
+    """Write a value to the file of --output. Only its owner can read a new file."""
+    try:
+        file.touch(mode=0o600)
+        file.write_bytes(data)
+    except OSError as error:
+        raise SettingsError(f"--output: cannot write {file}: {error.strerror}") from None
 
 
 def show(result: Any, text: str, *, as_json: bool) -> None:

@@ -17,7 +17,7 @@ from kvcore.environment import LOCAL_URL, URL_VARIABLE
 from kvcore.errors import KvcoreError, UnavailableError
 
 if TYPE_CHECKING:
-    from kvcore.cli._looking import Samples
+    from kvcore.cli._snapshots import Samples
     from kvcore.client import Health
 
 __all__ = ("Figures", "figures_of", "top")
@@ -27,7 +27,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     """What a node or worker did during the measurement. None: not known, or it does not apply.
 
     `status` is "unreachable" without an answer, and "refused" if the node does not show its health. `writes_per_s` are
-    writes that a node has accepted, or that a worker has applied. `hit_ratio` is 0 to 1.
+    writes that a node has accepted, or that a worker has applied. `hit_ratio` is 0 to 1, and `cpu` is in cores.
     """
 
     url: str
@@ -45,6 +45,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     queue_depth: int | None = None
     dead_letters: int | None = None
     breakers_open: list[str] = []
+    connections: int | None = None
+    memory_bytes: int | None = None
+    cpu: float | None = None
 
 
 def top(
@@ -53,6 +56,7 @@ def top(
         typer.Option("--url", metavar="URL", envvar=URL_VARIABLE, help="A node or worker. Can be repeated."),
     ] = [LOCAL_URL],  # noqa: B006 - typer copies it
     interval: Annotated[float, typer.Option(metavar="SECONDS", min=0.1, max=3600, help="How long to measure.")] = 2.0,
+    _: Annotated[bool, typer.Option("--once", help="Print one measurement and exit. This is the default.")] = False,
     token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
@@ -82,7 +86,7 @@ def top(
 
 
 async def _measured(url: str, token: str | None, interval_s: float) -> Figures:
-    from kvcore.cli._looking import answer_of, metrics_of, once
+    from kvcore.cli._snapshots import answer_of, metrics_of, once
     from kvcore.client import AsyncClient
 
     async with AsyncClient(url, token=token, retries=once(5.0)) as client:
@@ -109,6 +113,8 @@ def figures_of(
             "queue_depth": _whole(now.total("kvcore_queue_messages")),
             "dead_letters": _whole(now.total("kvcore_queue_dead_letters")),
             "breakers_open": sorted(now.open_breakers()),
+            "connections": _whole(now.total("kvcore_http_connections")),
+            "memory_bytes": _whole(now.total("process_resident_memory_bytes")),
         }
     return Figures(
         url=url,
@@ -140,6 +146,7 @@ def _rates(grown: Samples, seconds: float) -> dict[str, float | None]:
         "hit_ratio": hits / reads if reads else None,
         "writes_per_s": rate("kvcore_mutations_total") if accepted is None else accepted,
         "lag_p99_s": grown.quantile("kvcore_lag_seconds", 0.99),
+        "cpu": rate("process_cpu_seconds_total"),
     }
 
 
@@ -153,6 +160,7 @@ _COLUMNS: Final[dict[str, Callable[[Figures], str]]] = {
     "REQ/S": lambda one: _shown("{:,.1f}", one.requests_per_s),
     "P50": lambda one: _shown("{:,.1f}ms", one.p50_s, 1000),
     "P99": lambda one: _shown("{:,.1f}ms", one.p99_s, 1000),
+    "CONN": lambda one: _shown("{:,.0f}", one.connections),
     "HITS": lambda one: _shown("{:.0%}", one.hit_ratio),
     "WRITES/S": lambda one: _shown("{:,.1f}", one.writes_per_s),
     "LAG P99": lambda one: _shown("{:,.1f}ms", one.lag_p99_s, 1000),
@@ -160,4 +168,6 @@ _COLUMNS: Final[dict[str, Callable[[Figures], str]]] = {
     "QUEUE": lambda one: _shown("{:,.0f}", one.queue_depth),
     "DEAD": lambda one: _shown("{:,.0f}", one.dead_letters),
     "OPEN": lambda one: ",".join(one.breakers_open) or "-",
+    "MEMORY": lambda one: _shown("{:,.0f}MB", one.memory_bytes, 1e-6),
+    "CPU": lambda one: _shown("{:.0%}", one.cpu),
 }

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 __all__ = ("export", "import_keys")
 
 
-def _patient() -> Retries:
+def _long_retries() -> Retries:
     """Return how a long transfer retries: it waits up to two minutes for a node that is down or overloaded."""
     from kvcore.client import Retries
 
@@ -62,7 +62,7 @@ def export(
     with connected(url, token_file) as client:
         client.page(prefix, limit=1)  # fail early if the URL is wrong
     with (
-        connected(url, token_file, retries=_patient()) as client,
+        connected(url, token_file, retries=_long_retries()) as client,
         new_file(output) if output else nullcontext() as file,
         progress("keys exported", hidden=output is None and sys.stdout.isatty()) as at,
     ):
@@ -91,6 +91,9 @@ def import_keys(
         Literal["application/octet-stream", "application/json", "text/plain"],
         typer.Option(help="The media type of values from etcd and Consul, which do not have one."),
     ] = "application/octet-stream",
+    failed: Annotated[
+        Path | None, typer.Option(metavar="PATH", help="Where to keep entries that fail. Default: FILE.failed.jsonl.")
+    ] = None,
     resume: Annotated[
         bool, typer.Option("--resume", help="Continue an interrupted import of the same file, if there is one.")
     ] = False,
@@ -118,13 +121,11 @@ def import_keys(
         if resume and source.path is None:
             raise typer.BadParameter("this needs a file: stdin and pipes cannot be read again", param_hint="--resume")
         path = source.path or Path("stdin")
-        failed = path.with_name(f"{path.name}.{'dry-run.failed' if dry_run else 'failed'}.jsonl")
-        if dry_run:
-            failed.unlink(missing_ok=True)
+        failed = _failed_file(path, failed, dry_run=dry_run)
         progress_path = None if dry_run or not source.path else path.with_name(f"{path.name}.progress")
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
         limits = _limits_of(url, token_file, needed=dry_run)
-        client = stack.enter_context(connected(url, token_file, retries=_patient()))
+        client = stack.enter_context(connected(url, token_file, retries=_long_retries()))
         write_batch: Write = Writer(client, keep_versions=keep_versions)
         if limits and dry_run:
             from kvcore.transfer.checking import Checker
@@ -147,11 +148,23 @@ def import_keys(
         raise typer.Exit(ExitCode.FAILED)
 
 
+def _failed_file(source: Path, chosen: Path | None, *, dry_run: bool) -> Path:
+    """Return the file for entries that fail. The default file of an earlier dry run is removed."""
+    if chosen:
+        if chosen.exists() and source.exists() and chosen.samefile(source):
+            raise typer.BadParameter("it cannot be the file that is imported", param_hint="--failed")
+        return chosen
+    failed = source.with_name(f"{source.name}.{'dry-run.failed' if dry_run else 'failed'}.jsonl")
+    if dry_run:
+        failed.unlink(missing_ok=True)
+    return failed
+
+
 def _limits_of(url: str, token_file: Path | None, *, needed: bool) -> Limits | None:
     """Return the limits of the node, or None if a proxy hides them and they are not `needed`.
 
     Raises:
-        KvcoreError: there is no node at this URL. This is found out soon, without the patience of an import.
+        KvcoreError: there is no node at this URL. This check fails fast, unlike the import itself.
     """
     with connected(url, token_file) as client:
         client.is_ready()

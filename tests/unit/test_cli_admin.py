@@ -10,7 +10,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.cli._looking import Samples
+from kvcore.cli._snapshots import Samples
 from kvcore.cli._top import figures_of
 from kvcore.client import Health
 from tests.unit.answering import FakeNode, connect_kvctl, data, kvctl, problem
@@ -105,6 +105,9 @@ kvcore_queue_messages{state="unsettled"} 2
 kvcore_queue_dead_letters NaN
 kvcore_breaker_open{tier="store"} 1
 kvcore_breaker_open{tier="cache"} 0
+kvcore_http_connections 7
+process_resident_memory_bytes 1000
+process_cpu_seconds_total 2
 """
 
 
@@ -117,6 +120,7 @@ def test_top_computes_the_figures_of_an_interval() -> None:
     assert (figures.requests_per_s, figures.writes_per_s, figures.hit_ratio) == (2.0, 5.0, 0.75)
     assert figures.p50_s == pytest.approx(0.05)
     assert (figures.queue_depth, figures.dead_letters, figures.breakers_open) == (5, None, ["store"])
+    assert (figures.connections, figures.memory_bytes, figures.cpu) == (7, 1000, 0.5)
 
 
 @pytest.mark.parametrize(
@@ -130,7 +134,7 @@ def test_top_computes_the_figures_of_an_interval() -> None:
 def test_top_prints_the_status_of_each_node(node: FakeNode, reply: Any, status: str, exit_code: int) -> None:
     """A node that does not answer is a failure."""
     node.says(reply)
-    result = kvctl("top", "--interval", "0.1", "--json", "--url", "http://a")
+    result = kvctl("top", "--once", "--interval", "0.1", "--json", "--url", "http://a")
     assert (result.exit_code, [one["status"] for one in json.loads(result.stdout)]) == (exit_code, [status])
 
 
@@ -198,3 +202,11 @@ def test_a_pipe_can_be_imported(memory_node: MemoryNode, tmp_path: Path, monkeyp
     assert kvctl("import", f"/dev/fd/{reader}").exit_code == 1
     os.close(reader)
     assert (list(memory_node.held), [path.name for path in tmp_path.iterdir()]) == (["a"], ["stdin.failed.jsonl"])
+
+
+def test_the_value_of_a_dead_letter_can_be_saved(node: FakeNode, tmp_path: Path) -> None:
+    """A delete has no value to save."""
+    file = tmp_path / "value"
+    node.says(data(LETTER | {"op": "put", "value_base64": "/w=="}), data(LETTER))
+    assert [kvctl("dead-letters", "show", "1", "-o", str(file)).exit_code for _ in range(2)] == [0, 2]
+    assert file.read_bytes() == b"\xff"

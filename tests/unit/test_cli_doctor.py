@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from kvcore.cli._findings import judged
-from kvcore.cli._looking import Look, Samples
+from kvcore.cli._snapshots import Samples, Snapshot
 from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, QueueStats, Setting, Tier
 from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
 from tests.unit.answering import FakeNode, kvctl
@@ -45,7 +45,7 @@ def queue(waiting: int | None = 0, consumers: int | None = 1, dead_letters: int 
     return QueueStats(channels={"writes": Channel(waiting=waiting, consumers=consumers)}, dead_letters=dead_letters)
 
 
-def look(url: str = A, **members: Any) -> Look:
+def look(url: str = A, **members: Any) -> Snapshot:
     """Return the answers of a healthy node, except for these members."""
     well: dict[str, Any] = {
         "health": health(),
@@ -55,7 +55,7 @@ def look(url: str = A, **members: Any) -> Look:
         "queue": queue(),
         "lag_s": 0.004,
     }
-    return Look(url=url, **{**well, **members})
+    return Snapshot(url=url, **{**well, **members})
 
 
 def all_parts(answer: object) -> dict[str, Any]:
@@ -63,13 +63,13 @@ def all_parts(answer: object) -> dict[str, Any]:
     return dict.fromkeys(("health", "metrics", "settings", "plugins", "queue", "lag_s"), answer)
 
 
-def worker(**members: Any) -> Look:
+def worker(**members: Any) -> Snapshot:
     """Return the answers of a healthy worker, which has only health and metrics."""
     well = {"health": health(is_worker=True), "metrics": Samples({})}
     return look(C, **{**all_parts(NOT_FOUND), **well, **members})
 
 
-def differing(setting: str) -> list[Look]:
+def differing(setting: str) -> list[Snapshot]:
     """Return two nodes with different values of a setting."""
     return [look(A, settings=settings(**{setting: 61})), look(B, settings=settings(**{setting: 62}))]
 
@@ -124,7 +124,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("looks", "expected"), CASES.values(), ids=CASES)
-def test_the_findings_name_what_is_wrong(looks: list[Look], expected: list[str]) -> None:
+def test_the_findings_name_what_is_wrong(looks: list[Snapshot], expected: list[str]) -> None:
     """Each problem is found once, with evidence and what to do."""
     findings = [one for part in judged(looks) for one in part.findings if one.level != "ok"]
     assert [f"{one.level} {one.about}" for one in findings] == expected

@@ -344,3 +344,47 @@ def test_a_file_without_a_token_is_refused(node: FakeNode, tmp_path: Path, conte
     result = kvctl("get", "k", "--token-file", tmp_path / "token")
     assert (result.exit_code, result.stderr.count("\n"), node.requests) == (1, 1, [])
     assert TOKEN not in result.stderr
+
+
+def test_get_saves_the_exact_bytes(node: FakeNode, tmp_path: Path) -> None:
+    """A JSON string keeps its quotes, and the file is private."""
+    file = tmp_path / "value"
+    node.says(value(b'"v"'))
+    assert kvctl("get", "k", "-o", str(file)).stdout == ""
+    assert (file.read_bytes(), file.stat().st_mode & 0o077) == (b'"v"', 0)
+
+
+def test_get_can_leave_out_the_value(node: FakeNode) -> None:
+    """--head prints the metadata, and --if-none-match prints nothing for an unchanged key."""
+    node.says(value())
+    result = kvctl("get", "k", "--head", "--json", "--min-version", VERSION, "--wait", "2")
+    assert json.loads(result.stdout) == LINE | {"key": "k"}
+    assert (node.last.method, node.last.url.params["wait"]) == ("HEAD", "2000")
+    node.says(httpx.Response(304))
+    result = kvctl("get", "k", "--if-none-match", VERSION)
+    assert (result.exit_code, result.stdout) == (4, "")
+
+
+def test_a_limited_listing_can_be_continued(node: FakeNode) -> None:
+    """Only the remaining keys are requested, so the cursor skips none."""
+    node.says(page("a", cursor="x"), page("b", cursor="y"))
+    lines = kvctl("list", "--limit", "2", "--json").stdout.splitlines()
+    assert list(map(json.loads, lines)) == [LINE | {"key": "a"}, LINE | {"key": "b", "cursor": "y"}]
+    assert node.last.url.params["limit"] == "1"
+    node.says(page("c", cursor="z"))
+    assert "--cursor=z" in kvctl("list", "--limit", "1", "--cursor", "y").stderr
+    assert node.last.url.params["cursor"] == "y"
+
+
+def test_import_keeps_failed_entries_in_the_chosen_file(node: FakeNode, tmp_path: Path) -> None:
+    """The file that is imported cannot be chosen."""
+    source, kept = tmp_path / "keys.jsonl", tmp_path / "kept.jsonl"
+    source.write_text('{"key": "no value"}\n{"key": "old", "value": 1, "expires_at": "2001-01-01T00:00:00Z"}\n')
+    health = {"status": "healthy", "components": {}, "version": "1.0", "node": "a1", "profile": "memory"}
+    ready = httpx.Response(200, json={"status": "ready"})
+    node.says(ready, httpx.Response(200, json=health | {"limits": {"max_key_bytes": 99, "max_value_bytes": 99}}))
+    assert kvctl("import", str(source), "--failed", str(source)).exit_code == 2
+    result = kvctl("import", str(source), "--failed", str(kept))
+    assert result.exit_code == 1
+    assert str(kept) in result.stderr
+    assert "no value" in kept.read_text()

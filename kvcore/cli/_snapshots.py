@@ -1,4 +1,4 @@
-"""Asking running nodes and workers, for `kvctl top` and `kvctl doctor --url`. An error is an answer too."""
+"""Queries to running nodes and workers, for `kvctl top` and `kvctl doctor --url`. Errors are returned, not raised."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvcore.client import AsyncClient, Health, Plugins, QueueStats, Retries, Setting
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 
-__all__ = ("Look", "Samples", "answer_of", "look_at_all", "metrics_of", "once")
+__all__ = ("Samples", "Snapshot", "answer_of", "metrics_of", "once", "take_snapshots")
 
 T = TypeVar("T")
 Series = tuple[str, tuple[tuple[str, str], ...]]
 """The name and the labels of a series."""
 
 _ANSWER_S: Final = 8.0
-"""The slowest question is the lag, which a node measures for up to 5 seconds."""
+"""The slowest query is the lag, which a node measures for up to 5 seconds."""
 _COMPLETE_S: Final = 10.0
 """The time limit for a complete answer, in case one arrives very slowly or never ends."""
 _MAX_AHEAD_S: Final = 60.0
@@ -113,7 +113,7 @@ async def metrics_of(client: AsyncClient) -> Samples | KvcoreError:
         return RequestError(f"/metrics is not in the format of Prometheus: {error}")
 
 
-class Look(msgspec.Struct, frozen=True, kw_only=True):
+class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """All answers of a node or worker."""
 
     url: str
@@ -141,16 +141,16 @@ class Look(msgspec.Struct, frozen=True, kw_only=True):
         return next((one.value for one in self.settings if one.setting == setting), None)
 
 
-async def look_at_all(urls: Sequence[str], token: str | None) -> list[Look]:
+async def take_snapshots(urls: Sequence[str], token: str | None) -> list[Snapshot]:
     """Ask nodes and workers, all at the same time.
 
     Raises:
         RequestError: a URL or the token is not valid.
     """
-    return await asyncio.gather(*(_look(url, token) for url in dict.fromkeys(urls)))
+    return await asyncio.gather(*(_snapshot(url, token) for url in dict.fromkeys(urls)))
 
 
-async def _look(url: str, token: str | None) -> Look:
+async def _snapshot(url: str, token: str | None) -> Snapshot:
     async with AsyncClient(url, token=token, retries=once(_ANSWER_S)) as client:
         health, metrics, settings, plugins, queue, lag_s = await asyncio.gather(
             answer_of(client.health()),
@@ -160,7 +160,7 @@ async def _look(url: str, token: str | None) -> Look:
             answer_of(client.admin.queue()),
             answer_of(client.admin.lag()),
         )
-    return Look(
+    return Snapshot(
         url=url,
         health=health,
         metrics=metrics,
