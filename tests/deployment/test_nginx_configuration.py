@@ -56,7 +56,7 @@ def test_an_invalid_option_is_refused(settings: dict[str, Any], named: str) -> N
 
 def test_nginx_leaves_a_node_before_it_stops() -> None:
     """NGINX closes idle connections, and tries a failed node again, in less time than a node drains."""
-    profile = tomllib.loads((ROOT / "kvcore/profiles/production.toml").read_text(encoding="utf-8"))
+    profile = tomllib.loads((ROOT / "kvcore/config/profiles/production.toml").read_text(encoding="utf-8"))
     upstream = render(Proxy(nodes=("127.0.0.1:8000",))).partition("upstream kvcore")[2].partition("geo ")[0]
     times = [int(time) for time in re.findall(r"(?:keepalive_timeout +|fail_timeout=)(\d+)s", upstream)]
     assert len(times) == 2
