@@ -11,9 +11,10 @@ import typer
 from typer.core import TyperGroup
 from typer.main import get_group
 
+from kvcore import __version__
 from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _node, _token, _top, _transfer
 from kvcore.cli._arguments import FreeText
-from kvcore.cli._output import ExitCode, note, write
+from kvcore.cli._output import AsJson, ExitCode, note, show
 from kvcore.environment import own_variables
 from kvcore.errors import ConditionFailedError, KvcoreError, PluginError
 
@@ -116,11 +117,19 @@ app.add_typer(_config.app)
 app.add_typer(_token.app)
 
 
+@app.command()
+def version(as_json: AsJson = False) -> None:
+    """Print the version of kvcore.
+
+    \b
+    kvctl version
+    """
+    show({"version": __version__}, f"kvcore {__version__}", as_json=as_json)
+
+
 def _print_version(wanted: bool) -> None:
     if wanted:
-        from kvcore import __version__
-
-        write(f"kvcore {__version__}\n".encode())
+        version()
         raise typer.Exit
 
 

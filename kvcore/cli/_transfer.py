@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -40,6 +40,9 @@ def export(
             help="Write to this file instead of stdout. It is compressed if its name ends in .gz or .zst.",
         ),
     ] = None,
+    resume: Annotated[
+        bool, typer.Option("--resume", help="Continue an interrupted export to the same file, if there is one.")
+    ] = False,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
     as_json: AsJson = False,
@@ -55,18 +58,22 @@ def export(
     kvctl export --output backup.jsonl.zst
     """
     from kvcore.transfer.exporting import export as export_keys
-    from kvcore.transfer.exporting import new_file
+    from kvcore.transfer.exporting import export_file
 
-    if output is None and as_json:
-        raise typer.BadParameter("it needs --output, because the keys go to stdout", param_hint="--json")
+    if output is None and (as_json or resume):
+        raise typer.BadParameter(
+            "it needs --output, because the keys go to stdout", param_hint="--json" if as_json else "--resume"
+        )
     with connected(url, token_file) as client:
         client.page(prefix, limit=1)  # fail early if the URL is wrong
     with (
         connected(url, token_file, retries=_long_retries()) as client,
-        new_file(output) if output else nullcontext() as file,
         progress("keys exported", hidden=output is None and sys.stdout.isatty()) as at,
     ):
-        summary = export_keys(client, prefix, file.write if file else write, lambda so_far: at(so_far.keys))
+        if output is None:
+            summary = export_keys(client, prefix, write, lambda so_far: at(so_far.keys))
+        else:
+            summary = export_file(client, prefix, output, lambda so_far: at(so_far.keys), resume=resume)
     if output is None:
         note(_exported(summary))
     else:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import gzip
+import os
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from io import BufferedIOBase
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
 
 from kvcore.client import Client, Listed
+from kvcore.errors import SettingsError
 from kvcore.transfer.entries import line_of
-from kvcore.transfer.files import sync, writing, zstd
+from kvcore.transfer.files import replace_file, sync, writing, zstd
 
-__all__ = ("ExportSummary", "export", "new_file")
+__all__ = ("ExportSummary", "export", "export_file")
 
 
 class ExportSummary(msgspec.Struct, kw_only=True):
@@ -26,28 +26,72 @@ class ExportSummary(msgspec.Struct, kw_only=True):
     seconds: float = 0.0
 
 
-def export(
-    client: Client, prefix: str, write: Callable[[bytes], object], report: Callable[[ExportSummary], object]
-) -> ExportSummary:
+class _Progress(msgspec.Struct, forbid_unknown_fields=True):
+    """How far an export has come: the cursor of the next page, and the size of the file before that page."""
+
+    prefix: str
+    summary: ExportSummary = msgspec.field(default_factory=ExportSummary)
+    cursor: str | None = None
+    file_bytes: int = 0
+
+
+Report = Callable[[ExportSummary], object]
+
+
+def export(client: Client, prefix: str, write: Callable[[bytes], object], report: Report) -> ExportSummary:
     """Export the keys that begin with a prefix. `write` gets the lines of one page after the other.
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
     """
-    began_s = time.monotonic()
-    summary = ExportSummary()
-    page = client.page(prefix, values=True)
+    return _export(client, _Progress(prefix), write, report)
+
+
+def export_file(client: Client, prefix: str, path: Path, report: Report, *, resume: bool = False) -> ExportSummary:
+    """Export into a file. It is compressed if its name ends in .gz or .zst.
+
+    The file is called `FILE.part` until it is complete, so an old backup is only replaced by a complete one. With
+    `resume`, an interrupted export continues.
+
+    Raises:
+        KvcoreError: the node is unavailable, or refuses the request.
+        SettingsError: the file cannot be written, or the saved progress does not match it.
+    """
+    part, saved = path.with_name(f"{path.name}.part"), path.with_name(f"{path.name}.part.progress")
+
+    def write(data: bytes) -> None:
+        with part.open("ab") as file:
+            progress.file_bytes += file.write(_compressed(data, path.suffix))
+        sync(part)  # before the progress says that this page is done
+        if progress.cursor is not None:
+            replace_file(saved, msgspec.json.encode(progress))
+
+    with writing(part):
+        if not resume:
+            saved.unlink(missing_ok=True)
+        part.touch(mode=0o600)
+        progress = _saved_progress(saved, part, prefix) if saved.exists() else _Progress(prefix)
+        os.truncate(part, progress.file_bytes)
+        summary = _export(client, progress, write, report)
+        saved.unlink(missing_ok=True)
+        part.replace(path)
+        sync(path.parent)
+    return summary
+
+
+def _export(client: Client, progress: _Progress, write: Callable[[bytes], object], report: Report) -> ExportSummary:
+    began_s, summary = time.monotonic(), progress.summary
     while True:
+        page = client.page(progress.prefix, values=True, cursor=progress.cursor)
         lines = [line for listed in page.lines if (line := _line(client, listed))]
-        data = b"".join(lines)
-        write(data)
+        progress.cursor = page.cursor
         summary.keys += len(lines)
-        summary.bytes += len(data)
+        summary.bytes += sum(map(len, lines))
+        write(b"".join(lines))
         summary.seconds = time.monotonic() - began_s
         report(summary)
         if page.cursor is None:
             return summary
-        page = client.page(prefix, values=True, cursor=page.cursor)
 
 
 def _line(client: Client, listed: Listed) -> bytes | None:
@@ -58,31 +102,20 @@ def _line(client: Client, listed: Listed) -> bytes | None:
     return line_of(listed.key, value) if value else None
 
 
-@contextmanager
-def new_file(path: Path) -> Iterator[BufferedIOBase]:
-    """Open a file for an export. It is compressed if its name ends in .gz or .zst.
-
-    The file is called `FILE.part` until the context ends without an error. So an old backup is replaced only by a
-    complete one, and after an error the keys that were exported are still there.
-
-    Raises:
-        SettingsError: the file cannot be written.
-    """
-    part = path.with_name(f"{path.name}.part")
-    with writing(part):
-        part.touch(mode=0o600)
-        with _opened(part, path.suffix) as file:
-            yield file
-        sync(part)
-        part.replace(path)
-        sync(path.parent)
+def _saved_progress(saved: Path, part: Path, prefix: str) -> _Progress:
+    try:
+        progress = msgspec.json.decode(saved.read_bytes(), type=_Progress)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise SettingsError(f"cannot read the progress in {saved}: {error}. Start again without --resume") from None
+    if progress.prefix != prefix or part.stat().st_size < progress.file_bytes:
+        raise SettingsError(f"{part} has another prefix, or was changed. Start again without --resume")
+    return progress
 
 
-def _opened(path: Path, suffix: str) -> BufferedIOBase:
-    match suffix:
-        case ".gz":
-            return gzip.open(path, "wb", compresslevel=6)
-        case ".zst":
-            return zstd.open(path, "wb", options={zstd.CompressionParameter.checksum_flag: True})
-        case _:
-            return path.open("wb")
+def _compressed(data: bytes, suffix: str) -> bytes:
+    """Compress a page. Both formats allow a file to have many such parts."""
+    if suffix == ".gz":
+        return gzip.compress(data, compresslevel=6)
+    if suffix == ".zst":
+        return zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: True})
+    return data

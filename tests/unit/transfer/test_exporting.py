@@ -11,7 +11,8 @@ import pytest
 
 from kvcore.errors import SettingsError
 from kvcore.transfer.entries import item_of
-from kvcore.transfer.exporting import export, new_file
+from kvcore.transfer.exporting import export, export_file
+from kvcore.transfer.reading import Source
 from tests.unit.answering import VERSION, FakeNode, data
 from tests.unit.transfer.memory_node import MemoryNode, client_of
 
@@ -27,10 +28,10 @@ def node() -> MemoryNode:
     return node
 
 
-def export_to(path: Path, node: MemoryNode) -> None:
+def export_to(path: Path, node: MemoryNode, prefix: str = "k/", *, resume: bool = False) -> None:
     """Export into a file."""
-    with client_of(node) as client, new_file(path) as file:
-        export(client, "k/", file.write, lambda summary: None)
+    with client_of(node) as client:
+        export_file(client, prefix, path, lambda summary: None, resume=resume)
 
 
 def exported(node: MemoryNode | FakeNode, prefix: str = "") -> bytes:
@@ -67,6 +68,23 @@ def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -
     assert (tmp_path / "out.jsonl.part").read_bytes().startswith(b'{"key":"k/00000"')
     with pytest.raises(SettingsError, match="none"):
         export_to(tmp_path / "none" / "out.jsonl", node)
+
+
+@pytest.mark.parametrize("name", ["out.jsonl", "out.gz", "out.zst"])
+def test_an_interrupted_export_continues(node: MemoryNode, tmp_path: Path, name: str) -> None:
+    """It keeps the complete pages, drops half a page, and refuses another prefix."""
+    path, whole = tmp_path / name, exported(node, "k/")
+    with node.failing(httpx.ConnectError("gone"), after=2):
+        export_to(path, node)
+    with (tmp_path / f"{name}.part").open("ab") as part:
+        part.write(b"half a page")
+    node.put(KEYS[0], b'"not read again"')
+    with pytest.raises(SettingsError, match="another prefix"):
+        export_to(path, node, "other", resume=True)
+    export_to(path, node, resume=True)
+    with Source(str(path)) as source:
+        assert source.text.read().encode() == whole
+    assert list(tmp_path.iterdir()) == [path]
 
 
 def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> None:
