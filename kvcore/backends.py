@@ -40,6 +40,7 @@ __all__ = (
     "Channel",
     "DeadLetter",
     "DeadLetters",
+    "Deferred",
     "Delivery",
     "Diagnosis",
     "Factory",
@@ -61,7 +62,6 @@ __all__ = (
     "Scanned",
     "Store",
     "StoreStats",
-    "deferred",
     "require",
 )
 
@@ -476,7 +476,7 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
 
     Attributes:
         name: The name, such as "redis".
-        backend: The class of the backend, or only its abilities if it is imported later: see `deferred`.
+        backend: The class of the backend, or only its abilities if it is imported later: see `Deferred`.
         settings: A frozen msgspec Struct. It is the table `[<kind>.<name>]` in the configuration.
         open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError` if
             the settings cannot work. It does not raise if the server is down.
@@ -498,22 +498,25 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
         return self.backend if isinstance(self.backend, frozenset) else self.backend.abilities
 
 
-def deferred(name: str) -> Callable[..., Any]:
-    """Return a function that imports "module:function" and calls it. It raises `PluginError` if the import fails.
+class Deferred(msgspec.Struct, frozen=True):
+    """A function that is imported when it is needed. `name` is "module:function".
 
     Every process loads every installed plugin. With this, only processes that use a backend import its driver.
     """
 
-    def call(*arguments: Any) -> Any:
-        try:
-            function = resolve_name(name)
-        except Exception as error:  # a module can raise anything while it is imported
-            raise PluginError(
-                f"cannot import {name} ({type(error).__name__}: {error}): reinstall its plugin"
-            ) from error
-        return function(*arguments)
+    name: str
 
-    return call
+    def load(self) -> Any:
+        """Return the function. Raise `PluginError` if it cannot be imported."""
+        try:
+            return resolve_name(self.name)
+        except Exception as error:  # a module can raise anything while it is imported
+            reason = f"{type(error).__name__}: {error}"
+            raise PluginError(f"cannot import {self.name} ({reason}): reinstall its plugin") from error
+
+    def __call__(self, *arguments: Any) -> Any:
+        """Call the function."""
+        return self.load()(*arguments)
 
 
 def require(backend: Cache | Queue | Store, ability: Ability) -> Any:

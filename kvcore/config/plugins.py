@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from importlib.metadata import EntryPoint, entry_points
-from typing import Any, get_args
+from typing import Any, TypeVar, get_args
 
 import pluggy
 
 from kvcore import hookspecs
 from kvcore.access import Authentication
-from kvcore.backends import Factory, Kind
+from kvcore.backends import Deferred, Factory, Kind
 from kvcore.errors import PluginError
 from kvcore.tracing import Tracing
 from kvcore.wire.admin import Backend, BrokenPlugin, Plugin
@@ -19,6 +19,8 @@ __all__ = ("GROUP", "Plugins", "load_plugins")
 
 GROUP = "kvcore.plugins"
 KINDS: tuple[Kind, ...] = get_args(Kind)
+
+Chosen = TypeVar("Chosen", Factory[Any], Authentication, Tracing)
 
 
 class Plugins:
@@ -47,7 +49,7 @@ class Plugins:
             PluginError: no plugin has it. The message lists the installed ones.
         """
         try:
-            return self.factories[kind][name]
+            return _loaded(self.factories[kind][name])
         except KeyError:
             there = ", ".join(sorted(self.factories[kind])) or "none"
             message = f"the {kind} backend {name!r} is not installed; installed: {there};"
@@ -60,7 +62,7 @@ class Plugins:
             PluginError: no plugin has it. The message lists the installed ones.
         """
         try:
-            return self.authentications[name]
+            return _loaded(self.authentications[name])
         except KeyError:
             there = ", ".join(("none", "tokens", *sorted(self.authentications)))
             message = f"auth.mode = {name!r} is not installed; installed: {there};"
@@ -73,7 +75,7 @@ class Plugins:
             PluginError: no plugin has it. The message lists the installed ones.
         """
         try:
-            return self.tracings[name]
+            return _loaded(self.tracings[name])
         except KeyError:
             there = ", ".join(sorted(self.tracings)) or "none"
             message = f"tracing.exporter = {name!r} is not installed; installed: {there};"
@@ -148,6 +150,13 @@ def load_plugins(points: Iterable[EntryPoint] | None = None, *, extra: Iterable[
     except pluggy.PluginValidationError as error:
         raise PluginError(f"a plugin has an unknown hook: {error}") from error
     return Plugins(manager, loaded, broken)
+
+
+def _loaded(chosen: Chosen) -> Chosen:
+    """Import the driver of what the settings have chosen, so that checking the settings finds a missing one."""
+    if isinstance(chosen.open, Deferred):
+        chosen.open.load()
+    return chosen
 
 
 def _by_name(what: str, hook: Any) -> dict[str, Any]:

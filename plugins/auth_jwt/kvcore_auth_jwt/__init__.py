@@ -6,14 +6,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvcore.access import Authentication
-from kvcore.backends import deferred
+from kvcore.backends import Deferred
 from kvcore.hookspecs import hookimpl
 from kvcore_auth_jwt.settings import JwtSettings
 
 __all__ = ("AUTHENTICATION", "JwtSettings", "kvcore_authenticate")
 
 AUTHENTICATION: Final = Authentication(
-    name="jwt", settings=JwtSettings, open=deferred("kvcore_auth_jwt.authenticator:open_jwt")
+    name="jwt", settings=JwtSettings, open=Deferred("kvcore_auth_jwt.authenticator:open_jwt")
 )
 
 

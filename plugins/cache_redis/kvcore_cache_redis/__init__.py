@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Ability, Cache, Factory, deferred
+from kvcore.backends import Ability, Cache, Deferred, Factory
 from kvcore.hookspecs import hookimpl
 from kvcore_cache_redis.settings import RedisSettings
 
@@ -21,7 +21,7 @@ def kvcore_caches() -> Iterable[Factory[Cache]]:
             name="redis",
             backend=ABILITIES,
             settings=RedisSettings,
-            open=deferred("kvcore_cache_redis.cache:open_redis"),
-            diagnose=deferred("kvcore_cache_redis.diagnosis:diagnose"),
+            open=Deferred("kvcore_cache_redis.cache:open_redis"),
+            diagnose=Deferred("kvcore_cache_redis.diagnosis:diagnose"),
         )
     ]

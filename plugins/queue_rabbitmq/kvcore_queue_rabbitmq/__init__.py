@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Ability, Factory, Queue, deferred
+from kvcore.backends import Ability, Deferred, Factory, Queue
 from kvcore.hookspecs import hookimpl
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
@@ -16,8 +16,8 @@ FACTORY: Factory[Queue] = Factory(
     name="rabbitmq",
     backend=ABILITIES,
     settings=RabbitSettings,
-    open=deferred("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
-    diagnose=deferred("kvcore_queue_rabbitmq.diagnosis:diagnose"),
+    open=Deferred("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
+    diagnose=Deferred("kvcore_queue_rabbitmq.diagnosis:diagnose"),
 )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Ability, Factory, Store, deferred
+from kvcore.backends import Ability, Deferred, Factory, Store
 from kvcore.hookspecs import hookimpl
 from kvcore_store_cockroach.settings import CockroachSettings
 
@@ -21,8 +21,8 @@ def kvcore_stores() -> Iterable[Factory[Store]]:
             name="cockroach",
             backend=ABILITIES,
             settings=CockroachSettings,
-            open=deferred("kvcore_store_cockroach.store:open_cockroach"),
-            diagnose=deferred("kvcore_store_cockroach.diagnosis:diagnose"),
-            migrate=deferred("kvcore_store_cockroach.schema:migrate"),
+            open=Deferred("kvcore_store_cockroach.store:open_cockroach"),
+            diagnose=Deferred("kvcore_store_cockroach.diagnosis:diagnose"),
+            migrate=Deferred("kvcore_store_cockroach.schema:migrate"),
         )
     ]

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvcore.backends import deferred
+from kvcore.backends import Deferred
 from kvcore.hookspecs import hookimpl
 from kvcore.tracing import Tracing
 from kvcore_tracing_otel.settings import OtelSettings
 
 __all__ = ("TRACING", "OtelSettings", "kvcore_tracers")
 
-TRACING: Final = Tracing(name="otel", settings=OtelSettings, open=deferred("kvcore_tracing_otel.exporting:exporting"))
+TRACING: Final = Tracing(name="otel", settings=OtelSettings, open=Deferred("kvcore_tracing_otel.exporting:exporting"))
 
 
 @hookimpl

@@ -7,14 +7,15 @@ import sys
 from collections.abc import Callable, Iterator
 from importlib.metadata import EntryPoint
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from kvcore.backends import deferred
+from kvcore.backends import Deferred, Factory
 from kvcore.config.plugins import GROUP, load_plugins
 from kvcore.errors import PluginError
 from kvcore.hookspecs import hookimpl
-from tests.unit.core.given_plugins import FakePlugin, fake_plugins
+from tests.unit.core.given_plugins import FakePlugin, FakeSettings, fake_plugins
 
 
 def plugin(**hooks: Callable[[], object]) -> object:
@@ -77,8 +78,9 @@ def test_installed_plugins_import_no_drivers() -> None:
     assert not {"aio_pika", "cryptography", "opentelemetry", "psycopg", "redis"} & set(modules)
 
 
-def test_a_missing_driver_is_reported_when_it_is_needed() -> None:
+def test_a_missing_driver_is_reported_when_its_backend_is_chosen() -> None:
     """The message names the module."""
-    open_store = deferred("kvcore_not_there:open_store")
+    factory = Factory[Any](name="a", backend=frozenset(), settings=FakeSettings, open=Deferred("kvcore_not_there:open"))
+    plugins = fake_plugins(plugin(kvcore_stores=lambda: [factory]))
     with pytest.raises(PluginError, match="kvcore_not_there"):
-        open_store(None)
+        plugins.choose("store", "a")
