@@ -62,7 +62,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self._fields = self._field_bytes = 0  # of a head, or after a chunked body
         self._unparsed = 0  # at least as many bytes as have arrived of a head or field that is not complete
         self._answer_head: bytes | None = None
-        self._ignores_input = self._is_ending = False
+        self._ignores_input = self._is_ending = self._has_eof = False
         self.since = self.loop.time()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
@@ -312,6 +312,8 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.since = self.loop.time()
             self.flow.resume_reading()
             self.transport.write_eof()
+            if self._has_eof:
+                self.transport.close()
 
     def _disconnect_requests(self) -> None:
         for request in self._unanswered:
@@ -321,9 +323,11 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
     def eof_received(self) -> bool:  # type: ignore[override]  # uvicorn's always closes
         """Return True to keep the connection until a client that sends nothing more, such as `nc -N`, has its answers."""
-        if self._is_ending or self._arriving == "body" or not self._unanswered:
+        self._has_eof = True
+        complete = [request for request in self._unanswered if not request.more_body]
+        if self._is_ending or not complete:
             return False
-        self._unanswered[-1].keep_alive = False
+        complete[-1].keep_alive = False
         return True
 
     def shutdown(self) -> None:

@@ -32,6 +32,8 @@ __all__ = ("run_node", "run_worker")
 
 _YOUNG_OBJECTS: Final = 10_000
 """New objects that start a garbage collection. With the default, each batch would start several that free nothing."""
+_NEXT_REQUEST_S: Final = 0.05
+"""Time for a busy client to send its next request, whose answer says that the connection ends."""
 _FIRST_REQUEST_S: Final = 1.0
 """Between a connection and its first request, at the end of a node."""
 
@@ -166,6 +168,8 @@ class NodeServer(InstanceServer):
             for listener in listeners:
                 await self._close_port(listener)
             await self._pause(_FIRST_REQUEST_S)
+        else:
+            await self._pause(_NEXT_REQUEST_S)
 
     async def _pause(self, seconds: float) -> None:
         """Wait, but not after a second signal."""

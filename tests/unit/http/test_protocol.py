@@ -27,7 +27,9 @@ async def test_an_idle_connection_is_closed_after_keep_alive_s(requests: list[by
     assert wire.is_closing()
 
 
-@pytest.mark.parametrize(("sent", "answers"), [(GET, 1), (GET * 3, 3), (GET + GET[:5], 1), (PUT % 5, 0), (b"", 0)])
+@pytest.mark.parametrize(
+    ("sent", "answers"), [(GET, 1), (GET * 3, 3), (GET + GET[:5], 1), (GET + PUT % 5, 1), (PUT % 5, 0), (b"", 0)]
+)
 async def test_a_client_that_sends_nothing_more_gets_its_answers(sent: bytes, answers: int) -> None:
     """The connection ends after the last one."""
     stage = Stage()
@@ -36,8 +38,6 @@ async def test_a_client_that_sends_nothing_more_gets_its_answers(sent: bytes, an
     if answers:
         await stage.settled()
         assert wire.answers() == answers
-        assert wire.is_half_closed
-        stage.wait()
         assert wire.is_closing()
 
 
