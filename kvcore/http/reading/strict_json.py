@@ -28,7 +28,7 @@ _MANY: Final = 4096
 """A larger body can have enough objects to start the garbage collector."""
 _LONG: Final = 309
 """The number of digits of the smallest integer that does not fit into a double."""
-_LONG_RUN: Final = b"0" * _LONG
+_LONG_RUN: Final = b"0" * (_LONG - 99)  # an exponent of two digits can add the rest
 _SHAPES: Final = bytes.maketrans(b"123456789E+", b"000000000e-")
 """Makes all digits and exponents alike, so that a plain search finds them."""
 

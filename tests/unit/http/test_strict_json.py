@@ -17,7 +17,9 @@ from kvcore.http.reading.strict_json import check_content, check_depth
 TEXTS = st.text(st.sampled_from('a:"\\[]{},é\U0001f600\u2028/'), max_size=6).map(json.dumps)
 ESCAPES = st.sampled_from([r"\u003a", r"\u003A", r"\\u003a", r"\\", r"\"", r"\n", ":", "a", r"\u0022", "[", "}"])
 STRINGS = TEXTS | st.lists(ESCAPES, max_size=5).map(lambda parts: '"' + "".join(parts) + '"')
-NUMBERS = st.sampled_from(["0", "-1", "1.5", "1e308", "1e309", "-1E400", "9" * 308, "9" * 309, "0." + "9" * 400])
+NUMBERS = st.sampled_from(
+    ["0", "-1", "1.5", "1e308", "1e309", "-1E400", "9" * 308, "9" * 309, "9" * 250 + "e99", "0." + "9" * 400]
+)
 DOCUMENTS = st.recursive(
     st.just("null") | STRINGS | NUMBERS,
     lambda inner: (
