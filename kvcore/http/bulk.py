@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Final, Protocol
 
@@ -172,6 +172,7 @@ class _Group:
         self._method, slash, self._query, _, _, self._content_type = kind
         self._is_raw = bool(slash)
         self._operation = "none"
+        self._sending: list[asyncio.Task[None]] = []
 
     async def serve(self, requests: list[PlainRequest]) -> None:
         """Answer the requests. An error that is raised is the answer to all that have none yet."""
@@ -221,22 +222,30 @@ class _Group:
             except KvcoreError as error:
                 self.fail(request, error)
         requests = _unanswered(requests)
-        sending: list[asyncio.Task[None]] = []
         async for results in self._path.service.read_in_steps([request.key for request in requests]):
-            small: list[tuple[PlainRequest, Found]] = []
-            for request in requests:
-                found = results.get(request.key)
-                if not isinstance(found, Found):
-                    if found is not None:
-                        self.fail(request, found)
-                elif found.entry is not None and (size := len(found.entry.value or b"")) > LARGE_ANSWER_BYTES:
-                    sending.append(self._path.start(self._send_large(request, found, size)))
-                else:
-                    small.append((request, found))
-            for start in range(0, len(small), _ANSWERS_AT_ONCE):
-                self._send_found(small[start : start + _ANSWERS_AT_ONCE])
-        for task in sending:
+            requests = self._send_known(requests, results)
+        for task in self._sending:
             await task
+
+    def _send_known(
+        self, requests: list[PlainRequest], results: Mapping[str, Found | KvcoreError]
+    ) -> list[PlainRequest]:
+        """Answer the reads that have a result, and return the others."""
+        small: list[tuple[PlainRequest, Found]] = []
+        rest: list[PlainRequest] = []
+        for request in requests:
+            found = results.get(request.key)
+            if found is None:
+                rest.append(request)
+            elif not isinstance(found, Found):
+                self.fail(request, found)
+            elif found.entry is not None and (size := len(found.entry.value or b"")) > LARGE_ANSWER_BYTES:
+                self._sending.append(self._path.start(self._send_large(request, found, size)))
+            else:
+                small.append((request, found))
+        for start in range(0, len(small), _ANSWERS_AT_ONCE):
+            self._send_found(small[start : start + _ANSWERS_AT_ONCE])
+        return rest
 
     async def _send_large(self, request: PlainRequest, found: Found, size: int) -> None:
         await self._path.large_answers.wait(size)

@@ -12,7 +12,7 @@ import copy
 import itertools
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence, Sized
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence, Sized
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -45,40 +45,46 @@ async def let_grow(batch: Sized, enough: int) -> None:
 
 
 class _Caller:
-    """One call of a batcher: the results so far, and one future for all of them."""
+    """One call of a batcher, and its results so far. `news` is done when there are more."""
 
-    __slots__ = ("_check", "_checked", "future", "missing", "origin", "results")
+    __slots__ = ("error", "missing", "news", "origin", "results", "waits")
 
-    def __init__(self, count: int, take: Callable[[Any], None] | None) -> None:
-        self.future: asyncio.Future[list[Any]] = asyncio.get_running_loop().create_future()
+    def __init__(self, count: int, news: asyncio.Future[None]) -> None:
         self.results = [_PENDING] * count
         self.missing = count
+        self.news = news
+        self.waits = True
+        self.error: BaseException | None = None  # not a KvcoreError: it is raised
         self.origin = ORIGIN.get()
-        self._check = take
-        self._checked = 0
 
-    def advance(self) -> None:
-        """Pass new results to `take`, in order. Wake the caller if it has all results, or wants no more."""
-        results, refusal = self.results, None
-        while self._check is not None and self._checked < len(results) and results[self._checked] is not _PENDING:
-            try:
-                if not isinstance(results[self._checked], KvcoreError):
-                    self._check(results[self._checked])
-            except KvcoreError as error:
-                results[self._checked] = refusal = error
-            self._checked += 1
-        if not self.missing:
-            self.future.set_result(results)
-        elif refusal is not None:
-            self.give_up(refusal)
+    def wake(self) -> None:
+        """Let the caller look at its results."""
+        if not self.news.done():
+            self.news.set_result(None)
 
     def give_up(self, error: KvcoreError) -> None:
-        """Wake the caller, with an error for each item that has no result yet."""
-        if not self.future.done():
-            self.results = [_copied(error) if result is _PENDING else result for result in self.results]
-            self.missing = 0
-            self.advance()
-            self.results = self.results.copy()  # late results must not change what the caller got
+        """Make an error the result of each item that has none yet, and ignore later results."""
+        self.results = [_copied(error) if result is _PENDING else result for result in self.results]
+        self.missing, self.waits = 0, False
+        self.wake()
+
+    def pop(self, start: int, take: Callable[[Any], None] | None) -> list[Any]:
+        """Return the results from a position up to the first one that is missing, and free them."""
+        if self.error is not None:
+            raise self.error
+        stop = self.results.index(_PENDING, start) if self.missing else len(self.results)
+        results = self.results[start:stop]
+        self.results[start:stop] = [None] * len(results)
+        if take is not None:
+            for position, result in enumerate(results):
+                try:
+                    if not isinstance(result, KvcoreError):
+                        take(result)
+                except KvcoreError as error:
+                    results[position] = error
+                    if self.missing:
+                        self.give_up(error)
+        return results
 
 
 class _Waiting(msgspec.Struct, gc=False):
@@ -131,10 +137,12 @@ class Batcher(Generic[Item, Result]):
         self._running: set[asyncio.Task[None]] = set()
         self._is_collecting = False
 
-    async def many(
+    async def in_steps(
         self, items: Sequence[Item], until_s: float | None = None, take: Callable[[Result], None] | None = None
-    ) -> list[Result | KvcoreError]:
-        """Return the result or the error of each item: that of its bulk call, or `OverloadedError` if too many items wait.
+    ) -> AsyncIterator[Iterator[tuple[Item, Result | KvcoreError]]]:
+        """Yield the items with their results, in order, as soon as a bulk call has returned them.
+
+        Instead of a result, an item can have the error of its bulk call, or `OverloadedError` if too many items wait.
 
         Args:
             items: The items.
@@ -143,16 +151,29 @@ class Batcher(Generic[Item, Result]):
                 items that have none yet.
         """
         if not items:
-            return []
-        caller = _Caller(len(items), take)
+            return
+        loop = asyncio.get_running_loop()
+        caller = _Caller(len(items), loop.create_future())
         self._add(items, caller)
-        if until_s is None:
-            return await caller.future
-        timer = asyncio.get_running_loop().call_at(until_s, caller.give_up, UnavailableError("no answer in time"))
+        timer = (
+            None if until_s is None else loop.call_at(until_s, caller.give_up, UnavailableError("no answer in time"))
+        )
+        start = 0
         try:
-            return await caller.future
+            while start < len(items):
+                await caller.news
+                caller.news = loop.create_future()
+                results = caller.pop(start, take)
+                yield zip(items[start:], results, strict=False)
+                start += len(results)
         finally:
-            timer.cancel()
+            caller.waits = False
+            if timer is not None:
+                timer.cancel()
+
+    async def many(self, items: Sequence[Item], until_s: float | None = None) -> list[Result | KvcoreError]:
+        """Return the result or the error of each item: see `in_steps`."""
+        return [result async for step in self.in_steps(items, until_s) for _, result in step]
 
     async def __call__(self, item: Item) -> Result:
         """Return the result of one item, or raise its error."""
@@ -199,7 +220,7 @@ class Batcher(Generic[Item, Result]):
         if count > self._batch or weight > self._batch_bytes:
             count = self._count_fitting()
             weight = sum(waiting.weight for waiting in self._waiting[:count])
-        taken = [waiting for waiting in self._waiting[:count] if not waiting.caller.future.done()]
+        taken = [waiting for waiting in self._waiting[:count] if waiting.caller.waits]
         del self._waiting[:count]
         self._bytes -= weight
         return taken
@@ -209,7 +230,7 @@ class Batcher(Generic[Item, Result]):
         total = 0
         for count, waiting in enumerate(self._waiting):
             identity = waiting.item if self._joined else count
-            if identity not in different and not waiting.caller.future.done():
+            if identity not in different and waiting.caller.waits:
                 total += waiting.weight
                 if len(different) == self._batch or (different and total > self._batch_bytes):
                     return count
@@ -294,16 +315,16 @@ def _record(taken: list[_Waiting], results: Sequence[Any]) -> list[_Caller]:
     callers: dict[_Caller, None] = {}
     for waiting, result in zip(taken, results, strict=True):
         caller = waiting.caller
-        caller.results[waiting.position] = result
-        caller.missing -= 1
-        callers[caller] = None
+        if caller.waits:
+            caller.results[waiting.position] = result
+            caller.missing -= 1
+            callers[caller] = None
     return list(callers)
 
 
 async def _wake(callers: list[_Caller]) -> None:
     for count, caller in enumerate(callers, 1):
-        if not caller.future.done():
-            caller.advance()
+        caller.wake()
         if count % _WOKEN_AT_ONCE == 0:
             await asyncio.sleep(0)  # let other tasks run
 
@@ -311,14 +332,9 @@ async def _wake(callers: list[_Caller]) -> None:
 def _fail(taken: list[_Waiting], error: BaseException) -> None:
     """Make a `KvcoreError` the result of each item. Raise any other exception in the callers."""
     for caller in _record(taken, [_copied(error) for _ in taken]):
-        if caller.future.done():
-            continue
-        if isinstance(error, KvcoreError):
-            caller.advance()
-        elif isinstance(error, Exception):
-            caller.future.set_exception(_copied(error))
-        else:
-            caller.future.cancel()
+        if not isinstance(error, KvcoreError):
+            caller.error = _copied(error)
+        caller.wake()
 
 
 def _copied(error: BaseException) -> BaseException:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from typing import Any, Final
 
 from kvcore.backends import Cache, Install, Refresh, Reserve, Store
@@ -33,6 +33,8 @@ Take = Callable[[Entry | None], None]
 
 class ReadPath:
     """Reads many keys. Every result is an entry or the error of that key; a key that was never written has version `ZERO`.
+
+    Results come in steps, so that a caller need not hold many large values at once.
 
     Args:
         read: Reads from the cache, without entries that are known to be out of date.
@@ -80,16 +82,16 @@ class ReadPath:
 
     def cached(
         self, keys: Sequence[str], take: Take | None = None
-    ) -> Coroutine[Any, Any, list[Entry | KvcoreError | None]]:
-        """Return what the cache has. None: nothing."""
-        return self._cached.many(keys, take=take)
+    ) -> AsyncIterator[Iterator[tuple[str, Entry | KvcoreError | None]]]:
+        """Yield the keys with what the cache has. None: nothing."""
+        return self._cached.in_steps(keys, take=take)
 
     async def stored(
         self, keys: Sequence[str], until_s: float, take: Take | None = None
-    ) -> dict[str, Entry | KvcoreError]:
-        """Return what the store has, without the use of the cache. `until_s` is a time of the event loop."""
-        entries = await self._get.many(keys, until_s, take)
-        return {key: entry or Entry(ZERO) for key, entry in zip(keys, entries, strict=True)}
+    ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
+        """Yield what the store has, without the use of the cache. `until_s` is a time of the event loop."""
+        async for step in self._get.in_steps(keys, until_s, take):
+            yield {key: entry or Entry(ZERO) for key, entry in step}
 
     async def versions(self, keys: Sequence[str]) -> dict[str, Version]:
         """Return the versions that the store has.
@@ -111,19 +113,20 @@ class ReadPath:
         loop = asyncio.get_running_loop()
         pause_s, follows_until_s = _FIRST_POLL_S, loop.time() + _FOLLOW_S
         while keys and loop.time() < follows_until_s:
-            entries = await self._fill.many(keys, until_s, take)
-            found = {key: entry for key, entry in zip(keys, entries, strict=True) if entry is not None}
-            keys = [key for key in keys if key not in found]
-            yield found
+            async for step in self._fill.in_steps(keys, until_s, take):
+                found = {key: entry for key, entry in step if entry is not None}
+                keys = [key for key in keys if key not in found]
+                yield found
             if not keys:
                 return
             await asyncio.sleep(pause_s)  # another node's fill cannot be awaited
             pause_s *= 2
-            entries = await self.cached(keys, take)
-            found = {key: entry for key, entry in zip(keys, entries, strict=True) if isinstance(entry, Entry)}
-            keys = [key for key in keys if key not in found]
+            async for step in self.cached(keys, take):
+                found = {key: entry for key, entry in step if isinstance(entry, Entry)}
+                keys = [key for key in keys if key not in found]
+                yield found
+        async for found in self.stored(keys, until_s, take):
             yield found
-        yield await self.stored(keys, until_s, take)
 
     async def _fill_all(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Take the leases on keys, read the store, and fill the cache. None: another reader fills it.

@@ -226,40 +226,41 @@ class KeyValueService:
         from_store: bool = False,
         take: Take | None = None,
     ) -> AsyncIterator[Mapping[str, Found | KvcoreError]]:
-        """Yield the result of `read` for each key once, as soon as it is known, so that cached keys do not wait for the store."""
+        """Yield the results of `read` by key as soon as they are known, so that cached keys do not wait for the store.
+
+        A key that is asked twice may come twice.
+        """
         if invalid := self.bounds.invalid_keys(keys):
             yield invalid
             keys = [key for key in keys if key not in invalid]
-        rest: dict[str, CacheUse]
+        rest: dict[str, CacheUse] = {}
         if from_store:
             self._reads["bypass"].inc(len(keys))
             rest = dict.fromkeys(keys, "bypass")
         else:
-            found, rest = await self._read_cache(keys, min_version, take)
-            yield found
+            async for step in self._read_path.cached(keys, take):
+                yield self._hits(step, min_version, rest)
         if not rest:
             return
         until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
-        entries: dict[str, Entry | KvcoreError] = {}
-        async for filled in self._read_path.filled([key for key in rest if rest[key] == "miss"], until_s, take):
-            if min_version == ZERO:
-                yield self._found(filled, rest)
-            else:
-                entries |= filled  # all keys wait for the version together
-        entries |= await self._read_path.stored([key for key in rest if rest[key] != "miss"], until_s, take)
-        if entries:
+        missing = self._read_path.filled([key for key in rest if rest[key] == "miss"], until_s, take)
+        bypassing = self._read_path.stored([key for key in rest if rest[key] != "miss"], until_s, take)
+        if min_version == ZERO:
+            for steps in (missing, bypassing):
+                async for entries in steps:
+                    yield self._found(entries, rest)
+        else:
+            entries = await _joined(missing) | await _joined(bypassing)
             yield self._found(entries | await self._awaited(entries, min_version, wait_s), rest)
 
-    async def _read_cache(
-        self, keys: Sequence[str], min_version: Version, take: Take | None
-    ) -> tuple[dict[str, Found | KvcoreError], dict[str, CacheUse]]:
-        """Return what the cache has, and for each other key why the store has to be asked."""
-        entries = await self._read_path.cached(keys, take)
+    def _hits(
+        self, cached: Iterable[tuple[str, Entry | KvcoreError | None]], min_version: Version, rest: dict[str, CacheUse]
+    ) -> dict[str, Found | KvcoreError]:
+        """Return the results that the cache has. Add each other key to `rest`, with the reason to ask the store."""
         found: dict[str, Found | KvcoreError] = {}
-        rest: dict[str, CacheUse] = {}
         versions: list[Version] = []
         now_ms, reads = self._clock.now_ms(), self._reads
-        for key, entry in zip(keys, entries, strict=True):
+        for key, entry in cached:
             if entry is None:
                 rest[key] = "miss"
                 reads["miss"].value += 1
@@ -277,8 +278,7 @@ class KeyValueService:
                 rest[key] = "bypass"
                 reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
         self._absorb(versions)
-        # A key that is asked twice can be in two calls to the cache, with different results.
-        return found, {key: use for key, use in rest.items() if key not in found} if rest else rest
+        return found
 
     def _found(
         self, entries: Mapping[str, Entry | KvcoreError], uses: Mapping[str, CacheUse]
@@ -323,7 +323,7 @@ class KeyValueService:
         )
         until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
         reached = [key for key in older if key not in late]
-        return dict.fromkeys(late, error) | await self._read_path.stored(reached, until_s)
+        return dict.fromkeys(late, error) | await _joined(self._read_path.stored(reached, until_s))
 
     async def _versions_behind(self, wanted: Mapping[str, Version], wait_s: float) -> set[str]:
         """Wait until the store has these versions, or newer ones. Return the keys for which it does not have them in time.
@@ -530,7 +530,7 @@ class KeyValueService:
         return outcome.verdict is Verdict.CONFLICT and mutation.expected == seen and outcome.version < (seen or ZERO)
 
     async def _condition_failed(self, key: str) -> ConditionFailedError:
-        (entry,) = await self._read_path.cached([key])
+        (entry,) = [entry async for step in self._read_path.cached([key]) for _, entry in step]
         is_live = isinstance(entry, Entry) and entry.is_live(self._clock.now_ms())
         return _at_another_version(entry.version if isinstance(entry, Entry) and is_live else None)
 
@@ -604,6 +604,10 @@ class _Budget:
                 f"the values of one batch may have {self._most_bytes} bytes together: read this key in another request"
             )
         self._total += size
+
+
+async def _joined(steps: AsyncIterator[dict[str, Entry | KvcoreError]]) -> dict[str, Entry | KvcoreError]:
+    return {key: entry async for step in steps for key, entry in step.items()}
 
 
 def _is_past(seen: Version | None, expected: Version | None) -> bool:

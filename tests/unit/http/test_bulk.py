@@ -80,6 +80,7 @@ async def serving(*, bulk: bool = True, **settings: str) -> AsyncIterator[Server
         if bulk:
             stage.connections.bulk = BulkPath(app, node.service, stage.connections.tasks)
         server = Server(node, stage, plugin.opened["FakeCache"], plugin.opened["FakeStore"])
+        await stage.run()  # the first purge would use up a planned fault
         yield server
         await server.idle()
         assert (app.in_progress, stage.connections.held) == (0, 0)
@@ -335,6 +336,16 @@ async def test_a_cached_key_does_not_wait_for_the_store(size: int) -> None:
         assert (cached.answers(200), missing.written) == (1, b"")
         await server.idle()
         assert missing.answers(503) == 1
+
+
+async def test_reads_are_answered_part_by_part() -> None:
+    """A store returns large values in parts. The first reader does not wait for the last part."""
+    async with serving() as server:
+        server.store.gets_at_once = 1
+        server.store.faults.planned += (None, "hang")
+        first, second = server.send(request("GET /kv/a"), request("GET /kv/b"))
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (first.answers(404), second.written) == (1, b"")
 
 
 async def test_a_read_does_not_wait_for_the_lease_on_another_key() -> None:
