@@ -1,4 +1,4 @@
-# Finding a Python and making a virtual environment with it, for start.sh and test.sh, which read this file with `.`.
+# Finding a Python and making a virtual environment with it, for start.sh and environment.sh, which read this file with `.`.
 # Both define `fail`, which prints one line and exits.
 
 # Print the first Python on PATH that is new enough.
