@@ -1,1 +1,1 @@
-"""Measurements of a running node: see README.md in this folder. No part of the distribution."""
+"""The benchmark. docs/performance.md describes how to run it and what it measures."""

@@ -1,158 +1,192 @@
-"""A fast HTTP/1.1 client for load, over many keep-alive connections.
-
-Each connection sends its next request when the last is answered: 64 connections are 64 clients that wait.
-"""
+"""Load generators: wrk for full load, and a small HTTP client for fixed rates and requests that depend on each other."""
 
 from __future__ import annotations
 
-import asyncio
 import json
-import time
-from collections.abc import Callable, Iterable, Iterator
-from typing import Final, Generic, NamedTuple, TypeVar, cast
-from urllib.parse import quote
+import math
+import random
+import select
+import socket
+import subprocess
+import tempfile
+from collections import deque
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from time import perf_counter
+from typing import Final, NamedTuple
 
 import httptools
 
-__all__ = ("HOST", "Answer", "Answered", "Request", "drive", "get_bytes", "put_all", "put_bytes")
+from deploy.servers.ports import HOST
 
-HOST: Final = "127.0.0.1"
-_LIMIT_S: Final = 600
-
-Tag = TypeVar("Tag")
+CONNECTIONS: Final = 64
+_TIMEOUT_S: Final = 20
 
 
-class Request(NamedTuple, Generic[Tag]):
-    """`wire` is the whole request as it is sent; `tag` is the caller's own, to know the answer by."""
+class Request(NamedTuple):
+    """A complete HTTP request and the status that counts as success."""
 
     wire: bytes
-    tag: Tag
-
-
-class Answer(NamedTuple):
-    """`version` is the ETag without its quotes, or "" where there is none; `seconds` from sending to the last byte."""
-
     status: int
-    version: str
-    body: bytes
-    seconds: float
 
 
-Answered = Callable[[Tag, Answer], None]
+Operation = Generator[bytes, tuple[int, bytes], bool]
+"""Yields requests, receives the status and body of each response, and returns True if it succeeded."""
 
 
-def get_bytes(key: str, *, path: str = "/kv") -> bytes:
-    """Return a GET of one key."""
-    return f"GET {path}?key={quote(key, safe='')} HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode()
+@dataclass
+class Tally:
+    """The result of a load. `delays_s` has the part of each latency that the generator caused by sending late."""
+
+    succeeded: int = 0
+    errors: int = 0
+    seconds: float = 0.0
+    latencies_s: list[float] = field(default_factory=list)
+    delays_s: list[float] = field(default_factory=list)
 
 
-def put_bytes(key: str, value: object, *, path: str = "/kv") -> bytes:
-    """Return a PUT of one key; `value` is anything that JSON can hold."""
-    body = json.dumps({"data": {"key": key, "value": value}}).encode()
-    head = (
-        f"PUT {path} HTTP/1.1\r\nHost: {HOST}\r\nContent-Type: application/json\r\nContent-Length: {len(body)}\r\n\r\n"
-    )
-    return head.encode() + body
+def request(method: str, target: str, body: str = "", *, status: int = 200, token: str = "") -> Request:
+    """Build a request. The body must be ASCII."""
+    head = f"{method} {target} HTTP/1.1\r\nHost: {HOST}\r\n"
+    if token:
+        head += f"Authorization: Bearer {token}\r\n"
+    if body:
+        head += f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\n"
+    return Request(f"{head}\r\n{body}".encode(), status)
 
 
-async def drive(
-    port: int, requests: Iterator[Request[Tag]], answered: Answered[Tag], *, connections: int
-) -> list[Request[Tag]]:
-    """Send all requests over so many connections, and call `answered` for each answer.
+def send(*requests: Request) -> Operation:
+    """Send each request after the response to the previous one. Stop at the first unexpected status."""
+    for wire, expected in requests:
+        status, _ = yield wire
+        if status != expected:
+            return False
+    return True
 
-    Returns what was sent and not answered: nothing, unless the server closed connections. Where it closed all of them,
-    what was not sent is left in `requests`.
 
-    Raises:
-        OSError: the server cannot be connected to.
+def percentile(values: Sequence[float], percent: float) -> float:
+    """Return the nearest-rank percentile."""
+    return sorted(values)[math.ceil(round(len(values) * percent / 100, 6)) - 1]
+
+
+def wrk(port: int, template: Request, keys: int, seconds: int) -> Tally:
+    """Apply full load. wrk replaces ######## in the template with numbers below `keys`."""
+    with tempfile.NamedTemporaryFile(prefix="kvcore-bench-", buffering=0) as file:
+        file.write(template.wire)
+        command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", f"--timeout={_TIMEOUT_S}s"]
+        command += ["-s", str(Path(__file__).with_name("requests.lua")), f"http://{HOST}:{port}", "--", file.name]
+        command += map(str, (template.status, keys, random.randrange(keys)))
+        done = subprocess.run(command, check=False, capture_output=True, text=True)
+    if done.returncode:
+        raise ConnectionError(f"wrk failed: {done.stderr.strip()}")
+    return Tally(**json.loads(done.stdout.splitlines()[-1]))
+
+
+def drive(port: int, operations: Iterable[Operation], *, connections: int = CONNECTIONS, rate: float = 0) -> Tally:
+    """Run operations, one at a time on each connection.
+
+    With `rate`, the loop is open: operation n is due after n / rate seconds, and its latency counts from then, even if it
+    had to wait for a connection. Otherwise, a server that stalls would also stall the requests that reveal it.
+
+    An operation without a response is an error. If all connections close or time out, the rest is not sent.
     """
-    loop = asyncio.get_running_loop()
-    opened: list[_Connection[Tag]] = []
-    try:
-        for _ in range(connections):
-            _, connection = await loop.create_connection(lambda: _Connection(requests, answered), HOST, port)
-            opened.append(connection)
-        for connection in opened:
-            connection.send_next()
-        unanswered = await asyncio.gather(*(connection.ended for connection in opened))
-    finally:
-        for connection in opened:
-            connection.abort()
-    return [request for request in unanswered if request is not None]
+    with connect(port, connections) as client:
+        return client.run(iter(operations), rate)
 
 
-async def put_all(port: int, records: Iterable[tuple[str, object]]) -> None:
-    """Write keys and values, as fast as 64 connections can.
-
-    Raises:
-        RuntimeError: a write was answered neither 200 nor 202.
-        TimeoutError: all of them together take longer than 10 minutes.
-    """
-
-    def answered(_: None, answer: Answer) -> None:
-        if answer.status not in (200, 202):
-            raise RuntimeError(f"a PUT was answered {answer.status}: {answer.body!r}")
-
-    requests = (Request(put_bytes(key, value), None) for key, value in records)
-    async with asyncio.timeout(_LIMIT_S):
-        unanswered = await drive(port, requests, answered, connections=64)
-    if unanswered or next(requests, None) is not None:
-        raise RuntimeError("the server closed connections")
+@contextmanager
+def connect(port: int, connections: int) -> Iterator[_Loop]:
+    """Open the connections for one run."""
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(socket.create_connection((HOST, port), _TIMEOUT_S)) for _ in range(connections)]
+        yield _Loop(stack.enter_context(select.epoll()), sockets)
 
 
-class _Connection(asyncio.Protocol, Generic[Tag]):
-    _transport: asyncio.Transport
+class _Connection:
+    operation: Operation | None = None
+    due_s: float
 
-    def __init__(self, requests: Iterator[Request[Tag]], answered: Answered[Tag]) -> None:
-        self.ended: asyncio.Future[Request[Tag] | None] = asyncio.get_running_loop().create_future()
-        self._requests = requests
-        self._answered = answered
-        self._parser = httptools.HttpResponseParser(self)
-        self._sent: Request[Tag] | None = None
-        self._began = 0.0
-        self._version = ""
-        self._body = b""
-
-    def send_next(self) -> None:
-        self._sent = None if self._transport.is_closing() else next(self._requests, None)
-        if self._sent is None:
-            self._transport.close()
-        else:
-            self._began = time.perf_counter()
-            self._transport.write(self._sent.wire)
-
-    def abort(self) -> None:
-        self._transport.abort()
-
-    # --- called by the event loop
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast(asyncio.Transport, transport)  # uvloop's is one by its methods only
-
-    def data_received(self, data: bytes) -> None:
-        self._parser.feed_data(data)
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        if self.ended.done():
-            return
-        if exc is None or isinstance(exc, OSError):
-            self.ended.set_result(self._sent)
-        else:  # `answered` raised, or the answer is not HTTP
-            self.ended.set_exception(exc)
-
-    # --- called by the parser
-
-    def on_header(self, name: bytes, value: bytes) -> None:
-        if name.lower() == b"etag":
-            self._version = value.strip(b'"').decode()
-
-    def on_body(self, body: bytes) -> None:
-        self._body += body
+    def __init__(self, stream: socket.socket) -> None:
+        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        stream.settimeout(None)  # with a timeout, Python makes a second system call for each read and write
+        self.socket = stream
+        self.chunks: list[bytes] = []
+        self.on_body = self.chunks.append
+        self.status = 0
+        self.idle_since_s = 0.0
+        self.parser = httptools.HttpResponseParser(self)
 
     def on_message_complete(self) -> None:
-        assert self._sent is not None
-        seconds = time.perf_counter() - self._began
-        answer = Answer(self._parser.get_status_code(), self._version, self._body, seconds)
-        self._version, self._body = "", b""
-        self._answered(self._sent.tag, answer)
-        self.send_next()
+        self.status = self.parser.get_status_code()
+
+    def send(self, wire: bytes) -> None:
+        self.status = 0
+        self.chunks.clear()
+        with suppress(ConnectionError):  # the next read reports it
+            self.socket.sendall(wire)
+
+
+class _Loop:
+    """Uses epoll directly, because the timers of asyncio and uvloop would add up to a millisecond to each latency."""
+
+    def __init__(self, poller: select.epoll, sockets: list[socket.socket]) -> None:
+        self._poller = poller
+        self._open = {stream.fileno(): _Connection(stream) for stream in sockets}
+        self._idle = deque(self._open.values())
+        self._tally = Tally()
+        for stream in sockets:
+            poller.register(stream, select.EPOLLIN)
+
+    def run(self, operations: Iterator[Operation], rate: float = 0) -> Tally:
+        began_s = due_s = perf_counter()
+        waiting = next(operations, None)
+        while self._open and (waiting or len(self._idle) < len(self._open)):
+            while waiting and self._idle and due_s <= (now_s := perf_counter()):
+                connection = self._idle.popleft()
+                connection.operation, connection.due_s = waiting, due_s if rate else now_s
+                connection.send(next(waiting))
+                if rate:
+                    self._tally.delays_s.append(now_s - max(due_s, connection.idle_since_s))
+                    due_s += 1 / rate
+                waiting = next(operations, None)
+            if waiting and self._idle:
+                select.select([self._poller], [], [], max(0, due_s - perf_counter()))
+                events = self._poller.poll(0)
+            elif not (events := self._poller.poll(_TIMEOUT_S)):
+                for descriptor in list(self._open):
+                    self._drop(descriptor)
+            for descriptor, _ in events:
+                self._receive(descriptor)
+        self._tally.seconds = perf_counter() - began_s
+        return self._tally
+
+    def _receive(self, descriptor: int) -> None:
+        connection = self._open[descriptor]
+        try:
+            connection.parser.feed_data(data := connection.socket.recv(65536))
+        except (ConnectionError, httptools.HttpParserError):
+            data = b""
+        if not data or connection.operation is None:
+            self._drop(descriptor)
+        elif connection.status:
+            try:
+                connection.send(connection.operation.send((connection.status, b"".join(connection.chunks))))
+            except StopIteration as end:
+                self._finish(connection, succeeded=end.value)
+                self._idle.append(connection)
+
+    def _drop(self, descriptor: int) -> None:
+        self._poller.unregister(descriptor)
+        connection = self._open.pop(descriptor)
+        if connection.operation is None:
+            self._idle.remove(connection)
+        else:
+            self._finish(connection, succeeded=False)
+
+    def _finish(self, connection: _Connection, *, succeeded: bool) -> None:
+        connection.operation, connection.idle_since_s = None, perf_counter()
+        self._tally.latencies_s.append(connection.idle_since_s - connection.due_s)
+        self._tally.succeeded += succeeded
+        self._tally.errors += not succeeded

@@ -1,27 +1,31 @@
--- For wrk: sends the requests of a file in turn, and ends with one line of JSON.
--- The file holds whole requests as bench/client.py makes them, each followed by a NUL byte.
+-- A script for wrk that visits all keys in a scattered order, checks each status, and prints a summary as JSON.
+-- Arguments: a file with a request in which ######## stands for the key's number, the expected status, the number of keys,
+-- and the number of the first key.
 
-local requests = {}
-local following = 0
+local STEP = 15485863 -- a prime, so no key repeats before all others were used
+local head, tail, expected, keys, number, worker
+wrong = 0 -- global, so that done() can read it from the thread
+
+function setup(thread)
+  worker = thread
+end
 
 function init(arguments)
-  local file = assert(io.open(arguments[1], "rb"))
-  for request in file:read("*a"):gmatch("[^%z]+") do
-    requests[#requests + 1] = request
-  end
-  file:close()
+  head, tail = assert(io.open(arguments[1], "rb")):read("*a"):match("^(.-)########(.*)$")
+  expected, keys, number = tonumber(arguments[2]), tonumber(arguments[3]), tonumber(arguments[4])
 end
 
 function request()
-  following = following % #requests + 1
-  return requests[following]
+  number = (number + STEP) % keys
+  return head .. string.format("%08d", number) .. tail
 end
 
-function done(summary, latency, _)
-  local errors = summary.errors
-  io.write(string.format(
-    '\n{"requests": %d, "seconds": %.6f, "p50_ms": %.4f, "p99_ms": %.4f, "broken": %d, "refused": %d}\n',
-    summary.requests, summary.duration / 1e6, latency:percentile(50) / 1e3, latency:percentile(99) / 1e3,
-    errors.connect + errors.read + errors.write + errors.timeout, errors.status
-  ))
+function response(status)
+  if status ~= expected then wrong = wrong + 1 end
+end
+
+function done(summary)
+  local errors, unexpected = summary.errors, worker:get("wrong")
+  print(string.format('{"succeeded": %d, "errors": %d, "seconds": %f}', summary.requests - unexpected,
+    unexpected + errors.connect + errors.read + errors.write + errors.timeout, summary.duration / 1e6))
 end

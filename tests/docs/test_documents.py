@@ -26,7 +26,7 @@ from kvcore.node.metrics import Metrics
 from tests.docs.monitoring.monitoring import alerts
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = (".", "docs", "docs/deployment", "deploy/*", "plugins/*", "bench")
+FOLDERS = (".", "docs", "docs/deployment", "deploy/*", "plugins/*")
 DOCUMENTS = {
     str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
     for folder in FOLDERS

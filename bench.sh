@@ -1,0 +1,20 @@
+#!/bin/sh
+# Runs the benchmark. See docs/performance.md.
+#   ./bench.sh                    all parts, in about 20 minutes
+#   ./bench.sh goals              one part
+#   ./bench.sh report --publish   copy the saved results to docs/
+#   ./bench.sh --help             all parts and options
+set -eu
+
+here=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd -P)
+cd "$here"
+. scripts/environment.sh
+
+needed="wrk:wrk redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql"
+case "${1:-}" in
+report | -h | --help) needed= ;;
+guard | baseline) ;;
+*) needed="$needed etcd:etcd-server webdis:webdis" ;;
+esac
+prepare_environment "$needed"
+exec python -m bench "$@"

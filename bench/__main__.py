@@ -1,0 +1,154 @@
+"""Measure kvcore and compare it with other systems. See docs/performance.md."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import platform
+import resource
+import shutil
+import signal
+import subprocess
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from bench import comparisons, goals, guard, report
+from bench.lab import Lab, progress
+from bench.measure import Sample
+from bench.results import FIGURES, Result, label, number
+from bench.systems import ROOT, SYSTEMS
+from kvcore import __version__
+
+_PARTS: Final[dict[str, Callable[[Lab, ExitStack, range], Iterator[Sample]]]] = {
+    "goals": goals.goals,
+    "systems": comparisons.systems,
+    "ycsb": comparisons.ycsb,
+    "connections": comparisons.connections,
+    "stores": comparisons.stores,
+    "values": comparisons.values,  # last, because it leaves the backends with much to clean up
+}
+_COMMANDS: Final = {
+    "report": "Write the report from saved results, without measuring.",
+    "guard": "Fail if a ratio is more than a third below bench/baseline.json.",
+    "baseline": "Measure the ratios and update bench/baseline.json.",
+}
+_NO_WRK: Final = "wrk is not installed (Debian: apt install wrk)"
+
+
+def main() -> bool:
+    """Run the command line. Return True on success."""
+    options = _options()
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(65536, open_files), open_files))
+    if options.parts in (["guard"], ["baseline"]):
+        return _guard(options)
+    completed = []
+    if options.parts != ["report"]:
+        if not shutil.which("wrk"):
+            sys.exit(_NO_WRK)
+        with ExitStack() as stack:
+            lab = Lab(stack, options.seconds or (1 if options.quick else 2), options.quick, options.only)
+            completed = [_run_part(part, lab, options) for part in options.parts or _PARTS]
+    _report(options)
+    return all(completed)
+
+
+def _options() -> argparse.Namespace:
+    described = {name: part.__doc__ for name, part in _PARTS.items()} | _COMMANDS
+    parser = argparse.ArgumentParser(
+        prog="./bench.sh",
+        description=__doc__,
+        epilog="parts and commands:\n" + "\n".join(f"  {name:13}{text}" for name, text in described.items()),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    add = parser.add_argument
+    add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
+    add("--runs", type=int, help="repetitions (default: 3 for goals, systems and the guard, otherwise 1)")
+    add("--seconds", type=int, help="length of each measurement (default: 2; 1 for the guard)")
+    add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
+    add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
+    add(
+        "--output", type=Path, default=ROOT / ".bench", metavar="FOLDER", help="where to save results (default: .bench)"
+    )
+    add("--publish", action="store_true", help="copy the saved results to docs/performance.md")
+    options = parser.parse_args()
+    if not set(options.parts) <= (described if len(options.parts) == 1 else _PARTS).keys():
+        parser.error(f"choose any of {', '.join(_PARTS)}, or one of {', '.join(_COMMANDS)}")
+    return options
+
+
+def _guard(options: argparse.Namespace) -> bool:
+    samples: list[Sample] = []
+    if shutil.which("wrk"):
+        with ExitStack() as stack:
+            lab = Lab(stack, options.seconds or 1, options.quick, options.only)
+            samples += _announce("guard", goals.ratios(lab, stack, range(1, 1 + (options.runs or 3)), latency=False))
+    else:
+        progress(_NO_WRK)
+    return guard.run(samples, refresh=options.parts == ["baseline"])
+
+
+def _run_part(part: str, lab: Lab, options: argparse.Namespace) -> bool:
+    runs = options.runs or (3 if part in ("goals", "systems") and not lab.quick else 1)
+    began_s, completed = time.monotonic(), True
+    samples: list[Sample] = []
+    lab.skipped.clear()
+    try:
+        with ExitStack() as stack:
+            samples += _announce(part, _PARTS[part](lab, stack, range(1, 1 + runs)))
+    except Exception as error:  # noqa: BLE001 - keep the completed measurements and run the other parts
+        traceback.print_exc()
+        lab.skipped.add(f"the rest of this part, which failed with {type(error).__name__}")
+        completed = False
+    result = Result(part, _environment(lab, runs), lab.quick, sorted(lab.skipped), samples)
+    report.save(result, options.output)
+    progress(f"{part} took {time.monotonic() - began_s:.0f} s")
+    print(f"\n{report.table(result)}", flush=True)
+    return completed
+
+
+def _announce(part: str, samples: Iterable[Sample]) -> Iterator[Sample]:
+    for sample in samples:
+        sample.figures = {name: round(value, 4) for name, value in sample.figures.items()}
+        shown = [f"{FIGURES[name]} {number(value)}" for name, value in sample.figures.items() if name in FIGURES]
+        progress(f"{part}: {label(sample)}: {'; '.join([*shown, f'{sample.errors} errors', *sample.notes])}")
+        yield sample
+
+
+def _environment(lab: Lab, runs: int) -> str:
+    git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty"]
+    commit = shutil.which("git") and subprocess.run(git, check=False, capture_output=True, text=True).stdout.strip()
+    versions = [f"kvcore {commit or __version__}", f"Python {platform.python_version()}", *sorted(lab.versions)]
+    memory_gb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 1e9
+    machine = f"{len(os.sched_getaffinity(0))} {platform.machine()} cores and {memory_gb:.0f} GB"
+    return f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, {runs} × {lab.seconds} s: {', '.join(versions)}"
+
+
+def _report(options: argparse.Namespace) -> None:
+    paths = [options.output / f"{part}.json" for part in _PARTS]
+    results = [msgspec.json.decode(path.read_bytes(), type=Result) for path in paths if path.exists()]
+    if not results:
+        sys.exit(f"There are no results in {options.output}.")
+    report.write(results, options.output)
+    progress(f"wrote {options.output / 'report.md'}")
+    if options.publish:
+        if quick := [result.part for result in results if result.quick]:
+            sys.exit(f"Nothing was published. Run these parts without --quick, or delete them: {', '.join(quick)}.")
+        report.publish(results, ROOT / "docs" / "performance.md")
+        progress("updated docs/performance.md")
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(0 if main() else 1)
+    except KeyboardInterrupt:
+        progress("interrupted; `./bench.sh report` writes the report of the completed parts")
+        sys.exit(130)

@@ -1,0 +1,111 @@
+"""The parts of the benchmark in which systems take turns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from itertools import product
+from typing import Final
+
+from bench.client import wrk
+from bench.data import KEY_TEMPLATE, VALUE_BYTES
+from bench.lab import Lab
+from bench.measure import HOT_KEYS, Method, Sample, complete_load, full_load, half_load, reads, repeat, settle
+from bench.systems import SYSTEMS, Bare, Embedded, Production, System, start_available
+from bench.ycsb import READ_SHARES, RECORD_BYTES, Workloads
+from deploy.servers import ServerError
+
+_METHODS: Final = ("GET", "PUT")
+
+
+def systems(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """Throughput, CPU time, memory and latency of each system."""
+
+    def turn(system: System, case: str, _: int) -> Sample:
+        full = full_load(system, _method(system, case))
+        system.recover()
+        half = half_load(system, _method(system, case), full)
+        return Sample(full.figures | half.figures, full.errors + half.errors, full.notes + half.notes)
+
+    return _take_turns(_start(lab, stack), turn, product(runs, [0], _METHODS))
+
+
+def values(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """Values from 100 bytes to 1 MiB."""
+    keys = 32
+
+    def turn(system: System, case: str, size: int) -> Sample:
+        if system.size != size:
+            system.load(keys, size)
+            settle(system)
+        return complete_load(system, repeat(_method(system, case), keys), connections=16)
+
+    sizes = (100, 1 << 20) if lab.quick else (100, 10 << 10, 1 << 20)
+    return _take_turns(_start(lab, stack, keys), turn, product(runs, sizes, _METHODS))
+
+
+def connections(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """From 1 to 4,096 connections."""
+
+    def turn(system: System, case: str, count: int) -> Sample:
+        return complete_load(system, repeat(_method(system, case)), count)
+
+    counts = (1, 4096) if lab.quick else (1, 64, 4096)
+    return _take_turns(_start(lab, stack), turn, product(runs, counts, _METHODS))
+
+
+def ycsb(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """YCSB workloads A, B, C, D and F."""
+    records = 1000 if lab.quick else 5000
+    workloads = {system: Workloads(system, records) for system in _start(lab, stack, records, RECORD_BYTES)}
+
+    def turn(system: System, case: str, _: int) -> Sample:
+        return complete_load(system, workloads[system].operations(case))
+
+    return _take_turns(list(workloads), turn, product(runs, [0], READ_SHARES))
+
+
+def stores(lab: Lab, stack: ExitStack, runs: range, between: tuple[int, ...] = (100_000,)) -> Iterator[Sample]:
+    """Stores with 1,000 to 10 million keys."""
+    sizes = (1000, 20_000) if lab.quick else (1000, *between, 10_000_000)
+    for kind in (Embedded, Production):
+        with stack.enter_context(ExitStack()) as running:
+            nodes = start_available(kind(lab, running, keys, cold=True) for keys in sizes)
+            for node in nodes:
+                wrk(node.port, node.get(KEY_TEMPLATE), node.keys, seconds=1)  # warm-up
+            for run, node in product(runs, nodes):
+                yield reads(node, "miss", node.keys).of(node, "GET miss", run, node.keys)
+            for run, node in product(runs, nodes):
+                yield full_load(node, node.put_stored, node.keys).of(node, "PUT stored", run, node.keys)
+
+
+def _method(system: System, case: str) -> Method:
+    return system.get if case == "GET" else system.put
+
+
+def _start(lab: Lab, stack: ExitStack, keys: int = HOT_KEYS, size: int = VALUE_BYTES) -> list[System]:
+    running = start_available(kind(lab, stack) for kind in SYSTEMS.values())
+    for system in running:
+        system.load(keys, size)
+        settle(system)
+    return running
+
+
+def _take_turns(
+    running: list[System], turn: Callable[[System, str, int], Sample], rounds: Iterable[tuple[int, int, str]]
+) -> Iterator[Sample]:
+    """Measure each system once per round, starting with the reference. A system that fails does not stop the others."""
+    for run, x, case in rounds:
+        reference_us = None
+        for system in running:
+            try:
+                system.recover()
+                sample = turn(system, case, x)
+            except (OSError, ServerError) as error:
+                sample = Sample(errors=1, notes=[f"failed: {str(error).splitlines()[0]}"])
+            cpu_us = sample.figures.get("cpu_us")
+            if isinstance(system, Bare):
+                reference_us = cpu_us
+            if reference_us and cpu_us:
+                sample.figures["ratio"] = reference_us / cpu_us
+            yield sample.of(system, case, run, x)

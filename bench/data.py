@@ -1,0 +1,79 @@
+"""Keys and values, and direct access to kvcore's tables."""
+
+from __future__ import annotations
+
+import base64
+import os
+import time
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+from random import Random
+from typing import Final
+
+import apsw
+import psycopg
+
+from kvcore.model import JSON, version_at
+
+VALUE_BYTES: Final = 100
+BATCH: Final = 1000
+KEY_TEMPLATE: Final = "user########"
+
+_FILL_SQLITE: Final = """
+    WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT ?1)
+    INSERT INTO kv (key, version, media_type, size, value) SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
+"""
+_GUARDED_UPSERT: Final = """
+    INSERT INTO kv (key, version, value, media_type) SELECT * FROM unnest(%b::text[], %b::text[], %b::bytea[], %b::text[])
+    ON CONFLICT (key) DO UPDATE SET version = excluded.version, value = excluded.value WHERE kv.version < excluded.version
+"""
+
+
+def key_of(number: int) -> str:
+    """Return a key. It is also valid Base64, which etcd requires."""
+    return f"user{number:08}"
+
+
+def new_batches(keys: int) -> list[list[str]]:
+    """Return unused keys in ascending order, split into batches."""
+    prefix = f"z{time.time_ns() // 1_000_000:x}"
+    return [[f"{prefix}{n:08}" for n in range(first, min(first + BATCH, keys))] for first in range(0, keys, BATCH)]
+
+
+@cache
+def value_of(size: int = VALUE_BYTES) -> str:
+    """Return a JSON string of `size` bytes, including its quotes. It is random, so it compresses poorly."""
+    return f'"{base64.urlsafe_b64encode(Random(size).randbytes(size)).decode()[: size - 2]}"'
+
+
+def fill_sqlite(path: Path, keys: int) -> None:
+    """Fill the empty database of a stopped node."""
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.pragma("journal_mode", "off")
+        connection.execute(_FILL_SQLITE, (keys, version_at(1), JSON, value_of().encode()))
+        connection.pragma("journal_mode", "wal")
+
+
+def fill_postgresql(url: str, keys: int) -> None:
+    """Fill an empty database, and complete the background work that would disturb measurements."""
+    rest = f"\t{version_at(1)}\t{value_of()}\t{JSON}\n"
+    with psycopg.connect(url, autocommit=True) as connection:
+        with connection.transaction():
+            connection.execute("TRUNCATE kv")  # required by FREEZE
+            with connection.cursor().copy("COPY kv (key, version, value, media_type) FROM STDIN (FREEZE)") as copy:
+                for first in range(0, keys, BATCH):
+                    copy.write(rest.join(map(key_of, range(first, min(first + BATCH, keys)))) + rest)
+        connection.execute("VACUUM ANALYZE kv")
+        connection.execute("CHECKPOINT")
+    os.sync()
+
+
+def upsert_rate(url: str, keys: int) -> float:
+    """Return the new rows per second of a plain guarded upsert on one connection, with a commit after each batch."""
+    batches, columns = new_batches(keys), (version_at(1), value_of().encode(), JSON)
+    with psycopg.connect(url, autocommit=True) as connection:
+        began_s = time.perf_counter()
+        for batch in batches:
+            connection.execute(_GUARDED_UPSERT, [batch, *([column] * len(batch) for column in columns)])
+        return keys / (time.perf_counter() - began_s)

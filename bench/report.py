@@ -1,0 +1,79 @@
+"""Markdown reports of saved results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+import msgspec
+
+from bench.charts import draw
+from bench.goals import GOALS
+from bench.results import AXES, FIGURES, Result, label, number
+
+
+def save(result: Result, folder: Path) -> None:
+    """Write the JSON file of a part."""
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / f"{result.part}.json").write_bytes(msgspec.json.encode(result) + b"\n")
+
+
+def write(results: Sequence[Result], folder: Path) -> None:
+    """Write report.md and its charts."""
+    sections = [f"## {result.part}\n\n{_section(result, folder, '.')}" for result in results]
+    (folder / "report.md").write_text("\n".join(["# Benchmark results\n", *sections]), encoding="utf-8")
+
+
+def publish(results: Sequence[Result], page: Path) -> None:
+    """Replace the text between the markers of each part. Charts and JSON go to a folder with the name of the page."""
+    text, folder = page.read_text(encoding="utf-8"), page.with_suffix("")
+    for result in results:
+        begin, end = f"<!-- begin {result.part} -->\n", f"<!-- end {result.part} -->"
+        save(result, folder)
+        text = f"{text[: text.index(begin)]}{begin}\n{_section(result, folder, folder.name)}\n{text[text.index(end) :]}"
+    page.write_text(text, encoding="utf-8")
+
+
+def table(result: Result) -> str:
+    """Return the table of a part and its notes. Columns are aligned for terminals."""
+    rows = _goal_rows(result) if result.part == "goals" else _comparison_rows(result)
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rows.insert(1, ["-" * width for width in widths])
+    lines = [f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows]
+    notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
+    if result.quick:
+        notes.insert(0, "**Measured with `--quick` on small data sets: do not rely on these figures**")
+    notes += [f"{label(sample)}: {note}" for sample in result.samples for note in sample.notes]
+    return "\n".join([*lines, "", *(f"* {note}." for note in notes), ""])
+
+
+def _section(result: Result, folder: Path, link: str) -> str:
+    if result.part == "goals" or not result.samples:
+        return table(result)
+    draw(result, folder / f"{result.part}.svg")
+    summary = f"Table and notes ({sum(sample.errors for sample in result.samples):,} errors)"
+    chart = f"![Chart of the table below]({link}/{result.part}.svg)"
+    return f"{chart}\n\n<details><summary>{summary}</summary>\n\n{table(result)}\n</details>\n"
+
+
+def _goal_rows(result: Result) -> list[list[str]]:
+    runs = sorted({sample.run for sample in result.samples})
+    rows = [["case", "figure", "goal", *(f"run {run}" for run in runs), "errors", "result"]]
+    for goal in GOALS:
+        samples = [sample for sample in result.samples if sample.case == goal.case]
+        values = {sample.run: sample.figures[goal.figure] for sample in samples}
+        row = [goal.case, FIGURES[goal.figure], f"{'≤' if goal.is_maximum else '≥'} {number(goal.limit)}"]
+        row += [number(values.get(run)) for run in runs]
+        rows.append([*row, number(sum(sample.errors for sample in samples)), goal.verdict(samples)])
+    return rows
+
+
+def _comparison_rows(result: Result) -> list[list[str]]:
+    samples = result.medians()
+    names = [name for name in FIGURES if any(name in sample.figures for sample in samples)]
+    axis = [AXES[result.part]] if result.part in AXES else []
+    rows = [["case", *axis, "system", *(FIGURES[name] for name in names), "errors"]]
+    for sample in samples:
+        row = [sample.case, *([number(sample.x)] if axis else []), sample.system]
+        rows.append([*row, *(number(sample.figures.get(name)) for name in names), number(sample.errors)])
+    return rows

@@ -1,0 +1,318 @@
+"""The systems under test: how to start each one, and how to read and write a key."""
+
+from __future__ import annotations
+
+import base64
+import json
+import secrets
+import subprocess
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from importlib.metadata import version
+from pathlib import Path
+from typing import ClassVar, Final, TypeVar
+
+import httpx
+import psycopg
+
+from bench.client import Operation, Request, drive, request, send
+from bench.data import VALUE_BYTES, fill_postgresql, fill_sqlite, key_of, value_of
+from bench.lab import Lab, progress, temporary_folder
+from deploy.servers import MissingServerError, ServerError, ServerProcess, Service
+from deploy.servers.group import find_executable
+from deploy.servers.ports import HOST, free_port
+from deploy.servers.production import connection_settings, migrate
+from deploy.servers.service import SettingValue
+from kvcore.auth.tokens import digest_of, new_token
+
+ROOT: Final = Path(__file__).parents[1]
+_MAX_CONNECTIONS: Final = 8192
+
+
+class System(ABC):
+    """A server that runs until `stack` is closed. By default, it has kvcore's HTTP interface.
+
+    Attributes:
+        server: The process that handles HTTP.
+        workers: The processes that consume its queue.
+        backends: The other servers that work for it.
+        queue: The name of its queue in RabbitMQ, if it has one.
+        size: The size of the values that it currently reads and writes.
+    """
+
+    name: ClassVar[str]
+    server: ServerProcess
+    workers: Sequence[ServerProcess] = ()
+    backends: Sequence[ServerProcess] = ()
+    queue = ""
+    token = ""
+    size = VALUE_BYTES
+
+    def __init__(self, lab: Lab, stack: ExitStack) -> None:
+        self.lab = lab
+        self.folder = temporary_folder(stack)
+        self.port = free_port()
+        self._stack = stack
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start the system and wait until it is ready."""
+
+    def recover(self) -> None:
+        """Restart the server if the previous load broke it."""
+        self.server.start()
+
+    def get(self, key: str) -> Request:
+        return request("GET", f"/kv?key={key}", token=self.token)
+
+    def put(self, key: str) -> Request:
+        return request("PUT", "/kv", self._document(key), status=202 if self.queue else 200, token=self.token)
+
+    def load(self, keys: int, size: int = VALUE_BYTES) -> None:
+        """Write keys and read them back, which also warms up the system."""
+        self.size = size
+
+        def write_and_read(key: str) -> Operation:
+            for _ in range(10):  # a busy system can refuse a write or show it late
+                yield self.put(key).wire
+                status, body = yield self.get(key).wire
+                if status == 200 and len(body) >= size:
+                    return True
+            return False
+
+        operations = (write_and_read(key_of(number)) for number in range(keys))
+        loaded = drive(self.port, operations, connections=min(64, keys // 16)).succeeded
+        if loaded != keys:
+            raise ServerError(f"{self.name} returned only {loaded} of {keys} values")
+
+    def _document(self, key: str) -> str:
+        return f'{{"data":{{"key":"{key}","value":{value_of(self.size)}}}}}'
+
+    def _run(self, command: list[str], environment: Mapping[str, str] | None = None) -> ServerProcess:
+        process = ServerProcess(
+            self.name,
+            command,
+            folder=self.folder,
+            port=self.port,
+            is_ready=lambda: drive(self.port, [send(self.put(key_of(0)))], connections=1).succeeded == 1,
+            environment={"PYTHONPATH": str(ROOT), **(environment or {})},
+        )
+        self._stack.callback(process.kill)
+        process.start()
+        return process
+
+    def _uvicorn(self, module: str) -> list[str]:
+        self.lab.versions.add(f"uvicorn {version('uvicorn')}")
+        command = [sys.executable, "-m", "uvicorn", f"{module}:app", f"--host={HOST}", f"--port={self.port}"]
+        command += ["--loop=uvloop", "--http=httptools", "--ws=none", f"--backlog={_MAX_CONNECTIONS}"]
+        return [*command, "--log-level=warning", "--no-access-log", "--no-proxy-headers", "--no-server-header"]
+
+    def _write_config(self, config: Mapping[str, object]) -> str:
+        path = self.folder / "config.json"
+        path.write_text(json.dumps(config))
+        return str(path)
+
+    def _record_version(self, executable: str) -> None:
+        number = subprocess.check_output([executable, "--version"], text=True).splitlines()[0].split()[-1]
+        self.lab.versions.add(f"{self.name} {number}")
+
+
+class Bare(System):
+    """The reference for all ratios."""
+
+    name = "empty ASGI"
+
+    def start(self) -> None:
+        self.server = self._run([*self._uvicorn("bench.bare"), "--lifespan=off"])
+
+    def get(self, key: str) -> Request:
+        return request("GET", f"/{self.size}?key={key}")
+
+    def put(self, key: str) -> Request:
+        return request("PUT", "/2", self._document(key))
+
+
+class Kvcore(System):
+    """A node whose store starts with `keys` keys. With `cold`, its cache drops each key before it is read again."""
+
+    store: ClassVar[str]
+
+    def __init__(self, lab: Lab, stack: ExitStack, keys: int = 0, *, cold: bool = False) -> None:
+        super().__init__(lab, stack)
+        self.keys = keys
+        self._cold = cold
+        self._http = stack.enter_context(httpx.Client(timeout=60, trust_env=False))
+
+    def put_stored(self, key: str) -> Request:
+        return request("PUT", "/kv?ack=stored", self._document(key), token=self.token)
+
+    def clear_cache(self) -> None:
+        url, headers = f"http://{self.server.address}/admin/cache/clear", {"Authorization": f"Bearer {self.token}"}
+        self._http.post(url, json={}, headers=headers).raise_for_status()
+
+    def metric(self, prefix: str, process: ServerProcess | None = None) -> float:
+        """Return the sum of the series that start with `prefix`, from the node or another process."""
+        lines = self._http.get(f"http://{(process or self.server).address}/metrics").text.splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(prefix))
+
+    def _service(self, settings: Mapping[str, SettingValue], workers: int = 0) -> Service:
+        limits = {"limits.connections": _MAX_CONNECTIONS, "limits.concurrent_requests": _MAX_CONNECTIONS}
+        service = self._stack.push(Service({**limits, **settings}, workers=workers))
+        self.server, self.port, self.workers = service.nodes[0], service.nodes[0].port, service.workers
+        if self.keys:
+            progress(f"filling {self.store} with {self.keys:,} keys")
+        return service
+
+
+class Embedded(Kvcore):
+    """kvcore with a memory cache and SQLite."""
+
+    name = "kvcore embedded"
+    store = "SQLite"
+
+    def start(self) -> None:
+        path = self.folder / "kvcore.db"
+        cache = {"cache.memory.max_keys": 200} if self._cold else {}
+        service = self._service({"profile": "embedded", "store.sqlite.path": str(path), **cache})
+        if self.keys:
+            self.server.start()  # creates the schema
+            self.server.stop()
+            fill_sqlite(path, self.keys)
+        service.start()
+
+
+class Production(Kvcore):
+    """kvcore with Redis, RabbitMQ, PostgreSQL, a worker and a token."""
+
+    name = "kvcore production"
+    store = "PostgreSQL"
+
+    def start(self) -> None:
+        shared, name = self.lab.backends, f"bench{secrets.token_hex(2)}"
+        database = shared.postgres.create_database()
+        self._stack.callback(shared.postgres.execute, f"DROP DATABASE {database} WITH (FORCE)")
+        self.database_url = shared.database_url(database)
+        self.backends, self.queue, self.token = shared.processes, f"{name}.writes", new_token()
+        tokens, digest = self.folder / "tokens.toml", digest_of(self.token).hex()
+        tokens.write_text(f'[[tokens]]\nname = "bench"\nsha256 = "{digest}"\nscopes = ["read", "write", "admin"]\n')
+        settings = connection_settings(*shared.groups, name=name, database_name=database)
+        cache = {"cache.ttl_s": 0.001} if self._cold else {}
+        service = self._service({**settings, "auth.file": str(tokens), **cache}, workers=1)
+        migrate(service.config)
+        if self.keys:
+            fill_postgresql(self.database_url, self.keys)
+        service.start()
+
+
+class Rival(System):
+    """The FastAPI service and its worker."""
+
+    name = "FastAPI"
+
+    def start(self) -> None:
+        shared = self.lab.backends
+        self.backends, self.queue, self.token = shared.processes, f"rival{secrets.token_hex(2)}", new_token()
+        url = shared.database_url(shared.postgres.create_database())
+        with psycopg.connect(url) as connection:
+            connection.execute('CREATE TABLE kv (key text COLLATE "C" PRIMARY KEY, version bigint, value text)')
+        environment = {"DATABASE_URL": url, "AMQP_URL": shared.amqp_url, "QUEUE": self.queue, "TOKEN": self.token}
+        environment["REDIS_URL"] = f"redis://:{shared.redis.password}@{shared.redis.master.address}/1"
+        self.server = self._run(self._uvicorn("bench.rival"), environment)
+        self.workers = [self._run([sys.executable, "-m", "bench.rival"], environment)]
+        self.lab.versions.add(f"FastAPI {version('fastapi')}")
+
+
+class Etcd(System):
+    """One etcd member, through its JSON gateway."""
+
+    name = "etcd"
+
+    def start(self) -> None:
+        etcd = find_executable("etcd", package="etcd-server")
+        self._record_version(etcd)
+        clients, peers = f"http://{HOST}:{self.port}", f"http://{HOST}:{free_port()}"
+        command = [etcd, f"--listen-client-urls={clients}", f"--advertise-client-urls={clients}"]
+        command += [f"--listen-peer-urls={peers}", f"--initial-advertise-peer-urls={peers}"]
+        self.server = self._run([*command, f"--initial-cluster=default={peers}", f"--quota-backend-bytes={8 << 30}"])
+
+    def get(self, key: str) -> Request:
+        return request("POST", "/v3/kv/range", f'{{"key":"{key}"}}')
+
+    def put(self, key: str) -> Request:
+        value = base64.b64encode(value_of(self.size).encode()).decode()
+        return request("POST", "/v3/kv/put", f'{{"key":"{key}","value":"{value}"}}')
+
+
+class Consul(System):
+    """One Consul server that stores its data on disk."""
+
+    name = "Consul"
+
+    def start(self) -> None:
+        try:
+            self._record_version("consul")
+        except FileNotFoundError:
+            raise MissingServerError("consul is not on PATH (conda-forge and HashiCorp provide it)") from None
+        ports = {"http": self.port, "server": free_port(), "serf_lan": free_port(), "serf_wan": -1, "dns": -1}
+        limits = {"http_max_conns_per_client": _MAX_CONNECTIONS, "kv_max_value_size": 2 << 20}
+        config = {"ports": ports, "limits": limits, "disable_update_check": True, "performance": {"raft_multiplier": 1}}
+        command = ["consul", "agent", "-server", "-bootstrap", f"-bind={HOST}", f"-client={HOST}", "-data-dir=data"]
+        self.server = self._run([*command, f"-config-file={self._write_config(config)}"])
+
+    def get(self, key: str) -> Request:
+        return request("GET", f"/v1/kv/{key}?raw")
+
+    def put(self, key: str) -> Request:
+        return request("PUT", f"/v1/kv/{key}", value_of(self.size))
+
+
+class Webdis(System):
+    """An HTTP interface to the Redis master."""
+
+    name = "webdis"
+
+    def start(self) -> None:
+        webdis, redis = find_executable("webdis", package="webdis"), self.lab.backends.redis
+        config = {"redis_host": HOST, "redis_port": redis.master.port, "redis_auth": redis.password, "database": 2}
+        config |= {"http_host": HOST, "http_port": self.port, "threads": 2, "daemonize": False, "verbosity": 0}
+        self.server, self.backends = self._run([webdis, self._write_config(config)]), redis.processes
+
+    def recover(self) -> None:
+        # After clients disconnect during a request, as wrk does, webdis 0.1.9 sends stray responses to new connections.
+        self.server.kill()
+        self.server.start()
+
+    def get(self, key: str) -> Request:
+        return request("GET", f"/GET/{key}.txt")
+
+    def put(self, key: str) -> Request:
+        return request("PUT", f"/SET/{key}", value_of(self.size))
+
+
+SYSTEMS: Final[dict[str, type[System]]] = {
+    "asgi": Bare,
+    "embedded": Embedded,
+    "production": Production,
+    "fastapi": Rival,
+    "etcd": Etcd,
+    "consul": Consul,
+    "webdis": Webdis,
+}
+
+S = TypeVar("S", bound=System)
+
+
+def start_available(systems: Iterable[S]) -> list[S]:
+    """Start and return the systems that are selected and installed. The reference is always selected."""
+    running = []
+    for system in systems:
+        if type(system) in (Bare, *(SYSTEMS[name] for name in system.lab.only)):
+            progress(f"starting {system.name}")
+            try:
+                system.start()
+                running.append(system)
+            except MissingServerError as error:
+                system.lab.skip(system.name, error)
+    return running
