@@ -1,0 +1,103 @@
+"""The benchmark's accounting, guard and reports."""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from bench import guard, report
+from bench.client import Tally, drive, percentile, request, send
+from bench.goals import Goal
+from bench.measure import Sample
+from bench.results import Result
+from bench.ycsb import Zipfian
+
+
+def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> Tally:
+    """Send 100 requests per second to a server that stalls on the first, answers with these statuses and disconnects."""
+
+    def serve() -> None:
+        with listener.accept()[0] as connection:
+            connection.recv(4096)
+            time.sleep(stall_s)
+            for status in statuses:
+                connection.sendall(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status)
+                connection.recv(4096)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
+        pool.submit(serve)
+        return drive(listener.getsockname()[1], map(send, [request("GET", "/")] * requests), connections=1, rate=100)
+
+
+def test_latency_counts_from_the_scheduled_time() -> None:
+    """A stall adds to the latency of every request that was due meanwhile, and is not blamed on the generator."""
+    tally = open_loop([200] * 10, requests=10, stall_s=0.3)
+    assert tally.succeeded == 10
+    for number, (latency_s, delay_s) in enumerate(zip(tally.latencies_s, tally.delays_s, strict=True)):
+        assert latency_s - delay_s >= 0.3 - number / 100
+
+
+def test_requests_are_not_sent_early() -> None:
+    """A fast server does not raise the rate."""
+    assert open_loop([200] * 10, requests=10).seconds >= 0.09
+
+
+def test_wrong_statuses_and_lost_responses_are_errors() -> None:
+    """Only the expected status is a success."""
+    tally = open_loop([200, 202, 503], requests=4)
+    assert (tally.succeeded, tally.errors, len(tally.latencies_s)) == (1, 3, 4)
+
+
+def test_percentiles_use_the_nearest_rank() -> None:
+    """Rounding errors do not move a percentile to the next value."""
+    assert [percentile(range(1000, 0, -1), percent) for percent in (50, 99, 99.9)] == [500, 990, 999]
+
+
+def test_popularity_follows_zipfs_law() -> None:
+    """The most popular key is drawn about ten times as often as the tenth."""
+    ranks = Zipfian(100, Random(1))
+    counts = Counter(ranks.draw() for _ in range(50_000))
+    assert set(counts) == set(range(100))
+    assert counts[0] / counts[9] == pytest.approx(10**0.99, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    ("ratios", "errors", "passes"), [([0.1, 1.0, 1.0], 0, True), ([0.99, 0.99, 3.0], 0, False), ([3.0], 1, False)]
+)
+def test_the_guard_allows_a_fall_of_a_third(ratios: list[float], errors: int, passes: bool) -> None:
+    """The median decides, and runs with errors do not pass."""
+    samples = [Sample({"ratio": ratio}, errors, case="GET") for ratio in ratios]
+    assert guard.check(guard.medians(samples), {"GET": 1.5}) is passes
+
+
+@pytest.mark.parametrize(("ci", "passes"), [("", True), ("true", False)])
+def test_the_guard_skips_cases_except_in_ci(ci: str, passes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A missing server cannot hide a regression in CI."""
+    monkeypatch.setenv("CI", ci)
+    assert guard.check({}, {"GET": 1.5}) is passes
+
+
+def test_only_a_measurement_without_errors_meets_a_goal() -> None:
+    """Fast refusals and skipped cases are not successes."""
+    goal = Goal("GET", "p99_ms", 5, is_maximum=True)
+    runs = ([Sample({"p99_ms": 4})], [Sample({"p99_ms": 6})], [Sample({"p99_ms": 4}, errors=1)], [])
+    assert list(map(goal.verdict, runs)) == ["met", "not met", "not met (errors)", "not measured"]
+
+
+def test_publishing_keeps_handwritten_text(tmp_path: Path) -> None:
+    """Only the text between the markers of a saved part changes."""
+    page = tmp_path / "performance.md"
+    before, after = "before\n<!-- begin ycsb -->\n", "<!-- end ycsb -->\nafter\n"
+    page.write_text(f"{before}outdated\n{after}")
+    report.publish([Result("ycsb", "here", False, [], [Sample({"per_s": 1234}, system="etcd", case="A")])], page)
+    text = page.read_text(encoding="utf-8")
+    assert (text.startswith(before), text.endswith(after)) == (True, True)
+    assert "1,234" in text
+    assert "outdated" not in text
+    assert (tmp_path / "performance" / "ycsb.svg").exists()
