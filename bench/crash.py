@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from random import Random
 from threading import Timer
-from typing import Final
+from typing import Any, Final
 
 from bench.client import Operation, drive, request
 from deploy.servers.nodes import running_node
@@ -45,7 +45,7 @@ class Ledger:
     def _read(self, key: str) -> Operation:
         # Unlike GET, a batch returns the version in its body.
         status, body = yield request("POST", "/batch", json.dumps({"operations": [{"op": "get", "key": key}]})).wire
-        found = json.loads(body)["data"][0] if status == 200 else {"status": None}
+        found: dict[str, Any] = json.loads(body)["data"][0] if status == 200 else {"status": None}
         version, value = self._newest[key]
         correct = found["status"] == 404 and not version
         if found["status"] == 200:

@@ -86,7 +86,7 @@ def test_the_guard_skips_cases_except_in_ci(ci: str, passes: bool, monkeypatch: 
 def test_only_a_measurement_without_errors_meets_a_goal() -> None:
     """Fast refusals and skipped cases are not successes."""
     goal = Goal("GET", "p99_ms", 5, is_maximum=True)
-    runs = ([Sample({"p99_ms": 4})], [Sample({"p99_ms": 6})], [Sample({"p99_ms": 4}, errors=1)], [])
+    runs = [[Sample({"p99_ms": 4})], [Sample({"p99_ms": 6})], [Sample({"p99_ms": 4}, errors=1)], []]
     assert list(map(goal.verdict, runs)) == ["met", "not met", "not met (errors)", "not measured"]
 
 
