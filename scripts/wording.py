@@ -18,7 +18,6 @@ PHRASES: Final = (  # regular expressions that match whole words, in any case
     '"""Return if',
 )
 EXCLUDED: Final = (
-    ":(exclude)bench",
     ":(exclude)scripts/wording.py",
     ":(exclude,attr:linguist-vendored)",
 )
