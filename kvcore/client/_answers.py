@@ -43,6 +43,8 @@ class Memory:
 
     def note(self, key: str, version: str) -> None:
         """Remember a version, unless a newer one is known."""
+        if not self._max_keys:
+            return
         with self._lock:
             self._versions[key] = max(version, self._versions.pop(key, ""))
             if len(self._versions) > self._max_keys:

@@ -1,6 +1,6 @@
 """Import: writing the entries of a file in batches, and continuing after an interruption.
 
-Two batches are sent at the same time, but their results are counted in the order of the file. So the number of counted
+Several batches are sent at the same time, but their results are counted in the order of the file. So the number of counted
 entries says where to continue.
 """
 
@@ -29,7 +29,7 @@ __all__ = ("ImportOptions", "ImportSummary", "Importer", "Result", "Write", "Wri
 
 _BATCH_ITEMS: Final = 1000
 _BATCH_CHARS: Final = 2 << 20
-_BATCHES_AT_ONCE: Final = 2
+_BATCHES_AT_ONCE: Final = 3
 
 Result = Literal["written", "expired", "newer"] | KvcoreError
 """What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""

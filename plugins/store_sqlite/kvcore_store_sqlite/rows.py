@@ -7,7 +7,6 @@ bytes in `large_values`.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from itertools import count, groupby
 from typing import Final
@@ -54,12 +53,14 @@ def write(connection: apsw.Connection, mutations: Sequence[Mutation], now_ms: in
     """Write the mutations whose version and condition allow it. Return their keys."""
     large = {one.key: one.entry.value for one in mutations if len(one.entry.value or b"") > _SMALL_VALUE_BYTES}
     ids = dict(zip(large, count(connection.execute(statement("next_large")).get), strict=False)) if large else {}
-    batches: defaultdict[str, list[Row]] = defaultdict(list)
+    written: set[str] = set()
+    cursor = connection.cursor()
     for mutation in mutations:
         key, expected = mutation.key, mutation.expected
         name = "upsert" if expected is None or expected == ZERO else "update"
-        batches[statement(name, _table(key))].append(_row(mutation, ids.get(key), now_ms))
-    written = {key for text, rows in batches.items() for (key,) in connection.executemany(text, rows)}
+        cursor.execute(statement(name, _table(key)), _row(mutation, ids.get(key), now_ms))
+        if connection.changes():  # RETURNING would need a temporary table for each row
+            written.add(key)
     if large:
         connection.executemany(statement("large"), [(ids[key], large[key]) for key in large if key in written])
     return written

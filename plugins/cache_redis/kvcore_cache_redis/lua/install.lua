@@ -4,9 +4,9 @@
 
 for i, slot in ipairs(KEYS) do
   local entry, token, lifetime_ms = ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
-  local head = redis.call('GETRANGE', slot, 0, 25)
+  local head = redis.call('GETRANGE', slot, '0', '25')
   if string.byte(head) == 76 then -- "L"
-    if redis.call('GET', slot) == 'L' .. token then
+    if has_token(slot, head, token) then
       put(slot, entry, lifetime_ms)
     end
   -- Text comparison is safe in every locale: versions are lowercase hex digits.

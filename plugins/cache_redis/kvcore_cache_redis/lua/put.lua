@@ -4,3 +4,8 @@ local function put(slot, entry, lifetime_ms)
     redis.call('DEL', slot)
   end
 end
+
+-- Checks the token of a lease. `head` has the first 26 bytes of the slot, which are usually all.
+local function has_token(slot, head, token)
+  return (#head < 26 and head or redis.call('GET', slot)) == 'L' .. token
+end

@@ -6,7 +6,7 @@
 local answers = {}
 for i, slot in ipairs(KEYS) do
   local token, caller, lifetime_ms = ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
-  local head = redis.call('GETRANGE', slot, 0, 25)
+  local head = redis.call('GETRANGE', slot, '0', '25') -- Redis converts numbers slowly
   local is_lease = string.byte(head) == 76 -- "L"
   if head == '' or is_lease and caller == 'writer' then
     redis.call('SET', slot, 'L' .. token, 'PX', lifetime_ms)
