@@ -293,8 +293,10 @@ async def _purge(administration: Administration, interval_s: float) -> None:
             more = True
             while more:
                 began = time.monotonic()
-                more = (await administration.purge()).more
-                await asyncio.sleep(max(0.01, time.monotonic() - began))  # leave half of the time to requests
+                purged = await administration.purge()
+                more = purged.more
+                # Leave half of the time to requests, and nine tenths while the store only searches.
+                await asyncio.sleep(max(0.01, (time.monotonic() - began) * (1 if purged.removed else 9)))
         except UnavailableError as error:
             logger.warning("could not purge the store: %s", error)
         await asyncio.sleep(interval_s)  # also after a failure: the next purge does the rest
