@@ -169,7 +169,7 @@ def _drain(node: Production, keys: int) -> Sample:
     while not readings or readings[-1][0] < keys - errors:
         if time.perf_counter() > deadline_s:
             raise ServerError(f"the worker did not drain the queue\n{worker.log_tail()}")
-        time.sleep(0.05)
+        time.sleep(0.2)  # each reading takes some of the worker's time
         with suppress(httpx.ConnectError):  # it is still starting
             if applied := node.metric('kvcore_mutations_total{verdict="applied"}', worker):
                 readings.append((applied, time.perf_counter()))
