@@ -8,9 +8,10 @@ from typing import Any, Final
 import msgspec
 from litestar.types import Receive, Scope, Send
 
-__all__ = ("NO_CACHE", "NO_STORE", "STATUS_LINES", "Answer", "answer_with", "asgi_headers", "json_answer")
+__all__ = ("CLOSE", "NO_CACHE", "NO_STORE", "Answer", "answer_with", "asgi_headers", "json_answer")
 
-STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
+_STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
+CLOSE: Final = b"connection: close\r\n"
 NO_CACHE: Final = b"cache-control: no-cache\r\n"
 """Caches may keep the answer, but must ask the node before they use it."""
 NO_STORE: Final = b"cache-control: no-store\r\n"
@@ -23,6 +24,16 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     status: int
     fields: bytes
     body: bytes = b""
+
+    @property
+    def closes(self) -> bool:
+        """True if the connection must end with this answer. Its first field says so."""
+        return self.fields.startswith(CLOSE)
+
+    def encoded(self, more_fields: bytes, keep_alive: bool) -> bytes:
+        """Return the answer in HTTP/1.1."""
+        end = b"\r\n" if keep_alive or self.closes else CLOSE + b"\r\n"
+        return b"".join((_STATUS_LINES[self.status], self.fields, more_fields, end, self.body))
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the answer."""

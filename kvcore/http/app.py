@@ -14,7 +14,7 @@ from kvcore.config.plugins import Plugins
 from kvcore.errors import KvcoreError, PluginError
 from kvcore.http.admission.gate import gate_of, key_of
 from kvcore.http.admission.limiting import Limiter
-from kvcore.http.answers import Answer
+from kvcore.http.answers import CLOSE, Answer
 from kvcore.http.middleware import Middleware, internal_error, method_not_allowed
 from kvcore.http.openapi import openapi_config
 from kvcore.http.operations.admin import admin_handlers
@@ -79,7 +79,7 @@ def _answer_to(request: Request[Any, Any, Any], error: HTTPException) -> Answer:
     if error.status_code == 404:
         return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
     if error.status_code == 413:
-        return problem("body-too-large", "the body is larger than a request may be", b"connection: close\r\n")
+        return problem("body-too-large", "the body is larger than a request may be", CLOSE)
     if error.status_code < 500:
         return problem("invalid-request", error.detail)
     return internal_error(key_of(request.scope), error)

@@ -18,7 +18,7 @@ import msgspec
 
 from kvcore.access import Grant
 from kvcore.errors import KvcoreError
-from kvcore.http.answers import STATUS_LINES, Answer
+from kvcore.http.answers import Answer
 from kvcore.http.middleware import Middleware, common_fields, internal_error, stopped
 from kvcore.http.operations.kv import found_answer, written_answer
 from kvcore.http.operations.large_bodies import LARGE_ANSWER_BYTES, LONG_BODY_BYTES, LargeAnswers
@@ -320,20 +320,19 @@ class _Group:
         self._send([(request, answer)])
 
     def _send(self, answers: list[tuple[PlainRequest, Answer]]) -> None:
-        middleware, common = self._middleware, common_fields() + b"x-request-id: "
-        encoded = []
-        for request, answer in answers:
-            end = b"\r\n\r\n" if request.keep_alive else b"\r\nconnection: close\r\n\r\n"
-            parts = (STATUS_LINES[answer.status], answer.fields, common, request.id, end, answer.body)
-            encoded.append((request, b"".join(parts)))
+        middleware, common = self._middleware, common_fields()
+        encoded = [(request, answer.encoded(common % request.id, request.keep_alive)) for request, answer in answers]
         # Writing the answers in a row wakes a proxy less often, which saves CPU time.
         for request, data in encoded:
             request.response_started = True
             middleware.in_progress -= 1
             request.connection.send_answer(request, data)
         now_s = time.perf_counter()
+        status, durations = 0, None
         for request, answer in answers:
-            middleware.durations(self._operation, answer.status).observe(now_s - request.began_s)
+            if durations is None or answer.status != status:
+                status, durations = answer.status, middleware.durations(self._operation, answer.status)
+            durations.observe(now_s - request.began_s)
             if middleware.logs_requests:
                 with _logging_for(request):
                     middleware.log(

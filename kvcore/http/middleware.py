@@ -26,10 +26,12 @@ from kvcore.logs import about
 from kvcore.node.runtime import Instance
 from kvcore.tracing import ORIGIN, Origin, traceparent_in
 
-__all__ = ("Middleware", "common_fields", "internal_error", "method_not_allowed", "stopped")
+__all__ = ("SEND_WHOLE", "Middleware", "common_fields", "internal_error", "method_not_allowed", "stopped")
 
 logger = logging.getLogger(__name__)
 
+SEND_WHOLE: Final = "kvcore.send_whole"
+"""In the scope: a function of our server that sends an `Answer` with more header fields."""
 _OPERATION: Final = "kvcore.operation"
 _MAX_PATH_CHARS: Final = 1024
 """Of a path that is not a key. Litestar remembers the last thousand paths."""
@@ -97,11 +99,7 @@ class Middleware:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                message["headers"] = [
-                    *message["headers"],
-                    *asgi_headers(common_fields()),
-                    (b"x-request-id", request_id),
-                ]
+                message["headers"] = [*message["headers"], *asgi_headers(common_fields() % request_id)]
             await send(message)
 
         if method in _HANDLED_AS:
@@ -110,7 +108,11 @@ class Middleware:
         self.in_progress += 1
         try:
             answer = await self._answer(scope, receive)
-            await answer(scope, receive, send_with_id)
+            if isinstance(answer, Answer) and SEND_WHOLE in scope:
+                status = answer.status
+                scope[SEND_WHOLE](answer, common_fields() % request_id)
+            else:
+                await answer(scope, receive, send_with_id)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
                 await stopped()(scope, receive, send_with_id)
@@ -186,8 +188,8 @@ class Middleware:
 
 
 def common_fields() -> bytes:
-    """Return the header fields that all answers have now."""
-    return b"date: %s\r\n%s" % (http_date(int(time.time())), _FOR_BROWSERS)
+    """Return the header fields that all answers have now, with `%s` for the request id."""
+    return b"date: %s\r\n%sx-request-id: %%s\r\n" % (http_date(int(time.time())), _FOR_BROWSERS)
 
 
 def stopped() -> Answer:

@@ -16,7 +16,7 @@ from kvcore.errors import (
     UnavailableError,
     ValueTooLargeError,
 )
-from kvcore.http.answers import Answer, answer_with
+from kvcore.http.answers import CLOSE, Answer, answer_with
 from kvcore.wire.problems import PROBLEMS, ProblemName, name_of
 
 __all__ = (
@@ -76,7 +76,7 @@ def problem_of(error: KvcoreError) -> Answer:
     elif isinstance(error, KeyTooLongError | ValueTooLargeError | BodyTooLargeError):
         members["limit_bytes"] = error.limit_bytes
         if isinstance(error, BodyTooLargeError):
-            fields = b"connection: close\r\n"
+            fields = CLOSE
     elif isinstance(error, ConditionFailedError) and error.version is not None:
         members["version"] = error.version  # a batch has no ETag for each operation
         fields = b'etag: "%s"\r\n' % error.version.encode()

@@ -201,7 +201,7 @@ async def _read(
     )
     if isinstance(found, KvcoreError):
         raise found
-    is_known = found.entry is not None and conditions.holds(found.entry.version)
+    is_known = found.entry is not None and bool(conditions.if_none_match) and conditions.holds(found.entry.version)
     if found.entry is not None and not is_known:
         await large.wait(len(found.entry.value or b""))
     return found_answer(found, is_raw, int(time.time()), is_known)

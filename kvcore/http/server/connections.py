@@ -35,13 +35,13 @@ class Connection(ABC):
     loop: asyncio.AbstractEventLoop
     transport: asyncio.Transport
     shared: Connections
-    is_new = True
+    is_new: bool
     """It has had no answer."""
-    received = 0
+    received: int
     """Bytes of requests without an answer."""
-    unread = 0
+    unread: int
     """Bytes of answers that the client has not read."""
-    since = 0.0
+    since: float
     """When the client began to keep the node waiting. Progress moves it forward. In seconds of the event loop's clock."""
 
     @abstractmethod
@@ -113,7 +113,7 @@ class Connections(ServerState):
         self.is_draining = False  # each connection ends with its next answer
         self.bulk: BulkPath | None = None  # without it, the application gets all requests
         self.held = 0
-        self._max_held = settings.limits.buffered_bytes
+        self.max_held = settings.limits.buffered_bytes
         self._max_connections = connections_allowed(settings.limits.connections)
         self._by_activity: OrderedDict[Connection, None] = OrderedDict()
         self.metrics.connections.set_function(lambda: len(self.connections))
@@ -148,7 +148,7 @@ class Connections(ServerState):
         If all hold too many bytes, end those that have held the most for the longest. Return False if that is not enough.
         There is always room for a single large request, even if the limit is lower.
         """
-        while self.held > self._max_held and self.held - connection.received - connection.unread > self._max_held // 2:
+        while self.held > self.max_held and self.held - connection.received - connection.unread > self.max_held // 2:
             waiting = [one for one in self._by_activity if one.received + one.unread and one.may_give_way(now)]
             if not waiting:
                 return False

@@ -14,8 +14,9 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 from uvicorn.server import ServerState
 
 from kvcore.errors import OverloadedError
-from kvcore.http.answers import STATUS_LINES, Answer
+from kvcore.http.answers import Answer
 from kvcore.http.bulk import PlainRequest
+from kvcore.http.middleware import SEND_WHOLE
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.reading.headers import http_date
 from kvcore.http.reading.requests import RAW_PREFIX
@@ -44,6 +45,12 @@ class HttpProtocol(Connection, HttpToolsProtocol):
     the bulk path, answers requests in order, and lets the client read the last answer before the connection closes.
     """
 
+    # CPython finds attributes more slowly if an object has over 30 in its dictionary, and uvicorn's nearly fill that.
+    __slots__ = (
+        *("_answer_head", "_arriving", "_field_bytes", "_fields", "_has_eof", "_ignores_input", "_is_ending"),
+        *("_is_serving", "_unanswered", "_unparsed", "is_new", "received", "shared", "since", "unread"),
+    )
+
     cycle: Any  # the last request, or None if it is answered
     scope: Any
 
@@ -63,6 +70,8 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self._unparsed = 0  # at least as many bytes as have arrived of a head or field that is not complete
         self._answer_head: bytes | None = None
         self._ignores_input = self._is_ending = self._has_eof = False
+        self.is_new = True
+        self.received = self.unread = 0
         self.since = self.loop.time()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
@@ -172,6 +181,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         else:
             super().on_headers_complete()
         self.cycle.transport = self  # see `write`
+        self.scope[SEND_WHOLE] = self._send_whole
         if self.expect_100_continue:
             # A client that expects 100 may send its body after another answer, or not: the next request cannot be found.
             self.cycle.keep_alive = False
@@ -240,8 +250,16 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self._is_serving = True
             self.shared.bulk.add(request)
 
-    def send_answer(self, request: PlainRequest, data: bytes) -> None:
-        """Write the whole answer to a plain request, and go on with the next one."""
+    def _send_whole(self, answer: Answer, fields: bytes) -> None:
+        """Write the answer of a handler, with more fields. Through ASGI, it would be taken apart and joined again."""
+        request = self._unanswered[0]
+        request.response_started = request.response_complete = True
+        request.keep_alive &= not answer.closes
+        data = answer.encoded(fields, request.keep_alive)
+        self.send_answer(request, data.removesuffix(answer.body) if request.scope["method"] == "HEAD" else data)
+
+    def send_answer(self, request: PlainRequest | RequestResponseCycle, data: bytes) -> None:
+        """Write the whole answer to the oldest request, and go on with the next one."""
         if not (request.disconnected or self.transport.is_closing()):
             self.transport.write(data)
             if not request.keep_alive:
@@ -260,8 +278,10 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.cycle = None
             if not self._arriving:  # an idle connection keeps no head, which may be large
                 self.url, self.headers, self.scope = b"", [], None
-        self.flow.resume_reading()
-        self._serve_next()
+        if self.flow.read_paused:
+            self.flow.resume_reading()
+        if self._unanswered:
+            self._serve_next()
 
     def pause_writing(self) -> None:
         """Note that the client does not read its answers as fast as it gets them."""
@@ -356,7 +376,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             earlier[-1].keep_alive = False
             return
         if not is_answered:
-            self.transport.write(_encoded(answer))
+            self.transport.write(answer.encoded(b"date: %s\r\n" % http_date(int(time.time())), keep_alive=False))
         self.close()
         if limit == "connections":
             self.transport.close()  # there is no place to wait for the client
@@ -376,7 +396,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         if self._ignores_input:
             return
         self.hold(self.received + size if self._unanswered else self._begun_bytes, self.unread)
-        if not self.shared.make_room(self, self.loop.time()):
+        if self.shared.held > self.shared.max_held and not self.shared.make_room(self, self.loop.time()):
             self.refuse(problem_of(OverloadedError("too many bytes are being received: try again")), "buffered-bytes")
 
     @property
@@ -395,12 +415,6 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         if self._unanswered:
             return None
         return "head" if self._arriving else "request"
-
-
-def _encoded(answer: Answer) -> bytes:
-    """Return a whole answer, after which the connection closes."""
-    last = b"date: %s\r\nconnection: close\r\n\r\n" % http_date(int(time.time()))
-    return STATUS_LINES[answer.status] + answer.fields + last + answer.body
 
 
 def _explained(data: bytes, error: HttpParserError) -> str:
