@@ -10,6 +10,7 @@ import gc
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
+from itertools import accumulate
 from typing import Any, Final
 
 import msgspec
@@ -23,6 +24,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b'[]{}"'))
 _AS_LISTS: Final = bytes.maketrans(b"{}", b"[]")
+_AS_STEPS: Final = bytes.maketrans(b"[]", b"\x01\xff")  # 1 and -1
 _ESCAPED_COLON: Final = re.compile(rb"\\u003[aA]")
 _MANY: Final = 4096
 """A larger body can have enough objects to start the garbage collector."""
@@ -48,20 +50,19 @@ _decode_far: Final = msgspec.json.Decoder(float_hook=_float).decode
 def check_depth(body: bytes, levels: int) -> None:
     """Check the depth of a JSON document.
 
-    Each pass removes the innermost pairs of brackets. The decoder finds the errors in documents that are not valid.
+    Each pass removes the innermost pairs of brackets, as long as that is faster than counting. The decoder
+    finds the errors in documents that are not valid.
 
     Raises:
         InvalidRequestError: the document has more levels.
     """
     if body.count(b"[") + body.count(b"{") <= levels:
         return
-    brackets = _brackets(body)
-    for _ in range(levels):
-        fewer = brackets.replace(b"[]", b"")
-        if len(fewer) == len(brackets):
-            return
-        brackets = fewer
-    if b"[]" in brackets:
+    brackets, removed = _brackets(body), 0
+    while len(fewer := brackets.replace(b"[]", b"")) < len(brackets) * 0.75:
+        brackets, removed = fewer, removed + 1
+    steps = memoryview(brackets.translate(_AS_STEPS)).cast("b")
+    if removed + max(accumulate(steps), default=0) > levels:
         raise InvalidRequestError(
             f"the body has more than {levels} levels of arrays and objects", problem="invalid-json"
         )
