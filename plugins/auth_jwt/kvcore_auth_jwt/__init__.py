@@ -19,5 +19,5 @@ AUTHENTICATION: Final = Authentication(
 
 @hookimpl
 def kvcore_authenticate() -> Iterable[Authentication]:
-    """Give the way to authenticate "jwt"."""
+    """Register the authentication mode "jwt"."""
     return [AUTHENTICATION]

@@ -1,4 +1,4 @@
-"""Verifies JSON Web Tokens, and reads from them what they allow."""
+"""Verifies JSON Web Tokens and reads their permissions."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _MAX_CHARS: Final = 8192
 _MAX_NAME: Final = 255
 _REMEMBERED: Final = 10_000
 _LATEST: Final = 1e11
-"""In seconds since 1970: what is later is no time, and infinity would be no end."""
+"""Latest valid Unix time, in seconds. Rejects tokens that would never expire."""
 _SCOPES: Final[tuple[Scope, ...]] = get_args(Scope)
 
 
@@ -38,10 +38,10 @@ class _Verified(msgspec.Struct, frozen=True, gc=False):
 
 
 class JwtAuthenticator:
-    """Takes a token if the provider has signed it, for this audience, and it is valid now.
+    """Accepts currently valid tokens that the provider signed for this audience.
 
-    A signature takes some 50 to 200 µs to verify, so what was verified is remembered, by digest, until it expires or the keys
-    change. The timing of a refusal reveals no secret: the keys are public.
+    Verifying a signature takes 50 to 200 µs, so results are cached by digest until the token expires or the keys change. Timing reveals
+    no secret because the keys are public.
     """
 
     def __init__(
@@ -52,10 +52,10 @@ class JwtAuthenticator:
         clock: Callable[[], float] = time.time,
         ticks: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Read the keys. `failed` is called for each change of the file that leaves no sound JWK Set.
+        """Load the keys. `failed` is called whenever a change leaves the file invalid.
 
         Raises:
-            SettingsError: the file cannot be read, is not a sound JWK Set, or has no key that can be used.
+            SettingsError: the file is unreadable, is not a valid JWK Set, or has no usable key.
         """
         self._settings = settings
         self._clock = clock
@@ -77,13 +77,11 @@ class JwtAuthenticator:
         if len(token) > _MAX_CHARS or not _FORM.fullmatch(token):
             return None
         keys = self._file.content()
-        if keys is not self._keys:  # a key that was taken away must verify nothing any longer
+        if keys is not self._keys:  # a removed key must invalidate its cached tokens
             self._keys = keys
             self._verified.clear()
             if not keys:
-                logger.warning(
-                    "the file %s has no key that can be used any more: no token is taken", self._settings.keys
-                )
+                logger.warning("the file %s has no usable key: all tokens are rejected", self._settings.keys)
         digest = hashlib.sha256(token.encode()).digest()
         found = self._verified.get(digest)
         if found is None:
@@ -104,10 +102,10 @@ class JwtAuthenticator:
             claims = jwt.decode(
                 token,
                 key,
-                algorithms=[header["alg"]],  # one that is allowed, and that the key is for: see KeySet
+                algorithms=[header["alg"]],  # KeySet has checked that this key allows it
                 issuer=self._settings.issuer,
                 audience=self._settings.audience,
-                # Times are looked at below, since a token that was verified is looked at again.
+                # Times are checked separately because cached tokens can expire.
                 options={
                     "require": ["exp", "iss", "aud"],
                     "verify_exp": False,
@@ -120,7 +118,7 @@ class JwtAuthenticator:
             return None  # the token is invalid
 
     def _valid(self, claims: dict[str, Any]) -> _Verified | None:
-        """Return what verified claims allow, and until when; None: not yet, or something that is needed has a wrong form."""
+        """Return the permissions and expiry, or None if the claims are malformed or not yet valid."""
         times = {name: claims[name] for name in ("exp", "nbf", "iat") if name in claims}
         name = claims.get(self._settings.name_claim)
         if not all(map(_is_time, times.values())) or not isinstance(name, str):
@@ -148,10 +146,10 @@ class JwtAuthenticator:
 
 @asynccontextmanager
 async def open_jwt(settings: JwtSettings, failed: Callable[[], None]) -> AsyncIterator[JwtAuthenticator]:
-    """Yield the authenticator. `failed`: see there.
+    """Yield the authenticator. See `JwtAuthenticator` for `failed`.
 
     Raises:
-        SettingsError: the file of keys cannot be read, or is not a sound JWK Set.
+        SettingsError: the key file is unreadable or is not a valid JWK Set.
     """
     yield JwtAuthenticator(settings, failed=failed)
 

@@ -24,9 +24,9 @@ _MIN_RSA_BITS: Final = 2048
 
 
 class KeySet:
-    """Finds the key that a token says it is signed with.
+    """Looks up the signing key of a token.
 
-    A key verifies those algorithms only that it was made for: the token does not choose how its key is used.
+    Each key is restricted to its own algorithms, so a token cannot choose how the key is used.
     """
 
     def __init__(self, keys: Mapping[str | None, Mapping[str, jwt.PyJWK]]) -> None:
@@ -36,7 +36,7 @@ class KeySet:
         return len(self._keys)
 
     def find(self, kid: str | None, algorithm: str) -> jwt.PyJWK | None:
-        """Return a key by its id, for an algorithm; without an id the only key that there is. None: there is none."""
+        """Return the key for an id and algorithm, or None. The id is optional if there is only one key."""
         if kid is None and len(self._keys) == 1:
             (only,) = self._keys.values()
             return only.get(algorithm)
@@ -46,8 +46,8 @@ class KeySet:
 def keys_of(algorithms: Collection[str], file: str) -> Callable[[bytes], KeySet]:
     """Return the function that reads a JWK Set. `file` is its name, for messages.
 
-    Keys for something else than these algorithms are passed over, as RFC 7517 wants it, and there may be none left. It
-    raises `SettingsError` if it is no JWK Set, or two keys have one id.
+    The function skips keys for other algorithms (RFC 7517), so the result can be empty. It raises `SettingsError` for an invalid JWK
+    Set or duplicate key ids.
     """
 
     def read(content: bytes) -> KeySet:
@@ -55,11 +55,11 @@ def keys_of(algorithms: Collection[str], file: str) -> Callable[[bytes], KeySet]
             listed = json.loads(content)["keys"]
             found = [(_id_of(jwk), _usable(jwk, algorithms)) for jwk in listed]
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError, jwt.PyJWTError) as error:
-            # What the error says may be what stands in the file, and there may be a private key in that.
-            raise SettingsError(f"the file of keys {file} is not a sound JWK Set: {type(error).__name__}") from None
+            # The error message could quote a private key from the file.
+            raise SettingsError(f"the key file {file} is not a valid JWK Set: {type(error).__name__}") from None
         keys = [(kid, usable) for kid, usable in found if usable]
         if len({kid for kid, _ in keys}) < len(keys):
-            raise SettingsError(f"the file of keys {file} has two keys of one id")
+            raise SettingsError(f"the key file {file} has two keys with the same id")
         return KeySet(dict(keys))
 
     return read
@@ -69,11 +69,11 @@ def _id_of(jwk: dict[str, Any]) -> str | None:
     kid = jwk.get("kid")
     if kid is None or isinstance(kid, str):
         return kid
-    raise TypeError("a kid that is no text")
+    raise TypeError("kid must be a string")
 
 
 def _usable(jwk: dict[str, Any], algorithms: Collection[str]) -> dict[str, jwt.PyJWK]:
-    """Return a key by the algorithms that it may be used for: none, if it is for something else or too weak."""
+    """Map each allowed algorithm to the key. The result is empty if the key is too weak or has another purpose."""
     if jwk.get("use", "sig") != "sig" or "verify" not in jwk.get("key_ops", ["verify"]) or "d" in jwk:
         return {}
     able = _RSA if jwk["kty"] == "RSA" else _BY_CURVE.get((jwk["kty"], jwk.get("crv", "")), ())

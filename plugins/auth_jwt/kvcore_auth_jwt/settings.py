@@ -1,4 +1,4 @@
-"""What there is to set: the table `[auth.jwt]`."""
+"""Settings in `[auth.jwt]`."""
 
 from __future__ import annotations
 
@@ -10,43 +10,40 @@ from msgspec import Meta
 __all__ = ("Algorithm", "JwtSettings")
 
 Algorithm = Literal["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
-"""Signatures that are made with a private key, and verified with a public one. Those with a shared secret (HS256 …) are
-not there: a file of public keys must not be something to forge tokens with."""
+"""Asymmetric algorithms only. With a shared secret (such as HS256), anyone who can read the key file could forge tokens."""
 
 
 class JwtSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Whose tokens are taken, and what in them says what they allow."""
+    """The trusted provider and the claims that grant permissions."""
 
     keys: Annotated[
         str,
         Meta(
             min_length=1,
-            description="File with the provider's public keys, a JWK Set; read again within a second when it has changed.",
+            description="JWK Set file with the provider's public keys. Reloaded within a second of a change.",
         ),
     ]
-    issuer: Annotated[str, Meta(min_length=1, description="What `iss` of a token must be.")]
-    audience: Annotated[str, Meta(min_length=1, description="What `aud` of a token must be, or hold.")]
+    issuer: Annotated[str, Meta(min_length=1, description="Required value of the `iss` claim.")]
+    audience: Annotated[str, Meta(min_length=1, description="Value that the `aud` claim must equal or contain.")]
     algorithms: Annotated[
-        tuple[Algorithm, ...], Meta(min_length=1, description="How tokens may be signed; nothing else is taken.")
+        tuple[Algorithm, ...], Meta(min_length=1, description="Signature algorithms that a token may use.")
     ] = ("RS256", "ES256", "EdDSA")
     leeway_s: Annotated[
-        float, Meta(ge=0, le=600, description="How far the provider's clock and this one may be apart.")
+        float, Meta(ge=0, le=600, description="Allowed clock skew between the provider and this node.")
     ] = 10.0
     name_claim: Annotated[
-        str, Meta(min_length=1, description="Claim that says whose token it is, for logs and limits.")
+        str, Meta(min_length=1, description="Claim that identifies the caller, for logs and limits.")
     ] = "sub"
     scope_claim: Annotated[
-        str, Meta(min_length=1, description="Claim with the scopes: a text with spaces between them, or a list.")
+        str, Meta(min_length=1, description="Claim with the scopes: a space-separated string or a list.")
     ] = "scope"
     scope_prefix: Annotated[
         str,
-        Meta(
-            description="What read, write and admin begin with there, such as `kvcore:`; scopes without it are others'."
-        ),
+        Meta(description="Prefix of the read, write and admin scopes, such as `kvcore:`. Other scopes are ignored."),
     ] = ""
     prefix_claim: Annotated[
         str | None,
         Meta(
-            description="Claim with the key prefixes: a text or a list; without the claim no key is allowed. Not set: any key is."
+            description="Claim with allowed key prefixes (string or list). Tokens without it can access no keys. Default: allow all keys."
         ),
     ] = None

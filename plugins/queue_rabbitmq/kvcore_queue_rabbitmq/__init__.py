@@ -23,5 +23,5 @@ FACTORY: Factory[Queue] = Factory(
 
 @hookimpl
 def kvcore_queues() -> Iterable[Factory[Queue]]:
-    """Give the queue "rabbitmq"."""
+    """Register the queue "rabbitmq"."""
     return [FACTORY]

@@ -17,5 +17,5 @@ TRACING: Final = Tracing(name="otel", settings=OtelSettings, open=Deferred("kvco
 
 @hookimpl
 def kvcore_tracers() -> Iterable[Tracing]:
-    """Give the way to export spans "otel"."""
+    """Register the span exporter "otel"."""
     return [TRACING]

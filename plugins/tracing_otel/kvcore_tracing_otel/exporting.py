@@ -1,7 +1,7 @@
-"""Opening the tracer: what becomes of spans that have ended, whatever becomes of the collector.
+"""Opens the tracer and exports finished spans.
 
-They wait in a queue that is bounded, and a thread sends them in batches. While the collector is away, batches are dropped
-after some seconds, and so is what does not fit into the queue; nobody who serves a request waits for any of it.
+A thread sends spans in batches from a bounded queue. Spans are dropped if the queue is full or the collector is unavailable for several
+seconds. Requests never wait for an export.
 """
 
 from __future__ import annotations
@@ -33,9 +33,9 @@ _QUEUE_SPANS: Final = 8192
 _BATCH_SPANS: Final = 512
 _INTERVAL_MS: Final = 1000
 _EXPORT_S: Final = 5.0
-"""After this time a batch that the collector has not taken is dropped."""
+"""Export timeout. A batch that times out is dropped."""
 _CLOSE_S: Final = 3.0
-"""How long the spans that wait at the end may take to be sent."""
+"""Time allowed to send the remaining spans at shutdown."""
 _EXPORTER_LOG: Final = logging.getLogger("opentelemetry.exporter.otlp.proto.http.trace_exporter")
 
 
@@ -44,7 +44,7 @@ async def exporting(settings: OtelSettings, node: str) -> AsyncIterator[OtelTrac
     """Yield a tracer whose spans go to the collector.
 
     Raises:
-        SettingsError: the header fields cannot be used.
+        SettingsError: the headers are invalid.
     """
     exporter = _SayingOnce(
         OTLPSpanExporter(
@@ -77,7 +77,7 @@ async def exporting(settings: OtelSettings, node: str) -> AsyncIterator[OtelTrac
 
 
 def _session_for(endpoint: str) -> Session | None:
-    """Return a session that uses no proxy for a collector on this machine; None: the exporter's own, which follows the environment."""
+    """Return a session that bypasses proxies for a local collector, or None to use the exporter's default."""
     if urlsplit(endpoint).hostname not in ("localhost", "127.0.0.1", "::1"):
         return None
     session = Session()
@@ -86,7 +86,7 @@ def _session_for(endpoint: str) -> Session | None:
 
 
 async def _close(provider: TracerProvider, exporter: _SayingOnce) -> None:
-    """Send what is left, and give it up after a while."""
+    """Send the remaining spans, with a timeout."""
     loop = asyncio.get_running_loop()
     closed = asyncio.Event()
 
@@ -101,13 +101,13 @@ async def _close(provider: TracerProvider, exporter: _SayingOnce) -> None:
             await closed.wait()
         _EXPORTER_LOG.removeFilter(exporter.hear)
     except TimeoutError:
-        logger.warning("the last spans were not taken within %g s and are lost", _CLOSE_S)
+        logger.warning("the last spans were not exported within %g s and are lost", _CLOSE_S)
     finally:
-        exporter.shutdown()  # which ends its waits, and so the thread
+        exporter.shutdown()  # interrupts retries so that the thread exits
 
 
 class _SayingOnce(SpanExporter):
-    """An exporter that says once that it cannot send, and why, and once that it can again."""
+    """An exporter that logs once when exports start to fail and once when they recover."""
 
     def __init__(self, exporter: SpanExporter) -> None:
         self._exporter = exporter
@@ -115,7 +115,7 @@ class _SayingOnce(SpanExporter):
         self._is_failing = self._is_shut = False
 
     def hear(self, record: logging.LogRecord) -> bool:
-        """Keep what the exporter has to say, as a filter of its log: it says something for each try of each batch."""
+        """Capture the exporter's log messages. Without this filter, it would log every attempt."""
         self._reason = self._reason or record.getMessage()
         return False
 
@@ -125,13 +125,13 @@ class _SayingOnce(SpanExporter):
         self._reason = ""
         try:
             result = self._exporter.export(spans)
-        except (OSError, ValueError) as error:  # a proxy or certificates of the environment that cannot be used
+        except (OSError, ValueError) as error:  # invalid proxy or certificate settings in the environment
             self._reason, result = str(error), SpanExportResult.FAILURE
         is_failing = result is not SpanExportResult.SUCCESS
         if is_failing and not self._is_failing:
-            logger.warning("spans are not taken, and are dropped until they are: %s", self._reason)
+            logger.warning("span export failed, dropping spans until it recovers: %s", self._reason)
         elif self._is_failing and not is_failing:
-            logger.info("spans are taken again")
+            logger.info("span export has recovered")
         self._is_failing = is_failing
         return result
 

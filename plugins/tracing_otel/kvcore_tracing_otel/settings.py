@@ -1,4 +1,4 @@
-"""What there is to set: the table `[tracing.otel]`."""
+"""Settings in `[tracing.otel]`."""
 
 from __future__ import annotations
 
@@ -19,19 +19,17 @@ _VALUE: Final = re.compile(r"[!-~](?:[ -~]*[!-~])?")
 
 
 class OtelSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """Where spans go, and how many of them there are."""
+    """Collector and sampling settings."""
 
     endpoint: Annotated[
         str,
-        Meta(
-            description="URL that the collector takes spans at, by OTLP over HTTP with protobuf; it ends with /v1/traces."
-        ),
+        Meta(description="URL of the collector's OTLP endpoint (HTTP with protobuf), ending in /v1/traces."),
     ] = "http://127.0.0.1:4318/v1/traces"
     headers: Annotated[
         Secret | None,
         Meta(
-            description="Header fields to send along, a token say, in the form of `OTEL_EXPORTER_OTLP_HEADERS`: name=value, with commas"
-            " between several and the values percent-encoded, such as `authorization=Bearer%20abc`."
+            description="Headers to send, such as a token. Uses the format of `OTEL_EXPORTER_OTLP_HEADERS`: comma-separated"
+            " name=value pairs with percent-encoded values, such as `authorization=Bearer%20abc`."
         ),
     ] = None
     service_name: Annotated[str, Meta(min_length=1, description="The `service.name` of the spans.")] = "kvcore"
@@ -40,7 +38,7 @@ class OtelSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         Meta(
             ge=0,
             le=1,
-            description="Part of the requests to make spans of, where the caller has not decided: one that sends a `traceparent` has.",
+            description="Fraction of requests to sample. Requests with a `traceparent` follow the caller's decision.",
         ),
     ] = 1.0
 
@@ -50,10 +48,10 @@ class OtelSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 def _check_endpoint(endpoint: str) -> None:
-    """Return True if spans can be sent there.
+    """Validate the endpoint URL.
 
     Raises:
-        SettingsError: it is not a URL of HTTP, or has a password in it.
+        SettingsError: the URL is not HTTP(S), or contains credentials.
     """
     try:
         parts = urlsplit(endpoint)
@@ -62,7 +60,7 @@ def _check_endpoint(endpoint: str) -> None:
         raise SettingsError("tracing.otel.endpoint: this is not a URL") from None
     if "@" in parts.netloc:
         raise SettingsError(
-            "tracing.otel.endpoint: there is a name or a password in it; send it in tracing.otel.headers"
+            "tracing.otel.endpoint: the URL contains a user name or password; set credentials in tracing.otel.headers"
         )
     if not fits:
         raise SettingsError(f"tracing.otel.endpoint: {endpoint!r} is not a URL such as http://127.0.0.1:4318/v1/traces")
@@ -72,7 +70,7 @@ def headers_of(settings: OtelSettings) -> dict[str, str]:
     """Return the header fields.
 
     Raises:
-        SettingsError: they do not have the form; nothing of them is repeated.
+        SettingsError: a header is malformed. The message omits its content.
     """
     headers: dict[str, str] = {}
     for number, given in enumerate(settings.headers.reveal().split(",") if settings.headers else (), 1):

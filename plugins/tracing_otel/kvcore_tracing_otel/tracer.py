@@ -1,4 +1,4 @@
-"""The tracer that kvcore calls, over that of OpenTelemetry."""
+"""Adapts the OpenTelemetry tracer to kvcore."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ _KINDS: Final[Mapping[SpanKind, trace.SpanKind]] = {
     "consumer": trace.SpanKind.CONSUMER,
 }
 _ROOT: Final = Context()
-"""Of a span without a parent: no other library's current span becomes one."""
+"""Context for root spans, so that they do not inherit another library's current span."""
 
 
 class OtelSpan:
-    """A span that has begun; one that is not sampled costs little and is sent nowhere."""
+    """An active span. Unsampled spans are cheap and are not exported."""
 
     __slots__ = ("_span",)
 
@@ -33,7 +33,7 @@ class OtelSpan:
     @property
     def traceparent(self) -> str:
         context = self._span.get_span_context()
-        if not context.is_valid:  # where the SDK was switched off by its own variables
+        if not context.is_valid:  # an environment variable disabled the SDK
             return ""
         return f"00-{context.trace_id:032x}-{context.span_id:016x}-{context.trace_flags & 0xFF:02x}"
 
@@ -46,7 +46,7 @@ class OtelSpan:
 
 
 class OtelTracer:
-    """Makes spans that end in the queue of a batch processor, which takes them without waiting, or drops them."""
+    """Creates spans. A batch processor queues or drops finished spans without blocking."""
 
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
@@ -61,6 +61,6 @@ class OtelTracer:
 
 
 def _context_of(traceparent: str) -> trace.SpanContext:
-    """Return what a traceparent of version 00 names; kvcore has checked its form."""
+    """Parse a version 00 traceparent that kvcore has already validated."""
     flags = trace.TraceFlags(int(traceparent[53:55], 16))
     return trace.SpanContext(int(traceparent[3:35], 16), int(traceparent[36:52], 16), is_remote=True, trace_flags=flags)

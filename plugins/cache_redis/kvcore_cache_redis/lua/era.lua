@@ -16,7 +16,7 @@ local was_promoted = not string.find(info, 'master_replid2:' .. string.rep('0', 
 local time = redis.call('TIME')
 local now_ms = time[1] * 1000 + math.floor(time[2] / 1000)
 
--- Each check renews the lifetime of the record, so what is missing from it is the time since the last check. Unlike HSET,
+-- Each check renews the lifetime of the record, so the remaining TTL gives the time since the last check. Unlike HSET,
 -- PEXPIRE works when the memory is full.
 local LIFETIME_MS = 30 * 24 * 3600 * 1000
 local left_ms = redis.call('PTTL', KEYS[1])
@@ -29,7 +29,7 @@ if known_id ~= id or is_abandoned then
   if not known_id and string.sub(ARGV[1], 1, 10) == string.sub(id, 1, 10) then
     name = ARGV[1] -- FLUSHALL removed the record: all nodes stay in their era
   end
-  -- Where there was another era before, other nodes may still use it.
+  -- Other nodes may still use the previous era, if there was one.
   local since_ms = known_id ~= id and (known_id or was_promoted) and now_ms or 0
   redis.call('HSET', KEYS[1], 'id', id, 'name', name, 'since_ms', since_ms)
   redis.call('PEXPIRE', KEYS[1], LIFETIME_MS)

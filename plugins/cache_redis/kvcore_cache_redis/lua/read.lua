@@ -1,6 +1,6 @@
--- Like MGET, but ends after the slot with which the answer exceeds a number of bytes.
+-- Like MGET, but stops once the reply exceeds a size limit.
 --
--- KEYS: the slots. ARGV: the number of bytes.
+-- KEYS: the slots. ARGV: the limit in bytes.
 
 local left = tonumber(ARGV[1])
 local found = {}

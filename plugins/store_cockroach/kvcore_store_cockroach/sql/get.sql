@@ -1,4 +1,4 @@
--- Entries of some keys. A value of more than `most_bytes` is left out, but not its size.
+-- Reads entries by key. For a value larger than `most_bytes`, returns only its size.
 SELECT
     key,
     octet_length(value),

@@ -1,4 +1,4 @@
--- Those that the user lacks.
+-- Lists the privileges that the user lacks.
 SELECT wanted.tab, wanted.privilege
 FROM (
     VALUES

@@ -1,4 +1,4 @@
--- The next keys, deleted (without a size) and expired ones included.
+-- Lists the next keys, including expired keys and tombstones (which have no size).
 SELECT key, version, octet_length(value), media_type, expires_at_ms
 FROM kv
 WHERE key >= %(prefix)b::text

@@ -1,4 +1,4 @@
-"""The statements, each in a file of its own, and the migrations in the order of their numbers."""
+"""Loads SQL statements and migrations from their files."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ __all__ = ("migrations", "statement")
 
 @cache
 def statement(name: str, table: str = "kv") -> str:
-    """Return the text of a statement, on `table` where it can be on either table of keys."""
+    """Return a statement. `table` selects the key table if the statement supports both."""
     text = resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
     return text.replace("{table}", table)
 
 
 @cache
 def migrations() -> tuple[str, ...]:
-    """Return the scripts that bring a database from schema version 0, an empty one, up: the first to 1, and so on."""
+    """Return the migration scripts in order. The first upgrades an empty database to version 1."""
     folder = resources.files(__package__).joinpath("migrations")
     scripts = sorted((file for file in folder.iterdir() if file.name.endswith(".sql")), key=lambda file: file.name)
     return tuple(script.read_text(encoding="utf-8") for script in scripts)

@@ -1,13 +1,13 @@
--- The connection that writes.
+-- Settings for the write connection.
 PRAGMA journal_mode = WAL;
--- Each commit is on the disk before it is confirmed; on macOS that takes a call of its own.
+-- Flush each commit to disk before confirming it. macOS needs a separate system call for this.
 PRAGMA synchronous = FULL;
 PRAGMA fullfsync = ON;
 PRAGMA checkpoint_fullfsync = ON;
--- Rows are written on the thread of the event loop, which must not wait for the disk: all of it waits for the commit.
+-- Defer disk writes until the commit. Rows are written on the event loop, which must not block.
 PRAGMA cache_spill = OFF;
--- Moving the log into the database file makes a commit wait. Every 64 MiB (and not 4) that is too rare to be seen in a p99, and less
--- work in all, since a page that was written many times is moved once.
+-- A checkpoint delays a commit. At 64 MiB instead of 4, checkpoints are too rare to affect p99 latency. They also do less work, because
+-- a page that changed many times is copied once.
 PRAGMA wal_autocheckpoint = 16000;
--- A reader that takes long, such as a backup, makes the log grow; give the space back afterwards.
+-- A long read, such as a backup, makes the WAL grow. Reclaim the space afterwards.
 PRAGMA journal_size_limit = 67108864;

@@ -1,4 +1,4 @@
--- Up to :limit rows, and none after those that come to :bytes.
+-- Deletes up to :limit rows, and stops once their total size reaches :bytes.
 DELETE FROM {table}
 WHERE key IN (
     SELECT key

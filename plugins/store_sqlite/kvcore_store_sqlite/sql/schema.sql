@@ -1,4 +1,4 @@
--- What all migrations together give. Documentation: a test holds it against them, nothing runs it.
+-- The result of all migrations, as documentation. A test compares the two.
 CREATE TABLE kv (
     key TEXT NOT NULL PRIMARY KEY COLLATE BINARY, -- in byte order of UTF-8
     version TEXT NOT NULL,
@@ -29,7 +29,7 @@ CREATE INDEX kv_expiring ON kv (expires_at) WHERE expires_at IS NOT NULL;
 CREATE INDEX kv_long_tombstones ON kv_long (version) WHERE size IS NULL;
 CREATE INDEX kv_long_expiring ON kv_long (expires_at) WHERE expires_at IS NOT NULL;
 
--- A large value goes with the row that it belongs to.
+-- A large value is deleted with its row.
 CREATE TRIGGER kv_replaced AFTER UPDATE ON kv WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM large_values WHERE id = old.large_id; END;
 CREATE TRIGGER kv_removed AFTER DELETE ON kv WHEN old.large_id IS NOT NULL
@@ -41,7 +41,7 @@ BEGIN DELETE FROM large_values WHERE id = old.large_id; END;
 
 CREATE TABLE answered (
     request_id BLOB NOT NULL PRIMARY KEY,
-    at INTEGER NOT NULL, -- Unix time in milliseconds of the version of the mutation that it was given to
+    at INTEGER NOT NULL, -- Unix time in milliseconds, from the mutation's version
     outcome TEXT NOT NULL -- JSON: verdict, version, whether the key existed
 ) STRICT, WITHOUT ROWID;
 
