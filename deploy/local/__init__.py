@@ -1,1 +1,1 @@
-"""The whole production topology on one machine, by executables, in a folder that is thrown away: `python -m deploy.local`."""
+"""Runs the production topology as local processes in a temporary folder: `python -m deploy.local`."""

@@ -28,7 +28,7 @@ _REFUSALS: Final = (MissingServerError, NotRunningError, PlaceError, RefusedErro
 
 
 class Root(TyperGroup):
-    """The root command: what is refused is shown without a traceback."""
+    """The root command. Shows expected errors without a traceback."""
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command."""
@@ -43,14 +43,14 @@ app = typer.Typer(
     cls=Root,
     help="""Run NGINX, API nodes, workers, Redis with Sentinel, RabbitMQ and a database on this machine, to try things out.
 
-    Everything is on 127.0.0.1 and in one folder. It is open to everybody on this machine, and thrown away at `down`.
+    All processes listen on 127.0.0.1 and are open to all local users. Data is kept in one folder, which `down` deletes.
 
     \b
-    python -m deploy.local up --detach           start it, and return when it is ready
-    python -m deploy.local status                what runs where
-    python -m deploy.local kill redis-1          a power cut for one process
+    python -m deploy.local up --detach           start in the background
+    python -m deploy.local status                list the processes
+    python -m deploy.local kill redis-1          simulate a crash
     python -m deploy.local restart nodes         a rolling restart
-    python -m deploy.local down                  end it, and remove its data
+    python -m deploy.local down                  stop and delete all data
     """,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
@@ -64,7 +64,7 @@ Folder = Annotated[
     typer.Option(
         "--folder",
         metavar="FOLDER",
-        help=f"Where everything is, one topology in each. Default: {default_folder()}",
+        help=f"Working folder. Each topology needs its own. Default: {default_folder()}",
         show_default=False,
     ),
 ]
@@ -84,9 +84,9 @@ def up(
         bool, typer.Option("--detach", help="Return when everything is ready, and leave it running.")
     ] = False,
 ) -> None:
-    """Start everything, and say what runs where.
+    """Start all processes and print their addresses.
 
-    Shows the logs of nodes, workers and NGINX then, until Ctrl-C ends everything. All data are thrown away at the end.
+    Then follows the logs of nodes, workers and NGINX. Ctrl-C stops all processes and deletes all data.
 
     \b
     python -m deploy.local up
@@ -98,9 +98,9 @@ def up(
     def ready(status: Status) -> bool:
         typer.echo(f"\n{status.table()}\n\n{status.places()}\n")
         if let_go is None:
-            note("Ctrl-C ends everything, and throws the data away.\n")
+            note("Ctrl-C stops all processes and deletes all data.\n")
             return True
-        note(f"To end everything, and throw the data away: {_command('down', folder)}")
+        note(f"To stop all processes and delete all data: {_command('down', folder)}")
         let_go(place / "supervisor.log")
         return False
 
@@ -117,13 +117,13 @@ def down(folder: Folder = None) -> None:
         note(str(error))
         if place.exists():
             with claimed(place):
-                note("removed what was left of an earlier one")
+                note("removed the leftovers of a previous run")
         return
-    with waiting_for("ending all processes, removing their data"):
+    with waiting_for("stopping all processes and deleting their data"):
         wait_until(
             lambda: not is_in_use(place) and not any(map(is_alive, supervisor)),
             within_s=_ENDS_WITHIN_S,
-            what="everything has ended",
+            what="all processes have stopped",
         )
 
 
@@ -132,7 +132,7 @@ def status(
     folder: Folder = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
-    """Show what runs where, and how each process is: running, paused, dead (killed), or exited by itself. Exit code 1: nothing runs."""
+    """Show each process's address and state: running, paused, dead (killed) or exited. Exits with 1 if nothing is running."""
     found = _status(_place(folder))
     typer.echo(msgspec.json.encode(found) if as_json else f"{found.table()}\n\n{found.places()}")
 
@@ -145,12 +145,10 @@ def logs(
             metavar="[NAME]...", help="Processes, and kinds. Default: nodes, workers, nginx.", show_default=False
         ),
     ] = None,
-    follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Go on, until Ctrl-C or the end of everything.")
-    ] = False,
+    follow: Annotated[bool, typer.Option("--follow", "-f", help="Follow the logs until Ctrl-C or shutdown.")] = False,
     folder: Folder = None,
 ) -> None:
-    """Show what processes have said since the start."""
+    """Show process logs."""
     place = _place(folder)
     entries = _status(place).processes
     kinds = {entry.kind: [one.name for one in entries if one.kind == entry.kind] for entry in entries}
@@ -161,30 +159,30 @@ def logs(
             typer.echo(line)
         if not follow or not is_in_use(place):
             break
-        time.sleep(LOOKS_EVERY_S)  # between two looks: a file does not tell of a change
+        time.sleep(LOOKS_EVERY_S)
 
 
 @app.command()
 def kill(names: Names, folder: Folder = None) -> None:
-    """End processes as a power cut would. They stay dead until they are restarted."""
+    """Kill processes to simulate a crash. They stay down until you restart them."""
     _do("kill", names, folder)
 
 
 @app.command()
 def pause(names: Names, folder: Folder = None) -> None:
-    """Let processes stand still: their connections stay open, and nothing answers."""
+    """Suspend processes. Their connections stay open, but they do not respond."""
     _do("pause", names, folder)
 
 
 @app.command()
 def resume(names: Names, folder: Folder = None) -> None:
-    """Let paused processes go on."""
+    """Resume paused processes."""
     _do("resume", names, folder)
 
 
 @app.command()
 def restart(names: Names, folder: Folder = None) -> None:
-    """Start dead processes; stop and start running ones, one after the other, each when the one before is ready.
+    """Start dead processes. Restart running ones one at a time, waiting for each to be ready.
 
     \b
     python -m deploy.local restart node-1

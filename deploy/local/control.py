@@ -1,7 +1,7 @@
-"""How a command speaks with the supervisor: over a Unix socket in the folder, with one JSON document a line.
+"""The control protocol between commands and the supervisor: JSON lines over a Unix socket.
 
-The command sends a `Request`. The supervisor answers with any number of `Said`, and a `Result` or a `Refusal` at the end. Nobody but
-their user can reach the socket.
+A command sends a `Request`. The supervisor replies with any number of `Said` messages, then a `Result` or a `Refusal`. Only the owner
+can access the socket.
 """
 
 from __future__ import annotations
@@ -28,34 +28,34 @@ _SOCKET: Final = PID_FILE.with_name("socket")
 
 
 class NotRunningError(Exception):
-    """No supervisor answers there."""
+    """No supervisor is running in the folder."""
 
 
 class RefusedError(Exception):
-    """The supervisor could not do it; the message says why."""
+    """The supervisor rejected or failed the request."""
 
 
 class Request(msgspec.Struct, frozen=True):
-    """What is to be done, and to which processes."""
+    """A command and its target processes."""
 
     do: Command
     names: tuple[str, ...] = ()
 
 
 class Said(msgspec.Struct, frozen=True, tag=True):
-    """A word of progress."""
+    """A progress message."""
 
     text: str
 
 
 class Result(msgspec.Struct, frozen=True, tag=True):
-    """It is done. `value` is what was asked for."""
+    """The result of a successful request."""
 
     value: Any
 
 
 class Refusal(msgspec.Struct, frozen=True, tag=True):
-    """It could not be done, and why."""
+    """The reason that a request failed."""
 
     reason: str
 
@@ -65,9 +65,9 @@ Reply = Said | Result | Refusal
 
 @contextmanager
 def serving(folder: Path, answer: Callable[[Request, Say], Any]) -> Iterator[None]:
-    """Have requests answered, each in a thread of its own, and the folder known as used by this process.
+    """Serve each request in its own thread, and mark the folder as used by this process.
 
-    `answer` returns what JSON can say; what it raises is a refusal.
+    `answer` must return a JSON-serializable value. An exception becomes a `Refusal`.
     """
     (folder / PID_FILE).parent.mkdir(mode=0o700)
     (folder / PID_FILE).write_text(f"{os.getpid()}\n")
@@ -82,12 +82,12 @@ def serving(folder: Path, answer: Callable[[Request, Say], Any]) -> Iterator[Non
 
 
 def ask(folder: Path, request: Request, say: Say = lambda _: None) -> Any:
-    """Have the supervisor do something, and return its result.
+    """Send a request to the supervisor and return the result.
 
     Raises:
-        NotRunningError: there is none, or it has ended before it was done.
-        RefusedError: it could not.
-        PlaceError: the folder is somebody else's.
+        NotRunningError: the supervisor is not running, or exited before it replied.
+        RefusedError: the request failed.
+        PlaceError: another user owns the folder.
     """
     try:
         with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
@@ -105,12 +105,12 @@ def ask(folder: Path, request: Request, say: Say = lambda _: None) -> Any:
                             raise RefusedError(reason)
     except (FileNotFoundError, ConnectionError):
         pass
-    raise NotRunningError(f"nothing runs in {folder}")
+    raise NotRunningError(f"nothing is running in {folder}")
 
 
 @contextmanager
 def _address(folder: Path) -> Iterator[str]:
-    """Give the socket's path by a descriptor of the folder: an address has room for 107 bytes, and the folder's path may be longer."""
+    """Address the socket through the folder's descriptor, because socket paths are limited to 107 bytes."""
     with opened(folder) as descriptor:
         yield f"/proc/self/fd/{descriptor}/{_SOCKET}"
 

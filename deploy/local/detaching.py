@@ -1,4 +1,4 @@
-"""Going on in the background once something has been started in the foreground."""
+"""Moves a process to the background after startup."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ __all__ = ("go_to_background",)
 
 
 def go_to_background() -> Callable[[Path], None]:
-    """Go on in a child process, which the terminal's Ctrl-C does not reach; to be called before there are threads.
+    """Continue in a child process that does not receive the terminal's Ctrl-C. Call this before starting threads.
 
-    The parent waits, passes on signals that are to end it, and ends when the child calls what is returned here, or has ended. The
-    child speaks to the terminal until it calls that, and from then on to the file that it names.
+    The parent forwards termination signals. It exits when the child exits or calls the returned function. That call also redirects the
+    child's output from the terminal to the given file.
     """
     reading, writing = os.pipe()
     child = os.fork()
@@ -38,7 +38,7 @@ def go_to_background() -> Callable[[Path], None]:
 
 
 def _outcome(child: int, reading: int) -> int:
-    """Return the exit code: 0 when the child has let go, else its own."""
+    """Return 0 if the child has detached, otherwise its exit code."""
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, lambda *_: os.kill(child, signal.SIGTERM))
     with os.fdopen(reading, "rb") as told:

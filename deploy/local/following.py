@@ -1,4 +1,4 @@
-"""Logs of several processes, line by line, each with the name of whose it is."""
+"""Merges process logs and labels each line with the process name."""
 
 from __future__ import annotations
 
@@ -10,15 +10,15 @@ from typing import Final
 __all__ = ("LOOKS_EVERY_S", "LogFollower", "labelled")
 
 LOOKS_EVERY_S: Final = 0.2
-"""A good pause between two looks at files: soon enough for people."""
+"""Polling interval for log files."""
 
 _UNSHOWN: Final = re.compile(r"\x1b\[[0-9;]*[A-Za-z]|[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""What a log may have of colours of its own, and whatever else would do something to a terminal."""
+"""Colour codes and other terminal control sequences."""
 _COLOURS: Final = (36, 33, 32, 35, 34, 31)
 
 
 def labelled(name: str, line: str, *, width: int, colour: int | None = None) -> str:
-    """Return a line behind a name, which is padded to that width. `colour`: a number that stands for one of the terminal's."""
+    """Prefix a line with a padded name. `colour` selects a terminal colour."""
     label = f"{name:{width}} |"
     if colour is not None:
         label = f"\x1b[{_COLOURS[colour % len(_COLOURS)]}m{label}\x1b[0m"
@@ -26,10 +26,10 @@ def labelled(name: str, line: str, *, width: int, colour: int | None = None) -> 
 
 
 class LogFollower:
-    """Reads what is added to files, which need not be there yet.
+    """Follows log files, which need not exist yet.
 
     Args:
-        files: The files, by the names that lines are to have.
+        files: The files, keyed by label.
         coloured: Whether each name has a colour.
     """
 
@@ -40,13 +40,13 @@ class LogFollower:
         self._coloured = coloured
 
     def skip(self) -> None:
-        """Leave out what is there already."""
+        """Skip the existing content."""
         for name, file in self._files.items():
             if file.exists():
                 self._read[name] = file.stat().st_size
 
     def lines(self) -> Iterator[str]:
-        """Give the lines that have come to their end since the last call, file by file."""
+        """Yield the lines completed since the last call, file by file."""
         for number, (name, file) in enumerate(self._files.items()):
             for line in self._new_lines(name, file):
                 yield labelled(name, line, width=self._width, colour=number if self._coloured else None)

@@ -1,4 +1,4 @@
-"""What names mean on the command line: a process, or all of a kind."""
+"""Resolves command-line names to processes."""
 
 from __future__ import annotations
 
@@ -8,19 +8,19 @@ __all__ = ("UnknownNameError", "chosen")
 
 
 class UnknownNameError(Exception):
-    """There is no process of that name, and no kind; the message lists those that there are."""
+    """No process or kind has this name. The message lists the valid names."""
 
 
 def chosen(kinds: Mapping[str, Sequence[str]], names: Sequence[str]) -> list[str]:
-    """Return the processes that are meant, each once. `kinds` has the names of all processes by their kind.
+    """Return the selected processes without duplicates. `kinds` maps each kind to its process names.
 
     Raises:
-        UnknownNameError: nothing is called that.
+        UnknownNameError: a name matches no process or kind.
     """
     processes = [name for kind in kinds.values() for name in kind]
     if unknown := [name for name in names if name not in kinds and name not in processes]:
         raise UnknownNameError(
-            f"there is no {', no '.join(unknown)}; there is {', '.join(processes)}, and the kinds {', '.join(kinds)}"
+            f"unknown name: {', '.join(unknown)}. Processes: {', '.join(processes)}. Kinds: {', '.join(kinds)}"
         )
     found = (process for name in names for process in kinds.get(name, (name,)))
     return list(dict.fromkeys(found))

@@ -1,4 +1,4 @@
-"""The folder in which everything is: whose it is, whether somebody uses it, and what a crash has left in it."""
+"""The working folder: ownership, locking and cleanup after a crash."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from deploy.servers.reaper import Reaper
 __all__ = ("PID_FILE", "PlaceError", "claimed", "default_folder", "is_in_use", "opened")
 
 PID_FILE: Final = Path("control", "pid")
-"""By this file a folder is known as one of ours; it has the process id of who uses it, or was the last to do so."""
+"""Marks a working folder. Contains the process id of its current or last supervisor."""
 _TAKEN: Final = re.compile(r"[A-Za-z0-9_./@+-]+")
 _CLEARED_WITHIN_S: Final = 30.0
 
@@ -29,7 +29,7 @@ class PlaceError(Exception):
 
 
 def default_folder() -> Path:
-    """Return the place that is meant where none is named: one for each user, which a server that runs as another user can reach."""
+    """Return the user's default folder. Servers that run as another user can access it."""
     return Path(tempfile.gettempdir()).resolve() / f"kvcore-local-{os.geteuid()}"
 
 
@@ -37,18 +37,17 @@ def default_folder() -> Path:
 def claimed(folder: Path) -> Iterator[int]:
     """Lock and empty the folder. First stop any processes left by a crash.
 
-    Gives the descriptor of a lock, which is on the folder itself: while anybody has that open, nobody else moves in. At the end
-    the folder is removed, if that has not been done.
+    Yields a descriptor that locks the folder for as long as any process keeps it open. Removes the folder on exit.
 
     Raises:
-        PlaceError: it is in use, has something else in it, or belongs to somebody else.
+        PlaceError: the folder is in use, contains other files, or belongs to another user.
     """
     _refuse_unusable(folder)
     ends_s = time.monotonic() + _CLEARED_WITHIN_S
     while (lock := _claim(folder)) is None:
         if time.monotonic() > ends_s:
             raise PlaceError(f"{folder} is still locked by the previous run after {_CLEARED_WITHIN_S:g} s")
-        time.sleep(0.05)  # between two looks: a lock that is free tells nobody
+        time.sleep(0.05)
     try:
         yield lock
     finally:
@@ -58,7 +57,7 @@ def claimed(folder: Path) -> Iterator[int]:
 
 
 def is_in_use(folder: Path) -> bool:
-    """Return True if somebody uses the folder, or is about to remove it."""
+    """Return True if the folder is in use or is being removed."""
     with suppress(FileNotFoundError), opened(folder) as lock:
         return not _is_locked(lock)
     return False
@@ -66,28 +65,28 @@ def is_in_use(folder: Path) -> bool:
 
 @contextmanager
 def opened(folder: Path) -> Iterator[int]:
-    """Give the descriptor of a folder, if it is ours and no link.
+    """Yield a descriptor for a folder that the current user owns. Does not follow symbolic links.
 
     Raises:
-        FileNotFoundError: it is not there.
-        PlaceError: it is something else, or belongs to somebody else.
+        FileNotFoundError: the folder does not exist.
+        PlaceError: the path is not a folder, or belongs to another user.
     """
     try:
         lock = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
     except NotADirectoryError:
-        raise PlaceError(f"{folder} is no folder, or a link to one") from None
+        raise PlaceError(f"{folder} must be a folder, not a file or a symbolic link") from None
     except PermissionError:
-        raise PlaceError(f"{folder} belongs to somebody else: name another one with --folder") from None
+        raise PlaceError(f"{folder} belongs to another user: choose a different --folder") from None
     try:
         if os.fstat(lock).st_uid != os.geteuid():
-            raise PlaceError(f"{folder} belongs to somebody else: name another one with --folder")
+            raise PlaceError(f"{folder} belongs to another user: choose a different --folder")
         yield lock
     finally:
         os.close(lock)
 
 
 def _claim(folder: Path) -> int | None:
-    """Return the lock; None: not yet, look again.
+    """Return the lock, or None if the caller should retry.
 
     Raises:
         PlaceError: as for `claimed`.
@@ -101,13 +100,13 @@ def _claim(folder: Path) -> int | None:
             return os.dup(lock)
         elif _is_at(lock, folder):
             if not (folder / PID_FILE).exists():
-                raise PlaceError(f"{folder} has something else in it: name a folder that is empty, or not there")
+                raise PlaceError(f"{folder} contains other files: choose a new or empty folder")
             Reaper(folder, held=(lock,)).close()
     return None
 
 
 def _is_locked(lock: int) -> bool:
-    """Return True if the lock is ours now."""
+    """Try to take the lock. Return True on success."""
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -123,28 +122,28 @@ def _is_at(lock: int, folder: Path) -> bool:
 
 
 def _refuse_used(folder: Path) -> None:
-    """Refuse a folder whose user lives. Where only its lock is held, its remains are being removed."""
+    """Reject a folder whose supervisor is running. A lock without a supervisor means that cleanup is in progress."""
     try:
         pid = int((folder / PID_FILE).read_text())
         os.kill(pid, 0)
     except (FileNotFoundError, ValueError, ProcessLookupError):
         return
-    raise PlaceError(f"one runs already in {folder}, process {pid}: end it with `down`, or name another --folder")
+    raise PlaceError(f"already running in {folder}, process {pid}: run `down`, or choose another --folder")
 
 
 def _refuse_unusable(folder: Path) -> None:
-    """Refuse a place that some server could not work in.
+    """Reject a folder that one of the servers cannot use.
 
     Raises:
-        PlaceError: its name is not taken by all of them; or a folder above it is not there, or is closed to the user whom PostgreSQL
-            runs as where this is root.
+        PlaceError: the path has unsupported characters, or a parent folder is missing or (when run as root) inaccessible to the
+            PostgreSQL user.
     """
     if not _TAKEN.fullmatch(str(folder)):
-        raise PlaceError(f"{folder} has characters other than A-Z a-z 0-9 _ . / @ + -: name another --folder")
+        raise PlaceError(f"{folder} has characters other than A-Z a-z 0-9 _ . / @ + -: choose another --folder")
     for above in folder.parents:
         if not above.is_dir():
-            raise PlaceError(f"{above} is not there: make it, or name another --folder")
+            raise PlaceError(f"{above} does not exist: create it, or choose another --folder")
         if os.geteuid() == 0 and not above.stat().st_mode & stat.S_IXOTH:
             raise PlaceError(
-                f"{above} is closed to other users, and PostgreSQL does not run as root: name another --folder"
+                f"{above} is inaccessible to other users, and PostgreSQL cannot run as root: choose another --folder"
             )

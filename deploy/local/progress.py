@@ -1,4 +1,4 @@
-"""Telling how far something is: what is being waited for, and for how long, on stderr."""
+"""Progress messages on stderr."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ Say = Callable[[str], None]
 
 
 def note(text: str) -> None:
-    """Say something that is no result."""
+    """Print a status message."""
     Console(stderr=True, soft_wrap=True).print(text, markup=False, highlight=False)
 
 
 @contextmanager
 def waiting_for(what: str) -> Iterator[None]:
-    """Say afterwards how long it took and, on a terminal, how long it takes."""
+    """Report how long a step took. On a terminal, also show a running timer."""
     began_s = time.monotonic()
     with _clock(what) if Console(stderr=True).is_terminal else nullcontext():
         yield

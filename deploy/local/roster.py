@@ -1,4 +1,4 @@
-"""The processes of a topology by their names: how each is, and what may be done to them."""
+"""Inspects and controls a topology's processes by name."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ("Entry", "Roster", "state_of")
 
 
 class Entry(msgspec.Struct, frozen=True, kw_only=True):
-    """A process. `role`: "master" or "replica" for Redis, as the sentinels say, else "". `log`: the file with what it says."""
+    """A process. `role` is "master" or "replica" for Redis, according to Sentinel, and otherwise "". `log` is its log file."""
 
     name: str
     kind: str
@@ -40,10 +40,10 @@ def state_of(process: ServerProcess) -> str:
 
 
 class Roster:
-    """The processes of a topology, for several callers at once.
+    """The processes of a topology. Safe for concurrent use.
 
-    Each command takes names of processes, and of kinds, such as `nodes`, and says one line for each step by `say`. A name that
-    nothing has raises UnknownNameError.
+    Each command takes process names or kinds, such as `nodes`, and reports each step through `say`. An unknown name raises
+    UnknownNameError.
     """
 
     def __init__(self, topology: Topology) -> None:
@@ -52,7 +52,7 @@ class Roster:
         self._is_closed = False
 
     def close(self) -> None:
-        """Start nothing any more, whatever is under way."""
+        """Prevent further starts, including those of commands in progress."""
         with self._starting:
             self._is_closed = True
 
@@ -61,7 +61,7 @@ class Roster:
         return {name: state_of(process) for name, process in self._topology.processes.items()}
 
     def entries(self) -> list[Entry]:
-        """Return all processes, in the order of the start. Takes a second for each sentinel that does not answer."""
+        """Return all processes, in startup order. Takes a second for each sentinel that does not answer."""
         master = self._master()
         return [
             Entry(
@@ -78,14 +78,14 @@ class Roster:
         ]
 
     def kill(self, names: Sequence[str], say: Say) -> None:
-        """End them as a power cut would. They stay dead until they are restarted."""
+        """Kill the processes. They stay down until restarted."""
         self._each(ServerProcess.kill, names, say)
 
     def pause(self, names: Sequence[str], say: Say) -> None:
-        """Let them stand still, with their connections open.
+        """Suspend the processes. Their connections stay open.
 
         Raises:
-            ServerError: one does not run; none is paused then.
+            ServerError: a process is not running. In that case, none is paused.
         """
         for process in self._named(names):
             if not process.is_running:
@@ -93,14 +93,14 @@ class Roster:
         self._each(ServerProcess.pause, names, say)
 
     def resume(self, names: Sequence[str], say: Say) -> None:
-        """Let them go on."""
+        """Resume the processes."""
         self._each(ServerProcess.resume, names, say)
 
     def restart(self, names: Sequence[str], say: Say) -> None:
-        """Start those that are dead, at once; then stop and start the others one after the other, each when the one before is ready.
+        """Start dead processes together. Then restart the others one at a time, waiting for each to be ready.
 
         Raises:
-            ServerError: one did not become ready; those after it are left as they are.
+            ServerError: a process did not become ready. The remaining ones are not restarted.
         """
         processes = self._named(names)
         dead = [process for process in processes if not process.is_running]
@@ -128,11 +128,11 @@ class Roster:
     def _start(self, process: ServerProcess) -> None:
         with self._starting:
             if self._is_closed:
-                raise ServerError("everything is being ended")
+                raise ServerError("shutdown is in progress")
             process.start(wait=False)
 
     def _await(self, process: ServerProcess, say: Say) -> None:
-        """Wait until it is ready and, where all servers of its kind run, until these work together."""
+        """Wait until the process is ready. If its whole group is running, also wait until the group is healthy."""
         process.wait_until_ready()
         topology = self._topology
         for group in (topology.redis, topology.rabbit, topology.database):

@@ -1,4 +1,4 @@
-"""What runs where: as a document, and as people read it."""
+"""The status of a topology, as data and as text."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ _PAGES = {"console": "/", "docs": "/docs", "health": "/health", "metrics": "/met
 class Status(msgspec.Struct, frozen=True, kw_only=True):
     """A topology.
 
-    `url`: where clients ask. `supervisor`: the id of the process that everything ends with. `config`: the settings of nodes and
-    workers, for `kvctl doctor --config`.
+    `url` is the client endpoint. `supervisor` is the supervisor's process id. `config` is the settings file of nodes and workers, for
+    `kvctl doctor --config`.
     """
 
     folder: str
@@ -28,11 +28,11 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     processes: list[Entry]
 
     def table(self) -> str:
-        """Return a line for each process, whose columns stand under each other."""
+        """Return a table with one row per process."""
         return _aligned([_HEAD, *map(_row, self.processes)])
 
     def places(self) -> str:
-        """Return where to look, and what to try."""
+        """Return useful URLs and example commands."""
         pages = [(name, self.url + path) for name, path in _PAGES.items()]
         return "\n".join(
             (

@@ -1,4 +1,4 @@
-"""The process that owns all others: it starts them, does what commands ask for, and ends them when it ends."""
+"""The supervisor starts all processes, handles commands, and stops the processes when it exits."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from deploy.local.topology import Topology
 __all__ = ("SHOWN", "is_coloured", "supervise")
 
 SHOWN: Final = ("nodes", "workers", "nginx")
-"""The kinds of processes whose logs are shown where none are named: those that are kvcore's own, and what is before them."""
+"""The kinds whose logs are shown by default: kvcore and its proxy."""
 _INTERRUPTED: Final = 130
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -34,12 +34,12 @@ _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 def supervise(folder: Path, *, nodes: int, workers: int, port: int | None, ready: Callable[[Status], bool]) -> int:
     """Run a topology in a folder until a signal or `down` ends it, and return the exit code.
 
-    `ready` is called when all work together, and tells whether to show logs then.
+    `ready` is called after startup. It returns whether to follow the logs.
 
     Raises:
         MissingServerError: executables are not installed.
         PlaceError: the folder cannot be used.
-        ServerError: something did not start, or listens at the port.
+        ServerError: a process did not start, or the port is in use.
     """
     with _interruptible() as interruptible, claimed(folder) as lock:
         topology = Topology(nodes=nodes, workers=workers, folder=folder, port=port, held=(lock,))
@@ -49,14 +49,14 @@ def supervise(folder: Path, *, nodes: int, workers: int, port: int | None, ready
                 supervisor.start()
                 supervisor.watch(shows_logs=ready(supervisor.status()))
         except KeyboardInterrupt:
-            pass  # what it was to be ended by
+            pass  # normal shutdown
         finally:
             supervisor.end()
         return 0 if supervisor.is_started else _INTERRUPTED
 
 
 class _Supervisor:
-    """A topology, and what is done with it. `is_started`: whether all have worked together once."""
+    """Manages a topology. `is_started` is True once startup has completed."""
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
@@ -99,7 +99,7 @@ class _Supervisor:
         self.is_started = True
 
     def watch(self, *, shows_logs: bool) -> None:
-        """Show logs, and what becomes of processes, until a signal comes."""
+        """Show logs and process state changes until a signal arrives."""
         shown = [entry for entry in self._roster.entries() if shows_logs and entry.kind in SHOWN]
         follower = LogFollower({entry.name: Path(entry.log) for entry in shown}, coloured=is_coloured())
         follower.skip()
@@ -112,22 +112,22 @@ class _Supervisor:
             for line in (*follower.lines(), *changed):
                 typer.echo(line)
             before = states
-            time.sleep(LOOKS_EVERY_S)  # between two looks: neither a file nor a process tells of a change
+            time.sleep(LOOKS_EVERY_S)
 
     def end(self) -> None:
         self._roster.close()
-        with waiting_for(f"ending {len(self._topology.processes)} processes, and removing their data"):
+        with waiting_for(f"stopping {len(self._topology.processes)} processes and deleting their data"):
             self._topology.stop()
 
 
 def is_coloured() -> bool:
-    """Return True if what is printed may have colours."""
+    """Return True if the output may use colours."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
 
 @contextmanager
 def _interruptible() -> Iterator[Callable[[], Any]]:
-    """Let signals raise KeyboardInterrupt only within what is given, and be ignored after the first one."""
+    """Block signals except inside the yielded context. The first raises KeyboardInterrupt; later ones are ignored."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         for one in _SIGNALS:
@@ -135,7 +135,7 @@ def _interruptible() -> Iterator[Callable[[], Any]]:
         raise KeyboardInterrupt
 
     for number in _SIGNALS:
-        if signal.getsignal(number) is not signal.SIG_IGN:  # as by nohup
+        if signal.getsignal(number) is not signal.SIG_IGN:  # respect nohup
             signal.signal(number, interrupt)
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 

@@ -31,12 +31,12 @@ __all__ = ("Step", "Topology")
 
 _SETTINGS: Final[dict[str, SettingValue]] = {
     "http.trusted_proxies": [HOST],
-    "log.format": "text",  # for people, also where it is written to a file
+    "log.format": "text",  # keep log files readable
 }
 
 
 class Step(NamedTuple):
-    """A part of the start: what it waits for, and what does it."""
+    """A startup step: its label and its function."""
 
     what: str
     run: Callable[[], None]
@@ -45,26 +45,26 @@ class Step(NamedTuple):
 class Topology:
     """NGINX, API nodes, workers, Redis with Sentinel, a RabbitMQ cluster, and CockroachDB or else PostgreSQL.
 
-    Enter it to have all of them work together, leave it to have nothing left of them: they are killed, and the folder with their
-    data is removed. The same happens when the process that has made it ends, in whatever way.
+    Entering the context starts all processes and waits until they are healthy. Leaving it kills them and deletes their folder. The same
+    cleanup runs if the owning process exits or crashes.
 
-    The nodes ask for no tokens: nobody but this machine can reach them.
+    The nodes require no tokens because they listen only on loopback.
 
     Args:
-        nodes: How many API nodes.
-        workers: How many workers.
-        folder: Where everything is written: a folder that is empty, or not there. Without it, a temporary one.
-        port: Where NGINX listens; without it a free one.
-        settings: More of the nodes' and workers' settings, values by path.
-        held: Files to keep open until all is removed, such as a lock.
+        nodes: Number of API nodes.
+        workers: Number of workers.
+        folder: A new or empty working folder. Default: a temporary folder.
+        port: The NGINX port. Default: a free port.
+        settings: Additional node and worker settings, keyed by path.
+        held: Files to keep open until cleanup finishes, such as a lock.
 
     Attributes:
-        kinds: The processes by kind: redis, sentinels, epmd, rabbitmq, database, workers, nodes, nginx. In the order of the start.
+        kinds: The processes by kind: redis, sentinels, epmd, rabbitmq, database, workers, nodes, nginx. In startup order.
         processes: The processes by name, such as node-1.
 
     Raises:
         MissingServerError: executables are not installed; the message names all of them.
-        ServerError: something else listens at the port, or is in the folder.
+        ServerError: the port is in use, or the folder is not empty.
     """
 
     def __init__(
@@ -79,12 +79,12 @@ class Topology:
     ) -> None:
         self.check_installed()
         if port is not None and not is_free(port):
-            raise ServerError(f"something else listens at {HOST}:{port}: name another port, or none")
+            raise ServerError(f"{HOST}:{port} is in use: choose another port, or omit it")
         self.folder = Path(tempfile.mkdtemp(prefix="kvcore-local-") if folder is None else folder).resolve()
         self.folder.mkdir(exist_ok=True)
         if any(self.folder.iterdir()):
-            raise ServerError(f"{self.folder} has something in it, which would be removed: name another folder")
-        self.folder.chmod(0o711)  # the database may run as another user; what is secret in it is closed by itself
+            raise ServerError(f"{self.folder} is not empty, and its files would be deleted: choose another folder")
+        self.folder.chmod(0o711)  # the database may run as another user; secrets have their own permissions
         self._reaper = Reaper(self.folder, held=held)
         try:
             self._compose(nodes, workers, free_port() if port is None else port, settings or {})
@@ -96,7 +96,7 @@ class Topology:
         try:
             for step in self.steps():
                 step.run()
-        except BaseException:  # such as Ctrl-C: half a start leaves nothing behind either
+        except BaseException:  # clean up after Ctrl-C too
             self.stop()
             raise
         return self
@@ -108,10 +108,10 @@ class Topology:
 
     @staticmethod
     def check_installed() -> None:
-        """See that all executables are there.
+        """Check that all executables are installed.
 
         Raises:
-            MissingServerError: as for the class.
+            MissingServerError: an executable is missing.
         """
         missing = []
         for kind in (RedisServers, RabbitCluster, database_class(), NginxProxy):
@@ -124,14 +124,13 @@ class Topology:
 
     @property
     def urls(self) -> list[str]:
-        """Where the nodes are; `proxy.url` is where clients ask."""
+        """The node URLs. Clients use `proxy.url`."""
         return self.service.urls
 
     def steps(self) -> tuple[Step, ...]:
-        """Return the parts of the start, in their order; all together are what entering does.
+        """Return the startup steps in order. Entering the context runs all of them.
 
-        All servers boot at once, since most of that is waiting. Nodes and workers need the database to be migrated, and get along
-        without the others for as long as these take.
+        Servers start in parallel. Nodes and workers need a migrated database, but can start before the other servers.
         """
         return (
             Step("the servers' processes", self._launch),
@@ -145,8 +144,8 @@ class Topology:
         )
 
     def stop(self) -> None:
-        """End all, and remove the folder. May be called again."""
-        with ExitStack() as ending:  # runs all of it, last first, even if something fails or is interrupted
+        """Stop all processes and remove the folder. Safe to call twice."""
+        with ExitStack() as ending:  # runs every callback in reverse order, even after an error
             for process in self.processes.values():
                 ending.callback(process.kill)
             ending.callback(self._reaper.close)  # kills all at once; one by one takes seconds
@@ -183,7 +182,7 @@ class Topology:
         return NginxProxy(render(proxy), port=port, folder=folder)
 
     def _launch(self) -> None:
-        for group in (self.rabbit, self.redis, self.database):  # what takes longest first
+        for group in (self.rabbit, self.redis, self.database):  # slowest first
             group.launch()
 
     def _folder(self, name: str) -> Path:
