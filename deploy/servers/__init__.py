@@ -1,7 +1,6 @@
-"""Private servers of the kinds that production runs on, for tests and for a deployment on one machine.
+"""Private instances of the production servers, for tests and local deployments.
 
-Each group starts real servers from their executables, in processes of their own, on free ports of 127.0.0.1 and in a folder of
-their own, and leaves nothing behind::
+Each group runs real servers on free ports of 127.0.0.1, uses its own folder, and cleans up on exit::
 
     from deploy.servers import RedisServers
 
@@ -10,8 +9,7 @@ their own, and leaves nothing behind::
         ...  # the sentinels make a replica the master
         servers.restore()
 
-The fixtures of `tests.fixtures` share them among the tests of a session. Linux only, since what a server has
-started is found in /proc.
+Tests share the servers through `tests.fixtures`. Linux only, because child processes are found through /proc.
 """
 
 import shutil
@@ -44,5 +42,5 @@ __all__ = (
 
 
 def database_class() -> type[Database]:
-    """Return the database to take: CockroachDB where `cockroach` is on PATH, else PostgreSQL."""
+    """Return CockroachDB if `cockroach` is on PATH, otherwise PostgreSQL."""
     return CockroachCluster if shutil.which("cockroach") else PostgresServer

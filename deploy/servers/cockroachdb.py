@@ -19,7 +19,7 @@ _MEMORY = "128MiB"
 
 
 class CockroachCluster(Database):
-    """Three CockroachDB nodes without TLS, therefore without passwords; any one may die and nothing is lost."""
+    """Three CockroachDB nodes without TLS or passwords. The cluster survives the loss of any one node."""
 
     kind = "cockroachdb"
     user = "root"
@@ -35,17 +35,17 @@ class CockroachCluster(Database):
 
     @property
     def version(self) -> str:
-        """`CockroachDB` and the version that a living node says."""
-        # It says: CockroachDB CCL v23.1.11 (x86_64-pc-linux-gnu, built …
+        """`CockroachDB` and the version of a running node."""
+        # Example: CockroachDB CCL v23.1.11 (x86_64-pc-linux-gnu, built …
         return "CockroachDB " + next(word for word in self.execute("SELECT version()").split() if word.startswith("v"))
 
-    def execute(self, statement: str) -> str:  # noqa: D102 - documented by the class above
+    def execute(self, statement: str) -> str:  # noqa: D102 - documented in the base class
         error = ServerError("no node answers")
         for node in self.nodes:
             if not node.is_running or node.is_paused:
                 continue
             try:
-                # Rows as values separated by tabs, below one line with the names of the columns.
+                # The output is tab-separated, with one header line.
                 printed = self._tool("sql", f"--execute={statement}", "--format=tsv", node=node)
             except ServerError as failure:
                 error = failure
@@ -87,7 +87,7 @@ class CockroachCluster(Database):
                 raise
         return True
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented by the class above
+    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
         self.execute(f"CREATE DATABASE IF NOT EXISTS {self.database}")
         wait_until(self._is_replicated, within_s=_WHOLE_WITHIN_S, what="each CockroachDB node has a copy of everything")
 
@@ -106,7 +106,7 @@ class CockroachCluster(Database):
 
 
 def _get(http_port: int, path: str) -> str:
-    """Read a page of a node.
+    """Send a GET request to a node.
 
     Raises:
         OSError: it does not answer.

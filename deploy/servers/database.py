@@ -1,4 +1,4 @@
-"""The database: what CockroachDB and PostgreSQL have in common, and which of them is taken."""
+"""The common interface of CockroachDB and PostgreSQL."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ class Database(ServerGroup):
 
     Attributes:
         kind: "cockroachdb" or "postgresql".
-        nodes: Its servers, of equal rank.
-        user: Who may do everything.
+        nodes: The servers, which are all peers.
+        user: The superuser.
         password: The user's password, None if there is none.
-        database: A database that is there, and empty at first.
+        database: The default database, initially empty.
     """
 
     user: str
@@ -35,11 +35,11 @@ class Database(ServerGroup):
 
     @property
     def hosts(self) -> list[str]:
-        """Where the nodes listen, such as ["127.0.0.1:5432"]."""
+        """The node addresses, such as ["127.0.0.1:5432"]."""
         return [node.address for node in self.nodes]
 
     def create_database(self) -> str:
-        """Make an empty database and return its name, which no earlier call has returned.
+        """Create an empty database and return its unique name.
 
         Raises:
             ServerError: no node answers.
@@ -49,18 +49,18 @@ class Database(ServerGroup):
         return name
 
     def drop_database(self, name: str) -> None:
-        """Remove a database that `create_database` has made, and all that is in it; nobody may use it any more.
+        """Drop a database created by `create_database`. It must not be in use.
 
-        Worth its while where many are made: a server that ends or recovers goes through the files of all of them.
+        Dropping unused databases speeds up shutdown and recovery, which visit the files of every database.
 
         Raises:
-            ServerError: no node answers, or the database is used still.
+            ServerError: no node answers, or the database is still in use.
         """
         self.execute(f"DROP DATABASE {name}")
 
     @abstractmethod
     def execute(self, statement: str) -> str:
-        """Run one SQL statement on a living node, outside a transaction, and return the rows that it prints.
+        """Run one SQL statement on a running node, outside a transaction, and return the rows that it prints.
 
         Raises:
             ServerError: no node answers, or the statement has failed.

@@ -1,4 +1,4 @@
-"""Servers that belong together: started at once, brought back after a fault, ended with their folder."""
+"""A group of servers that start, recover and stop together."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ __all__ = ("MissingServerError", "ServerGroup", "find_executable", "start_togeth
 
 
 class MissingServerError(Exception):
-    """An executable is not there; the message says what to install."""
+    """An executable is missing. The message says what to install."""
 
 
 def find_executable(name: str, *, package: str, first: str = "", last: str = "") -> str:
-    """Return the path of an executable: of the first found in the folders `first`, PATH and `last`, separated by colons.
+    """Search `first`, PATH and `last` for an executable, in that order. Each is a colon-separated list of folders.
 
     Raises:
-        MissingServerError: it is nowhere.
+        MissingServerError: the executable was not found.
     """
     places = os.pathsep.join(place for place in (first, os.environ.get("PATH", os.defpath), last) if place)
     found = shutil.which(name, path=places)
@@ -36,10 +36,10 @@ def find_executable(name: str, *, package: str, first: str = "", last: str = "")
 
 
 def start_together(processes: Iterable[ServerProcess]) -> None:
-    """Start those that do not run, at once, and wait until each is ready.
+    """Start the stopped processes in parallel and wait until each is ready.
 
     Raises:
-        ServerError: one did not become ready in time.
+        ServerError: a server did not become ready in time.
     """
     processes = tuple(processes)
     for process in processes:
@@ -49,16 +49,15 @@ def start_together(processes: Iterable[ServerProcess]) -> None:
 
 
 class ServerGroup(ABC):
-    """Private servers of one kind. Enter it to have them ready, leave it to have nothing left of them.
+    """Private servers of one kind. Entering the context starts them, and leaving it stops them.
 
     Args:
-        folder: Where they write all that they write. Without it they get a temporary folder, which is removed when
-            they are stopped; a given one is left.
+        folder: The working folder, which is kept. Default: a temporary folder, which is removed when the servers stop.
 
     Attributes:
-        kind: What it is, such as "redis".
-        folder: Where they write.
-        processes: All of them, in the order in which they are started.
+        kind: The server type, such as "redis".
+        folder: The working folder.
+        processes: All processes, in startup order.
 
     Raises:
         MissingServerError: an executable is not installed.
@@ -74,7 +73,7 @@ class ServerGroup(ABC):
         if folder is None:
             folder = Path(tempfile.mkdtemp(prefix=f"kvcore-{self.kind}-")).resolve()
             self._reaper = Reaper(folder)
-            # A server may run as another user than who has made the folder. What is secret in it is closed by itself.
+            # A server may run as another user. Secrets have their own permissions.
             folder.chmod(0o711)
         self.folder = folder
         self.processes = ()
@@ -82,7 +81,7 @@ class ServerGroup(ABC):
     def __enter__(self) -> Self:
         try:
             self.start()
-        except BaseException:  # such as Ctrl-C: half a start leaves nothing behind either
+        except BaseException:  # clean up after Ctrl-C too
             self.stop()
             raise
         return self
@@ -94,78 +93,78 @@ class ServerGroup(ABC):
 
     @classmethod
     def check_installed(cls) -> None:
-        """See that all executables are there, and make nothing.
+        """Check that all executables are installed, without creating anything.
 
         Raises:
-            MissingServerError: one is not installed.
+            MissingServerError: an executable is not installed.
         """
-        cls._find_executables(cls.__new__(cls))  # in an object that is nothing else: it only notes where they are
+        cls._find_executables(cls.__new__(cls))  # skip __init__: the lookup only records paths
 
     @property
     @abstractmethod
     def version(self) -> str:
-        """Name and version of the server, such as `Redis 7.0.15`, as a living one says it."""
+        """Name and version of a running server, such as `Redis 7.0.15`."""
 
     def launch(self) -> None:
-        """Start what needs to wait for nothing, and return. So several groups can come up at once, with `start` after it.
+        """Launch processes that have no dependencies, without waiting. To start groups in parallel, call this before `start`.
 
         Raises:
-            ServerError: one could not be prepared.
+            ServerError: a server could not be prepared.
         """
         for process in self.processes:
             process.start(wait=False)
 
     def start(self) -> None:
-        """Start all and wait until they work together; those that run are left alone.
+        """Start any stopped servers and wait until the group is healthy.
 
         Raises:
-            ServerError: one did not become ready in time.
+            ServerError: a server did not become ready in time.
         """
         self._start_processes()
         self.wait_until_whole()
 
     @abstractmethod
     def wait_until_whole(self) -> None:
-        """Wait, when each is ready, until they work together; start nothing.
+        """Wait until the ready servers form a healthy group. Starts no processes.
 
         Raises:
-            ServerError: that did not happen in time.
+            ServerError: the wait timed out.
         """
 
     def restore(self) -> None:
-        """Undo what was done to them: resume the paused ones, start the dead ones, wait until they work together.
+        """Resume paused servers, start dead ones, and wait until the group is healthy.
 
         Raises:
-            ServerError: one did not become ready in time.
+            ServerError: a server did not become ready in time.
         """
         for process in self.processes:
             process.resume()
         self.start()
 
     def stop(self) -> None:
-        """End all, the last started first. May be called again.
+        """Stop all servers in reverse startup order. Safe to call twice.
 
-        In a given folder they end in good order. With a temporary one, of which nothing will be read again, they are killed.
+        Servers shut down gracefully if the caller supplied the folder. Servers in a temporary folder are killed.
         """
-        with ExitStack() as ending:  # runs all of it, last first, even if something fails or is interrupted
+        with ExitStack() as ending:  # runs every callback in reverse order, even after an error
             if self._reaper is not None:
                 ending.callback(self._reaper.close)
             for process in self.processes:
                 ending.callback(process.kill if self._reaper is not None else process.stop)
 
     def _start_processes(self) -> None:
-        """Start all and wait until each is ready by itself.
+        """Start all processes and wait until each is ready.
 
         Raises:
-            ServerError: one did not become ready in time.
+            ServerError: a server did not become ready in time.
         """
         self.launch()
         start_together(self.processes)
 
     @abstractmethod
     def _find_executables(self) -> None:
-        """Find them all, before anything is made.
+        """Locate the executables before anything is created.
 
         Raises:
-            MissingServerError: one is not installed.
+            MissingServerError: an executable is not installed.
         """

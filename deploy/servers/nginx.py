@@ -1,4 +1,4 @@
-"""NGINX with a configuration of one's own."""
+"""NGINX with a custom configuration."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from deploy.servers.process_tree import Member, is_alive, members
 __all__ = ("NginxProxy",)
 
 _WORKERS: Final = 2
-# A master in the foreground with its workers, all of whose files are in its folder. Graceful ends are bounded. Compression is
-# on, as in Debian's nginx.conf, for whatever there is: a configuration that must not have it has to say so.
+# NGINX runs in the foreground, keeps all files in its folder, and has a shutdown timeout. Compression is on, as in Debian's nginx.conf,
+# and covers all types. A configuration that cannot use it must turn it off.
 _CONF: Final = """\
 daemon off;
 {user}worker_processes {workers};
@@ -47,17 +47,17 @@ _RELOADS_WITHIN_S: Final = 30.0
 
 
 class NginxProxy(ServerGroup):
-    """One NGINX, a master and two workers, which writes to its folder alone.
+    """An NGINX master and two workers that write only to their own folder.
 
     Args:
-        configuration: For the context http; it must listen on that port of 127.0.0.1. Relative paths are below the folder.
-        port: Where it listens.
-        folder: As for every group.
+        configuration: Directives for the http context. Must listen on `port` of 127.0.0.1. Paths are relative to the folder.
+        port: The listening port.
+        folder: See `ServerGroup`.
 
     Attributes:
-        url: Where it is.
+        url: The base URL.
         access_log: `access.log` in its folder.
-        error_log: What it says of itself.
+        error_log: The NGINX error log.
     """
 
     kind = "nginx"
@@ -85,25 +85,25 @@ class NginxProxy(ServerGroup):
 
     @property
     def version(self) -> str:
-        """`NGINX` and its number."""
+        """`NGINX` and its version."""
         said = subprocess.run([self._nginx, "-v"], capture_output=True, text=True, check=True).stderr
         return f"NGINX {said.strip().rpartition('/')[2]}"
 
     def check(self) -> None:
-        """Have NGINX read the configuration without starting.
+        """Validate the configuration without starting NGINX.
 
         Raises:
-            ServerError: it would not start with it; the message says why.
+            ServerError: the configuration is invalid.
         """
         run_tool([*self._command, "-t"], environment=clean_environment(self.folder), folder=self.folder)
 
     def reload(self, configuration: str | None = None) -> None:
-        """Have it read the configuration again, or another one, and return when new workers serve and old ones take no connection.
+        """Reload or replace the configuration. Return once only the new workers accept connections.
 
-        These go on with the requests that they have.
+        The old workers finish their current requests.
 
         Raises:
-            ServerError: it does not take the configuration, and goes on with what it had; or it is not done in time.
+            ServerError: NGINX rejected the configuration and kept the old one, or the reload timed out.
         """
         before = self._configuration.read_text(encoding="utf-8")
         if configuration is not None:
@@ -120,7 +120,7 @@ class NginxProxy(ServerGroup):
     def _find_executables(self) -> None:
         self._nginx = find_executable("nginx", package="nginx-light", last="/usr/sbin")
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented by the class above
+    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(
             lambda: len(self._workers()) == _WORKERS, within_s=_RELOADS_WITHIN_S, what="NGINX has all of its workers"
         )
@@ -140,12 +140,12 @@ class NginxProxy(ServerGroup):
 
 
 def _user_directive() -> str:
-    """Return who the workers are: the user that starts them. Only root can choose, and would by default get another."""
+    """Return the directive that runs workers as the current user. Only root needs it."""
     return f"user {pwd.getpwuid(0).pw_name};\n" if os.geteuid() == 0 else ""
 
 
 def _listening_sockets(port: int) -> set[str]:
-    """Return what links to the listening sockets of a port look like in /proc/<pid>/fd."""
+    """Return the link targets in /proc/<pid>/fd for the sockets that listen on a port."""
     lines = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
     return {f"socket:[{line[9]}]" for line in lines if line[3] == _LISTENS and line[1].endswith(f":{port:04X}")}
 
@@ -153,5 +153,5 @@ def _listening_sockets(port: int) -> set[str]:
 def _holds(process: Member, sockets: set[str]) -> bool:
     try:
         return any(str(link.readlink()) in sockets for link in Path(f"/proc/{process.pid}/fd").iterdir())
-    except FileNotFoundError:  # it, or one of its files, is gone since: look again
+    except FileNotFoundError:  # the process exited or closed a file: retry
         return is_alive(process)

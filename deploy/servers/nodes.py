@@ -1,4 +1,4 @@
-"""Nodes and workers in processes of their own, for tests of the real thing."""
+"""Runs nodes and workers as subprocesses for end-to-end tests."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ __all__ = ("NodeProcess", "WorkerProcess", "running_node", "running_worker")
 
 _READY = " is ready, process "
 _HEALTH = re.compile(r"\bhealth +(http\S+)/health\b")
-"""What it says in both forms of its log: a line of text, or the message in one of JSON."""
+"""Matches the readiness message in both text and JSON logs."""
 
 
 class NodeProcess:
-    """`kvctl serve` on a free port of 127.0.0.1, in an empty folder, and never for longer than the process that starts it.
+    """Runs `kvctl serve` in an empty folder, on a free port of 127.0.0.1. Never outlives its parent.
 
-    `url` is set once it is ready; `lines` is what it has said on standard error.
+    `url` is set once the node is ready. `lines` holds its standard error output.
     """
 
     _command: ClassVar = "serve"
@@ -50,7 +50,7 @@ class NodeProcess:
         self._reader.start()
         try:
             ready = self._ready.wait(wait_s)
-        except BaseException:  # such as Ctrl-C: nobody else can end the process
+        except BaseException:  # clean up after Ctrl-C too
             self.kill()
             raise
         if not ready or not self.url:
@@ -73,24 +73,24 @@ class NodeProcess:
         return int(self.url.rpartition(":")[2])
 
     def signal(self, number: signal.Signals) -> None:
-        """Send a signal, if the process is still there."""
+        """Send a signal if the process is still running."""
         if self._process.poll() is None:
             self._process.send_signal(number)
 
     def wait(self, timeout_s: float = 30.0) -> int:
-        """Wait for the end of the process and return its exit code; negative: the signal that ended it."""
+        """Wait for the process and return its exit code. A negative code is the signal that killed it."""
         code = self._process.wait(timeout_s)
         self._reader.join(timeout_s)
         self._reaper.close()
         return code
 
     def stop(self) -> int:
-        """End it as an operator would, and return its exit code."""
+        """Stop the process gracefully and return its exit code."""
         self.signal(signal.SIGTERM)
         return self.wait()
 
     def kill(self) -> None:
-        """End it as a power cut would."""
+        """Kill the process to simulate a crash."""
         self.signal(signal.SIGKILL)
         self.wait()
 
@@ -111,7 +111,7 @@ class NodeProcess:
 
 
 class WorkerProcess(NodeProcess):
-    """`kvctl worker`; `url` is where its health and metrics are."""
+    """Runs `kvctl worker`. It serves health checks and metrics at `url`."""
 
     _command = "worker"
     _listening: ClassVar = {"worker.port": "0", "worker.host": "127.0.0.1"}
@@ -119,7 +119,7 @@ class WorkerProcess(NodeProcess):
 
 @contextmanager
 def running_node(settings: Mapping[str, str], *, wait_s: float = 60.0) -> Iterator[NodeProcess]:
-    """Start a node with settings given by path, such as {"store.sqlite.path": …}, and end it afterwards, whatever happened."""
+    """Start a node with settings given by path, such as {"store.sqlite.path": …}, and stop it on exit."""
     node = NodeProcess(settings, wait_s=wait_s)
     try:
         yield node
@@ -129,7 +129,7 @@ def running_node(settings: Mapping[str, str], *, wait_s: float = 60.0) -> Iterat
 
 @contextmanager
 def running_worker(settings: Mapping[str, str], *, wait_s: float = 60.0) -> Iterator[WorkerProcess]:
-    """Start a worker, as `running_node` does a node."""
+    """Start a worker and stop it on exit. See `running_node`."""
     worker = WorkerProcess(settings, wait_s=wait_s)
     try:
         yield worker

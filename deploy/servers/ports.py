@@ -1,4 +1,4 @@
-"""Ports for servers that are ended and started again."""
+"""Allocates ports that stay available across server restarts."""
 
 from __future__ import annotations
 
@@ -16,11 +16,10 @@ _given: set[int] = set()
 
 
 def free_port() -> int:
-    """Return a TCP port of 127.0.0.1 that nothing listens on, and that this process has not been given before.
+    """Return a free TCP port of 127.0.0.1. Never returns the same port twice in one process.
 
-    It lies below the ports that the system hands out to outgoing connections. Among those, the port of a server that was
-    just killed could become the near end of some client's connection: the server could not come back, and a client that
-    tries to reach it could even be connected with itself.
+    The port is below the ephemeral range. Otherwise an outgoing connection could take the port of a killed server and prevent its
+    restart. A client could even connect to itself.
 
     Raises:
         OSError: none was found.

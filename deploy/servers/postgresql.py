@@ -1,4 +1,4 @@
-"""One PostgreSQL server, where there is no CockroachDB."""
+"""A PostgreSQL server, used if CockroachDB is not installed."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ _SETTINGS = {
 
 
 class PostgresServer(Database):
-    """One PostgreSQL server that keeps what it has acknowledged, whatever happens to it.
+    """A PostgreSQL server whose commits survive a crash.
 
     If it was built with ICU, it sorts text by language, which reveals a statement without `COLLATE "C"`. PostgreSQL refuses
     to run as root, so root starts it as the user "postgres" or "nobody".
@@ -44,10 +44,10 @@ class PostgresServer(Database):
 
     @property
     def version(self) -> str:
-        """`PostgreSQL` and the number that the server says."""
+        """`PostgreSQL` and the server version."""
         return "PostgreSQL " + self.execute("SHOW server_version").split()[0]
 
-    def execute(self, statement: str) -> str:  # noqa: D102 - documented by the class above
+    def execute(self, statement: str) -> str:  # noqa: D102 - documented in the base class
         command = [self._psql, "--no-psqlrc", "--no-password", "--tuples-only", "--no-align", "--quiet"]
         command += ["--set=ON_ERROR_STOP=1", f"--command={statement}"]
         return run_tool(command, environment=self._environment, folder=self.folder)
@@ -69,16 +69,16 @@ class PostgresServer(Database):
             port=port,
             is_ready=lambda: self.execute("SELECT 1") == "1",
             user=self._owner,
-            stop_signal=signal.SIGINT,  # does not wait for clients to leave, as SIGTERM would
+            stop_signal=signal.SIGINT,  # unlike SIGTERM, does not wait for clients to disconnect
         )
 
-    def launch(self) -> None:  # noqa: D102 - documented by the class above
+    def launch(self) -> None:  # noqa: D102 - documented in the base class
         (node,) = self.nodes
         if not (node.folder / "data").exists():
             self._initialise(node.folder)
         super().launch()
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented by the class above
+    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
         if not self.execute(f"SELECT 1 FROM pg_database WHERE datname = '{self.database}'"):  # noqa: S608 - a constant
             self.execute(f"CREATE DATABASE {self.database}")
 

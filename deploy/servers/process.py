@@ -1,4 +1,4 @@
-"""A server in a process of its own, which can be stopped, killed, paused and brought back."""
+"""A server process that can be stopped, killed, paused and restarted."""
 
 from __future__ import annotations
 
@@ -21,14 +21,14 @@ _ORPHANS_END_WITHIN_S = 1.0
 
 
 class ServerError(Exception):
-    """A server did not do what was expected of it; the message has the end of its log."""
+    """A server operation failed. The message includes the end of the server's log."""
 
 
 def wait_until(condition: Callable[[], bool], *, within_s: float, what: str) -> None:
-    """Look at a condition again and again until it holds; one that raises OSError or ServerError does not hold yet.
+    """Poll until a condition is true. OSError and ServerError count as false.
 
     Raises:
-        ServerError: it did not hold within `within_s` seconds; the message has `what`, and the last error.
+        ServerError: `within_s` seconds have passed. The message includes `what` and the last error.
     """
     ends_s = time.monotonic() + within_s
     pause_s = 0.01
@@ -41,20 +41,20 @@ def wait_until(condition: Callable[[], bool], *, within_s: float, what: str) -> 
             reason = error
         if time.monotonic() > ends_s:
             raise ServerError(f"{what}: not within {within_s:g} s" + (f" ({reason})" if reason else ""))
-        time.sleep(pause_s)  # a server tells nobody when it is ready, and some conditions start a program
+        time.sleep(pause_s)  # some conditions are expensive: they start a program
         pause_s = min(2 * pause_s, 0.3)
 
 
 def clean_environment(folder: Path) -> dict[str, str]:
-    """Return what a server needs of the environment; what a user has set for servers of his own is not among it."""
+    """Return a minimal environment, without the user's own server settings."""
     return {"PATH": os.environ.get("PATH", os.defpath), "LANG": "C.UTF-8", "HOME": str(folder), "TMPDIR": str(folder)}
 
 
 def run_tool(command: Sequence[str], *, environment: Mapping[str, str], folder: Path, user: str | None = None) -> str:
-    """Run a tool that comes with a server, in that folder and as that user if any, and return what it prints.
+    """Run a server's command-line tool and return its output.
 
     Raises:
-        ServerError: it has failed, or not ended within a minute; the message has what it said.
+        ServerError: the tool failed or took more than a minute. The message includes its output.
     """
     name = Path(command[0]).name
     try:
@@ -73,14 +73,14 @@ def run_tool(command: Sequence[str], *, environment: Mapping[str, str], folder: 
             start_new_session=True,
         )
     except subprocess.TimeoutExpired as error:
-        raise ServerError(f"{name} did not end within {error.timeout:g} s") from error
+        raise ServerError(f"{name} did not finish within {error.timeout:g} s") from error
     if done.returncode != 0:
         raise ServerError(f"{name}: {done.stderr.strip() or done.stdout.strip()}")
     return done.stdout.strip()
 
 
 def group_of(user: str | None) -> int | None:
-    """Return the id of the user's own group; None for nobody in particular."""
+    """Return the user's primary group id, or None if no user is given."""
     return None if user is None else pwd.getpwnam(user).pw_gid
 
 
@@ -88,19 +88,19 @@ class ServerProcess:
     """One server: a command, its folder, and its port on 127.0.0.1, which it keeps when it is started again.
 
     It runs in a session of its own, so that a terminal's Ctrl-C reaches only its parent, which then stops it.
-    `log` is the file with all that it says.
+    `log` is the file that receives its output.
 
     Args:
-        name: What messages call it; also the name of its log.
+        name: The name used in messages and for the log file.
         command: The executable and its arguments. It must stay in the foreground, in the process that was started.
-        folder: Where it runs and may write; made if it is not there.
+        folder: The working folder. Created if missing.
         port: The port that it listens on.
-        is_ready: Whether it answers, as for `wait_until`; must return within a second or two.
-        environment: What is added to `clean_environment`.
+        is_ready: The readiness check for `wait_until`. Must return within a second or two.
+        environment: Variables to add to `clean_environment`.
         user: The name of the user to run as, if not the current one (only root can).
-        stop_signal: What makes it end in good order.
-        start_within_s: How long it may take until it is ready.
-        stop_within_s: How long it may take to end in good order, before it is killed.
+        stop_signal: The signal for a graceful shutdown.
+        start_within_s: The startup timeout.
+        stop_within_s: The shutdown timeout, after which the server is killed.
     """
 
     host = HOST
@@ -154,7 +154,7 @@ class ServerProcess:
 
     @property
     def is_running(self) -> bool:
-        """Whether the process is there, be it ready, paused or neither."""
+        """Whether the process is alive, even if it is paused or not ready."""
         return self._process is not None and self._process.poll() is None
 
     @property
@@ -164,23 +164,23 @@ class ServerProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """How the process that was started last has ended: negative, by that signal. None: it runs, or was never started."""
+        """The last process's exit code (negative for a signal), or None if it is running or was never started."""
         return None if self._process is None else self._process.poll()
 
     def is_ready(self) -> bool:
-        """Return True if it answers as it should; as a condition for `wait_until`.
+        """Return True if the server is ready. Can be passed to `wait_until`.
 
         Raises:
-            OSError: it does not answer.
-            ServerError: it answers that it cannot.
+            OSError: the server does not respond.
+            ServerError: the server responds with an error.
         """
         return self._is_ready()
 
     def start(self, *, wait: bool = True) -> None:
-        """Start it; nothing happens if it runs. Returns when it is ready, or at once without `wait`.
+        """Start the server unless it is running. With `wait`, block until it is ready.
 
         Raises:
-            ServerError: it ended, or did not become ready in time. It is killed then.
+            ServerError: the server exited, or timed out and was killed.
         """
         if self.is_running:
             return
@@ -202,15 +202,15 @@ class ServerProcess:
             self.wait_until_ready()
 
     def wait_until_ready(self) -> None:
-        """Wait until it answers.
+        """Wait until the server is ready.
 
         Raises:
-            ServerError: it ended, or did not become ready in time. It is killed then.
+            ServerError: the server exited, or timed out and was killed.
         """
         try:
             wait_until(self._ready_or_ended, within_s=self._start_within_s, what=f"{self.name} is ready")
             if not self.is_running:
-                raise ServerError(f"{self.name} has ended instead of becoming ready")
+                raise ServerError(f"{self.name} exited during startup")
         except ServerError as error:
             self.kill()
             raise ServerError(f"{error}\n{self.log_tail()}") from None
@@ -219,7 +219,7 @@ class ServerProcess:
             raise
 
     def stop(self) -> None:
-        """End it in good order, even if it is paused; kill it if that takes too long. Nothing happens if it does not run."""
+        """Stop the server gracefully, even if it is paused. Kill it after a timeout. Does nothing if it is not running."""
         if self._process is None:
             return
         family = members(self._process.pid)
@@ -233,7 +233,7 @@ class ServerProcess:
         self._bury(family)
 
     def kill(self) -> None:
-        """End it, and all that it has started, as a power cut would. Nothing happens if it does not run."""
+        """Kill the server and its descendants. Does nothing if it is not running."""
         if self._process is None or not self.is_running:
             return
         family = freeze(self._process.pid)
@@ -243,17 +243,17 @@ class ServerProcess:
         self._bury(family)
 
     def pause(self) -> None:
-        """Make it stand still, and all that it has started: connections stay open, and nothing answers."""
+        """Suspend the server and its descendants. Connections stay open, but get no response."""
         if self._process is not None and self.is_running:
             self._frozen = freeze(self._process.pid)
 
     def resume(self) -> None:
-        """Let it go on after `pause`; nothing happens if it is not paused."""
+        """Resume the server if it is paused."""
         thaw(self._frozen)
         self._frozen = []
 
     def restart(self) -> None:
-        """Stop it and start it again, with the same folder and port.
+        """Restart the server with the same folder and port.
 
         Raises:
             ServerError: as `start`.
@@ -262,7 +262,7 @@ class ServerProcess:
         self.start()
 
     def log_tail(self) -> str:
-        """Return the last lines that it has said."""
+        """Return the last lines of the log."""
         if not self.log.exists():
             return ""
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
@@ -271,9 +271,9 @@ class ServerProcess:
         return not self.is_running or self._is_ready()
 
     def _bury(self, family: Sequence[Member]) -> None:
-        """Wait until what it had started has ended as well, and help if that takes long."""
+        """Wait for the server's descendants to exit. Kill them after a timeout."""
         ends_s = time.monotonic() + _ORPHANS_END_WITHIN_S
         while alive := [member for member in family if is_alive(member)]:
             if time.monotonic() > ends_s:
                 kill_frozen(alive)
-            time.sleep(0.005)  # between two looks: the processes are not all children of this one
+            time.sleep(0.005)  # poll, because wait() works only for direct children

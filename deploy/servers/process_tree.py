@@ -1,8 +1,7 @@
-"""A process and all that it has started, as Linux tells it in /proc.
+"""Finds and signals a process and its descendants through /proc.
 
-A server is often more than the process that was started: PostgreSQL has one process for each connection, in sessions of
-their own, and Erlang has some for name lookups. What happens to one must happen to all, else a "paused" database goes on
-answering.
+PostgreSQL starts a process for each connection, each in its own session, and Erlang starts processes for name lookups. Signals must
+reach all of them, or a paused database would keep responding.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ _STOPS_WITHIN_S = 2.0
 
 
 class Member(NamedTuple):
-    """A process; the moment of its start tells it from a later one with the same id."""
+    """A process. Its start time distinguishes it from a later process with the same id."""
 
     pid: int
     started: str
@@ -34,7 +33,7 @@ class _Stat(NamedTuple):
 
 
 def members(pid: int) -> list[Member]:
-    """List the process and all below it, parents first; nothing if there is no such process."""
+    """List a process and its descendants, parents first. The list is empty if the process does not exist."""
     top = _stat(pid)
     if top is None:
         return []
@@ -42,25 +41,25 @@ def members(pid: int) -> list[Member]:
     for stat in _all_stats():
         below[stat.parent].append(stat.member)
     found = [top.member]
-    for member in found:  # grows while it is walked
+    for member in found:  # grows during iteration
         found += below[member.pid]
     return found
 
 
 def is_alive(member: Member) -> bool:
-    """Whether it still runs; one that has ended and waits for its parent to notice does not."""
+    """Whether the process is alive. Zombies count as dead."""
     stat = _stat(member.pid)
     return stat is not None and stat.member == member and stat.state not in "ZX"
 
 
 def freeze(pid: int) -> list[Member]:
-    """Stop the process and all below it where they are, and list them, parents first.
+    """Suspend a process and its descendants, and list them, parents first.
 
-    A parent stands still before its children are looked for. So none can start another unseen, and none can take note of
-    the end of a child, whose id thereby stays its own.
+    Each parent is suspended before its children are listed. It then cannot fork or reap a child, so no process is missed and no id is
+    reused.
     """
     frozen = members(pid)[:1]
-    for member in frozen:  # grows while it is walked
+    for member in frozen:  # grows during iteration
         _signal(member, signal.SIGSTOP)
         _await_standstill(member)
         frozen += [stat.member for stat in _all_stats() if stat.parent == member.pid]
@@ -68,13 +67,13 @@ def freeze(pid: int) -> list[Member]:
 
 
 def thaw(frozen: Iterable[Member]) -> None:
-    """Let go on what `freeze` has stopped."""
+    """Resume the processes that `freeze` suspended."""
     for member in frozen:
         _signal(member, signal.SIGCONT)
 
 
 def kill_frozen(frozen: Iterable[Member]) -> None:
-    """End what `freeze` has stopped, children first: as long as the parent stands still, their ids are theirs."""
+    """Kill frozen processes, children first. Their ids cannot be reused while the parent is suspended."""
     for member in reversed(list(frozen)):
         _signal(member, signal.SIGKILL)
 
@@ -90,7 +89,7 @@ def _await_standstill(member: Member) -> None:
         stat = _stat(member.pid)
         if stat is None or stat.state in "TtZX":
             return
-        time.sleep(0.001)  # between two looks: a signal tells nobody when it has come
+        time.sleep(0.001)  # signal delivery is asynchronous
 
 
 def _all_stats() -> Iterator[_Stat]:

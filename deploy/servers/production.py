@@ -1,4 +1,4 @@
-"""The production profile on private servers: its settings, and its database made ready."""
+"""Settings and database setup for the production profile on private servers."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from kvcore.config.plugins import Plugins, load_plugins
 __all__ = ("connection_settings", "migrate", "production_settings")
 
 _NO_FILE = Path(os.devnull)
-"""Read instead of a kvcore.toml that may lie in the current folder."""
+"""Used instead of any kvcore.toml in the current folder."""
 
 
 def connection_settings(
     redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str, database_name: str
 ) -> dict[str, SettingValue]:
-    """Return settings by path, as a file has them, of the production profile on these servers, which need not run yet.
+    """Return production settings for these servers as TOML values, keyed by path. The servers need not be running.
 
-    `name` is the namespace in Redis and the prefix of the queues: who gives another one, and another database, shares nothing.
+    `name` is the Redis namespace and the queue prefix. Deployments with different names and databases are isolated.
     """
     settings: dict[str, SettingValue] = {
         "profile": "production",
@@ -45,17 +45,17 @@ def connection_settings(
 
 
 def production_settings(redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str) -> dict[str, str]:
-    """Return settings by path, as flags have them, for nodes and workers on these servers, with a new database, which is migrated."""
+    """Create and migrate a database. Return node and worker settings as command-line values, keyed by path."""
     given = connection_settings(redis, rabbit, database, name=name, database_name=database.create_database())
     settings = {path: value if isinstance(value, str) else json.dumps(value) for path, value in given.items()}
-    settings["http.host"] = "127.0.0.1"  # beyond which a node wants tokens
+    settings["http.host"] = "127.0.0.1"  # other addresses require tokens
     plugins = load_plugins()
     _migrate(plugins, resolve(plugins, file=_NO_FILE, environment={}, flags=settings))
     return settings
 
 
 def migrate(config: Path) -> None:
-    """Bring the database that a file of settings names to what this version needs, as `kvctl store migrate` does."""
+    """Migrate the database named in a settings file, like `kvctl store migrate`."""
     plugins = load_plugins()
     _migrate(plugins, resolve(plugins, file=config, environment={}))
 

@@ -39,20 +39,20 @@ log.console.use_colors = off
 log.file = false
 """
 
-# What Debian has on PATH is a wrapper, which only works for root and the user "rabbitmq", and only in /var/lib/rabbitmq.
+# Debian's wrapper on PATH only works for root and the user "rabbitmq", and only in /var/lib/rabbitmq.
 _DEBIAN = "/usr/lib/rabbitmq/bin"
 
 
 class RabbitCluster(ServerGroup):
-    """Three RabbitMQ nodes on disk. One that is silent for about ten seconds counts as gone.
+    """Three RabbitMQ disk nodes. A node counts as down after about ten seconds without a response.
 
     When it returns, the cluster detects a partition, and `autoheal` restarts the losing side. With
-    `pause_minority`, a node that was paused for so long stays outside until it is started again.
+    `pause_minority`, a node that was paused that long would not rejoin until restarted.
 
     Attributes:
         nodes: The nodes.
-        names: What Erlang calls them, in the same order, such as "kvcore-1@localhost".
-        username: Who may do everything in the virtual host "/".
+        names: The Erlang node names, in the same order, such as "kvcore-1@localhost".
+        username: A user with full access to the virtual host "/".
         password: The user's password.
     """
 
@@ -71,27 +71,27 @@ class RabbitCluster(ServerGroup):
 
     @property
     def hosts(self) -> list[str]:
-        """Where the nodes listen, such as ["127.0.0.1:5672"]."""
+        """The node addresses, such as ["127.0.0.1:5672"]."""
         return [node.address for node in self.nodes]
 
     @property
     def version(self) -> str:
-        """`RabbitMQ` and the number with which a living node greets."""
-        # Among the properties of the server there is `version`, followed by a string with a length of four bytes.
+        """`RabbitMQ` and the version from a running node's handshake."""
+        # In the server properties, `version` is followed by a string with a four-byte length prefix.
         found = re.search(
             rb"\x07versionS\x00\x00\x00.([0-9][\w.+-]*)", self._ask_living(lambda node: _greeting(node.port))
         )
         return f"RabbitMQ {found[1].decode()}" if found else "RabbitMQ"
 
-    def launch(self) -> None:  # noqa: D102 - documented by the class above
+    def launch(self) -> None:  # noqa: D102 - documented in the base class
         self._epmd.start()
         super().launch()
 
     def restore(self) -> None:
-        """Undo what was done to them, as for all groups; nodes that do not find together by themselves are killed and started.
+        """Resume or start all nodes. If the cluster does not recover, kill and restart them.
 
         Raises:
-            ServerError: one did not become ready in time.
+            ServerError: a server did not become ready in time.
         """
         for process in self.processes:
             process.resume()
@@ -101,16 +101,16 @@ class RabbitCluster(ServerGroup):
         try:
             wait_until(self._is_whole, within_s=_HEALS_WITHIN_S, what="the RabbitMQ nodes are one cluster")
         except ServerError:
-            # Once in a while a node that was paused stays outside, whatever the partition handling.
+            # A paused node sometimes fails to rejoin, regardless of the partition handling mode.
             for node in self.nodes:
                 node.kill()
             self.start()
 
     def ctl(self, *arguments: str) -> str:
-        """Run `rabbitmqctl` on a living node and return what it prints; takes a second or two.
+        """Run `rabbitmqctl` on a running node and return its output. Takes a second or two.
 
         Raises:
-            ServerError: no node is there, or it has failed; the message has what it said.
+            ServerError: no node is running, or the command failed. The message includes its output.
         """
         return self._ask_living(lambda node: self._run_ctl(self.name_of(node), *arguments))
 
@@ -127,11 +127,11 @@ class RabbitCluster(ServerGroup):
         raise ServerError(f"no leader of {queue!r} is known")
 
     def name_of(self, node: ServerProcess) -> str:
-        """Return what Erlang calls a node, such as "kvcore-1@localhost"."""
+        """Return a node's Erlang name, such as "kvcore-1@localhost"."""
         return self.names[self.nodes.index(node)]
 
     def _ask_living(self, question: Callable[[ServerProcess], T]) -> T:
-        error: Exception = ServerError("no RabbitMQ node is there")
+        error: Exception = ServerError("no RabbitMQ node is running")
         for node in self.nodes:
             if node.is_running and not node.is_paused:
                 try:
@@ -172,7 +172,7 @@ class RabbitCluster(ServerGroup):
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._plugins),
             # One scheduler, since many servers share the machine.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"+S 1:1 -kernel net_ticktime {_SILENT_FOR_S} {_LOOPBACK}",
-            # The script then turns into the server, instead of waiting for it: the process is the one to kill.
+            # Makes the script exec the server, so that signals reach the server directly.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
         return ServerProcess(
@@ -191,10 +191,10 @@ class RabbitCluster(ServerGroup):
             "HOME": str(self.folder),  # where Erlang looks for the cookie
             "ERL_EPMD_ADDRESS": HOST,
             "ERL_EPMD_PORT": str(self._epmd_port),
-            "ERL_ZFLAGS": "-start_epmd false",  # where epmd was killed, a node or tool would start one that outlives it
-            "RABBITMQ_CONF_ENV_FILE": str(self.folder / "rabbitmq-env.conf"),  # not there; else /etc would be asked
+            "ERL_ZFLAGS": "-start_epmd false",  # a node or tool could otherwise leave an orphaned epmd
+            "RABBITMQ_CONF_ENV_FILE": str(self.folder / "rabbitmq-env.conf"),  # a missing file, to ignore /etc
             "RABBITMQ_CTL_ERL_ARGS": _LOOPBACK,
-            "RABBITMQ_CTL_DIST_PORT_MIN": "0",  # any that is free, not some from 35672 on
+            "RABBITMQ_CTL_DIST_PORT_MIN": "0",  # any free port instead of the range from 35672
             "RABBITMQ_CTL_DIST_PORT_MAX": "0",
         }
 
@@ -212,11 +212,11 @@ class RabbitCluster(ServerGroup):
         cookie.write_text(secrets.token_hex(16))
         cookie.chmod(0o400)
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented by the class above
+    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(self._is_whole, within_s=_WHOLE_WITHIN_S, what="the RabbitMQ nodes are one cluster")
 
     def _is_whole(self) -> bool:
-        if not all(_greeting(node.port) for node in self.nodes):  # which costs less than to start rabbitmqctl
+        if not all(_greeting(node.port) for node in self.nodes):  # cheaper than starting rabbitmqctl
             return False
         status = json.loads(self.ctl("cluster_status", "--quiet", "--formatter", "json", "--timeout", "10"))
         return set(status["running_nodes"]) == set(self.names) and not status["partitions"]
@@ -230,7 +230,7 @@ class RabbitCluster(ServerGroup):
 
 
 def _greeting(port: int) -> bytes:
-    """Return what a node answers to a client that speaks AMQP 0-9-1; a node that has paused itself does not listen.
+    """Return a node's AMQP 0-9-1 handshake. A node that has paused itself does not listen.
 
     Raises:
         OSError: it does not answer.

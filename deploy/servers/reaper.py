@@ -1,4 +1,4 @@
-"""A process that outlives its parent for a moment, to remove what the parent has left behind.
+"""A process that cleans up after its parent exits.
 
 A test run can end without a chance to clean up: by kill -9, by a timeout that ends the process, by a second Ctrl-C. Its
 servers would then keep running.
@@ -20,14 +20,14 @@ __all__ = ("Reaper",)
 
 
 class Reaper:
-    """Watches over a folder: when it is closed, or its parent ends in whatever way, nothing is left of the folder.
+    """Cleans up a folder when `close` is called or the parent process exits for any reason.
 
-    Every process that works in the folder is killed, and the folder removed. Until that is done it keeps open the files `held`, by
-    their descriptors: who waits for a lock on one of them finds nothing left.
+    Kills every process whose working directory is in the folder, then removes the folder. The descriptors in `held` stay open until
+    then, so their locks are released only after cleanup.
     """
 
     def __init__(self, folder: Path, *, held: Collection[int] = ()) -> None:
-        # By its path and isolated: it needs nothing but the standard library, and starts fast. It ends when its input does.
+        # Run as an isolated script for a fast start: it needs only the standard library. It exits when stdin closes.
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", __file__, str(folder)],
             stdin=subprocess.PIPE,
@@ -39,20 +39,20 @@ class Reaper:
         )
 
     def close(self) -> None:
-        """Have it do its work, and return when it has. May be called again."""
+        """Run the cleanup and wait for it. Safe to call twice."""
         assert self._process.stdin is not None
         self._process.stdin.close()
         self._process.wait()
 
 
 def _working_in(folder: Path) -> list[int]:
-    """List the processes whose working folder is in the folder; one that has ended has none."""
+    """List the live processes whose working directory is in the folder."""
     found = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
                 place = (entry / "cwd").readlink()
-            except OSError:  # it has ended, or is somebody else's
+            except OSError:  # the process exited, or belongs to another user
                 continue
             if place.is_relative_to(folder):
                 found.append(int(entry.name))
@@ -62,9 +62,9 @@ def _working_in(folder: Path) -> list[int]:
 def _reap(folder: Path) -> None:
     while pids := _working_in(folder):
         for pid in pids:
-            with suppress(ProcessLookupError):  # it has ended by itself meanwhile
+            with suppress(ProcessLookupError):  # already exited
                 os.kill(pid, signal.SIGKILL)
-        time.sleep(0.01)  # between two looks: they are not children of this process
+        time.sleep(0.01)  # poll, because wait() works only for direct children
     shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -29,9 +29,9 @@ maxmemory-policy volatile-ttl
 repl-diskless-sync-delay 0
 """
 
-# Down after more than a second, since that is how long a Sentinel takes between two PINGs, and to connect again where the first
-# try failed (`SENTINEL_PING_PERIOD`, sentinel.c): one that turns to a new master would often take it for down, and may then
-# replace it at once, as what the others said of the former master still counts for 5 s.
+# The down-after time must exceed one second, Sentinel's interval for PINGs and reconnects (`SENTINEL_PING_PERIOD`, sentinel.c).
+# Otherwise a Sentinel often marks a new master as down. It may then fail over again at once, because the other Sentinels' reports about
+# the old master stay valid for 5 s.
 _SENTINEL_CONF = """\
 bind {host}
 port {port}
@@ -45,16 +45,16 @@ sentinel parallel-syncs {master_name} 2
 
 
 class RedisServers(ServerGroup):
-    """A Redis master, two replicas, and three sentinels of which two must agree; a dead master is noticed after 1.5 seconds.
+    """A Redis master, two replicas, and three sentinels with a quorum of two. Detects a dead master after 1.5 seconds.
 
-    Nothing is kept on disk: a server that is started again is empty until it has copied the master. `master` and
-    `replicas` are what they were at the start; `current_master` tells what they are.
+    Persistence is off, so a restarted server is empty until it syncs with the master. `master` and `replicas` are the initial roles.
+    Use `current_master` after a failover.
 
     Attributes:
         master: The first master.
         replicas: The first replicas.
         sentinels: The sentinels, which ask for no password.
-        master_name: What the sentinels call the master.
+        master_name: The master's name in Sentinel.
         password: The password of all Redis servers.
     """
 
@@ -71,15 +71,15 @@ class RedisServers(ServerGroup):
 
     @property
     def version(self) -> str:
-        """`Redis` and the number that the master says."""
+        """`Redis` and the master's version."""
         return f"Redis {self._info(self.current_master(), 'server')['redis_version']}"
 
-    def launch(self) -> None:  # noqa: D102 - documented by the class above
+    def launch(self) -> None:  # noqa: D102 - documented in the base class
         for server in (self.master, *self.replicas):  # sentinels look for them when they start
             server.start(wait=False)
 
     def current_master(self) -> ServerProcess:
-        """Return the server that a living sentinel says is the master; the sentinels may need a moment after a failure.
+        """Return the master according to a running sentinel. The result can be briefly out of date after a failure.
 
         Raises:
             ServerError: no sentinel answers.
@@ -140,7 +140,7 @@ class RedisServers(ServerGroup):
         info = self._info(server, "replication")
         return info["role"] == "master" or info["master_link_status"] == "up"
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented by the class above
+    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(
             self._is_whole,
             within_s=_WHOLE_WITHIN_S,
@@ -159,7 +159,7 @@ class RedisServers(ServerGroup):
     def _follows(self, replica: ServerProcess, master: ServerProcess) -> bool:
         info = self._info(replica, "replication")
         if info["role"] == "master":
-            # One that was dead while another took its place. The sentinels would tell it too, but only after ten seconds.
+            # This former master missed a failover. The sentinels would take ten seconds to reconfigure it.
             self._ask(replica.port, "REPLICAOF", master.host, str(master.port))
         return info.get("master_port") == str(master.port) and info.get("master_link_status") == "up"
 
@@ -183,7 +183,7 @@ class RedisServers(ServerGroup):
 
 
 def _write_config(path: Path, text: str) -> str:
-    """Write a file that Redis rewrites when its part changes."""
+    """Write a file that Redis rewrites when its role changes."""
     path.parent.mkdir()
     path.touch(mode=0o600)
     path.write_text(text)

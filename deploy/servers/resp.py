@@ -1,4 +1,4 @@
-"""As much of Redis's protocol as asking a few questions takes, so that starting Redis needs no driver of it."""
+"""A minimal Redis client, so that starting Redis needs no driver."""
 
 from __future__ import annotations
 

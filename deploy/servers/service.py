@@ -1,4 +1,4 @@
-"""The service itself: API nodes and workers, each in a process of its own, on servers that are there."""
+"""Runs API nodes and workers as separate processes against existing servers."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from kvcore import __version__
 __all__ = ("Service", "ServiceProcess", "SettingValue")
 
 SettingValue = str | bool | int | float | Sequence[str]
-"""A setting as TOML has it: text is text, whatever it looks like."""
+"""A TOML setting value. Strings are never parsed as other types."""
 
 _ANSWERS_WITHIN_S: Final = 2.0
 _WELL_WITHIN_S: Final = 30.0
@@ -28,12 +28,12 @@ _COMMANDS: Final = {"node": "serve", "worker": "worker"}
 class ServiceProcess(ServerProcess):
     """A node or a worker: `kvctl serve` or `kvctl worker`, with settings from a file.
 
-    It is ready when /health/ready says so. SIGTERM makes it drain and end, as a deployment does.
+    The process is ready when /health/ready succeeds. On SIGTERM, it drains and exits.
     """
 
     def __init__(self, kind: Literal["node", "worker"], number: int, *, config: Path) -> None:
         name, port = f"{kind}-{number}", free_port()
-        # -P: it runs in a folder of its own, where no module is to be looked for.
+        # -P keeps the working folder out of the module search path.
         command = [sys.executable, "-P", "-m", "kvcore.cli", _COMMANDS[kind], f"--config={config}", f"--port={port}"]
         super().__init__(
             name,
@@ -45,21 +45,21 @@ class ServiceProcess(ServerProcess):
 
     @property
     def url(self) -> str:
-        """Where it is, such as http://127.0.0.1:8000."""
+        """The base URL, such as http://127.0.0.1:8000."""
         return f"http://{self.address}"
 
 
 class Service(ServerGroup):
-    """API nodes and workers with the same settings, which stand in a file that only their user can read: there are passwords in it.
+    """API nodes and workers that share a settings file. Only the owner can read the file, because it contains passwords.
 
-    They listen on 127.0.0.1, each on a port of its own, which it keeps when it is started again. They are whole when every
-    node finds every tier well.
+    Each process listens on its own port of 127.0.0.1 and keeps it across restarts. The group is healthy when every node reports all
+    tiers as healthy.
 
     Args:
-        settings: Values by path, such as {"profile": "memory"}. Where they listen is not among them.
-        nodes: How many API nodes.
-        workers: How many workers; they need a queue, a cache and a store that other processes can use.
-        folder: As for all groups.
+        settings: Values by path, such as {"profile": "memory"}. Excludes listen addresses.
+        nodes: Number of API nodes.
+        workers: Number of workers. Workers need a shared queue, cache and store.
+        folder: See `ServerGroup`.
 
     Attributes:
         nodes: The API nodes.
@@ -82,19 +82,19 @@ class Service(ServerGroup):
 
     @property
     def version(self) -> str:
-        """`kvcore` and its number."""
+        """`kvcore` and its version."""
         return f"kvcore {__version__}"
 
     @property
     def urls(self) -> list[str]:
-        """Where the nodes are, such as ["http://127.0.0.1:8000"]."""
+        """The node URLs, such as ["http://127.0.0.1:8000"]."""
         return [node.url for node in self.nodes]
 
     def _find_executables(self) -> None:
-        """It is the interpreter that runs this."""
+        """Do nothing: the service uses the current interpreter."""
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented by the class above
-        wait_until(self._is_well, within_s=_WELL_WITHIN_S, what="every node finds every tier well")
+    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
+        wait_until(self._is_well, within_s=_WELL_WITHIN_S, what="every node reports all tiers as healthy")
 
     def _is_well(self) -> bool:
         for node in self.nodes:
@@ -111,11 +111,11 @@ class _Answer:
 
 
 def _get(port: int, path: str) -> _Answer:
-    """Read a page of a node or worker.
+    """Send a GET request to a node or worker.
 
     Raises:
         OSError: it does not answer.
-        ServerError: what it answers is not HTTP.
+        ServerError: the response is not valid HTTP.
     """
     connection = http.client.HTTPConnection(HOST, port, timeout=_ANSWERS_WITHIN_S)
     try:
