@@ -1,1 +1,1 @@
-"""NGINX before kvcore: `python -m deploy.nginx` renders its configuration, for any number of nodes."""
+"""Generates the NGINX load balancer configuration for kvcore: `python -m deploy.nginx`."""

@@ -36,7 +36,7 @@ def main(
         typer.Option(
             "--server-name",
             metavar="NAME",
-            help="Host name to answer. Can be repeated. Default: all that no other server has.",
+            help="Host name to serve. Can be repeated. Default: any name that no other server matches.",
         ),
     ] = None,
     certificate: Annotated[
@@ -66,7 +66,7 @@ def main(
         typer.Option(
             "--trusted-proxy",
             metavar="NETWORK",
-            help="Load balancer in front of NGINX, whose X-Forwarded-For is believed. Can be repeated.",
+            help="Load balancer in front of NGINX, whose X-Forwarded-For is trusted. Can be repeated.",
         ),
     ] = None,
     rate: Annotated[
@@ -77,7 +77,7 @@ def main(
         typer.Option(min=1, help="Requests that a client can send at once after a pause. Default: the rate."),
     ] = None,
     connections: Annotated[
-        int | None, typer.Option(min=1, help="Requests at the same time for each client address. Default: no limit.")
+        int | None, typer.Option(min=1, help="Concurrent requests per client address. Default: no limit.")
     ] = None,
     access_log: Annotated[str | None, typer.Option(metavar="FILE", help="Default: /var/log/nginx/kvcore.log.")] = None,
     maintenance_file: Annotated[

@@ -26,7 +26,7 @@ _BLOCK: Final = re.compile(r" *%%[a-z_]+")
 _MOST_ATTEMPTS: Final = 7
 """NGINX allows ten internal redirects per request. Each attempt needs one, and three are needed for other purposes."""
 _SLACK_S: Final = 2.0
-"""Time that a node has beyond its own deadlines."""
+"""Grace period added to a node's own deadlines."""
 _FAILOVERS: Final = 3
 """Number of nodes that a read tries if they hang."""
 _PATIENCE_S: Final = 10.0
@@ -57,7 +57,7 @@ def render(proxy: Proxy) -> str:
     )
 
 
-# --- parts of it ------------------------------------------------------------------------------------------------------
+# --- sections --- ------------------------------------------------------------------------------------------------------
 
 
 class _Text(string.Template):

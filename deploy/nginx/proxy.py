@@ -27,15 +27,15 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
         nodes: Addresses of the nodes, such as `10.0.0.1:8000`, `[fd00::1]:8000` or `node-1:8000`. NGINX resolves names once, when
             it starts.
         listen: Ports, or addresses with ports. Default: 443 with a certificate, otherwise 80.
-        server_names: Host names to answer. Default: all that no other server of this NGINX has.
+        server_names: Host names to serve. Default: any name that no other server block matches.
         certificate: PEM file with the certificate and its intermediate certificates. Needs `key`. Default: plain HTTP.
         key: PEM file with the private key.
         redirect_from: Ports for plain HTTP. NGINX redirects their requests to HTTPS on port 443.
         internal: Networks that can reach /admin and /metrics.
-        trusted_proxies: Networks of load balancers whose `X-Forwarded-For` NGINX believes.
+        trusted_proxies: Networks of load balancers whose `X-Forwarded-For` NGINX trusts.
         rate_per_s: Requests per second for each client address. An IPv6 network of 64 bits counts as one address.
         burst: Requests that a client can send at once after a pause. Default: `rate_per_s`.
-        connections: Requests at the same time for each client address.
+        connections: Concurrent requests per client address.
         access_log: File for the access log, with one JSON object per request.
         maintenance_file: While this file exists, NGINX answers all requests with 503.
         limits: Limits of the nodes.
@@ -78,7 +78,7 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
     def _check_together(self) -> None:
         if (self.certificate is None) != (self.key is None):
-            raise SettingsError("a certificate needs its key, and a key its certificate")
+            raise SettingsError("a certificate and its key must be set together")
         if self.redirect_from and self.certificate is None:
             raise SettingsError("a redirect to HTTPS needs a certificate and its key")
         if self.burst is not None and self.rate_per_s is None:
