@@ -4,8 +4,8 @@ Every character that has a name becomes a record: about 140,000, with keys in ev
 
     .venv/bin/python examples/unicode_names.py --url http://127.0.0.1:8000
 
-The exit code is 0 only if every record came back as it was written, and the deleted block, and nothing else, is gone.
-Everything goes in batches, over one session of the client: it reads its own writes, whichever tier has them so far.
+The exit code is 0 only if the deleted block is gone and all other records are unchanged.
+All operations are batched and share one client session, so reads always see earlier writes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvcore.client import AsyncClient, Delete, Get, Operation, Put, Result, Valu
 from kvcore.errors import KvcoreError
 
 HIEROGLYPHS: Final = range(0x13000, 0x13430)
-"""The block "Egyptian Hieroglyphs", which is deleted and put to the test."""
+"""The block "Egyptian Hieroglyphs", which the example deletes."""
 
 BATCH: Final = 500
 """Operations in one request."""
@@ -59,17 +59,17 @@ def record_of(character: str) -> dict[str, Any]:
 
 
 async def do_all(client: AsyncClient, title: str, operations: Sequence[Operation], at_once: int) -> list[Result]:
-    """Do operations, so many batches at once, and print how fast that went; return their results in order.
+    """Run operations in concurrent batches, print the throughput, and return the results in order.
 
     Raises:
-        KvcoreError: one of them has failed.
+        KvcoreError: an operation failed.
     """
     results: dict[int, list[Result]] = {}
     waiting = enumerate(batches(operations))
     began = time.perf_counter()
 
     async def work() -> None:
-        for place, batch in waiting:  # shared: each takes the next one that nobody has taken
+        for place, batch in waiting:  # all tasks share this iterator
             results[place] = await client.batch(batch)
             done = sum(map(len, results.values()))
             if sys.stderr.isatty():
@@ -88,7 +88,7 @@ async def do_all(client: AsyncClient, title: str, operations: Sequence[Operation
 
 
 def batches(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
-    """Yield operations, as many at a time as go into one batch."""
+    """Split operations into batches."""
     rest = iter(operations)
     while batch := list(islice(rest, BATCH)):
         yield batch
@@ -97,7 +97,7 @@ def batches(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
 async def differences(
     client: AsyncClient, title: str, characters: Sequence[str], deleted: frozenset[str], at_once: int
 ) -> list[str]:
-    """Read the records of all characters, and say which are not as they should be."""
+    """Read the records of all characters and report mismatches."""
     found = await do_all(client, title, [Get(key_of(character)) for character in characters], at_once)
     wrong = []
     for character, result in zip(characters, found, strict=True):
@@ -109,7 +109,7 @@ async def differences(
 
 
 async def run(url: str, at_once: int) -> int:
-    """Load, read, delete, read again; return how many records were not as they should be."""
+    """Load, read, delete and read again. Return the number of mismatches."""
     characters = named_characters()
     block = [character for character in characters if ord(character) in HIEROGLYPHS]
     writes = [Put(key_of(character), record_of(character)) for character in characters]
@@ -131,13 +131,13 @@ async def run(url: str, at_once: int) -> int:
 def main() -> int:
     """Read the arguments, run, and return the exit code."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--url", default="http://127.0.0.1:8000", help="where the node is (http://127.0.0.1:8000)")
-    parser.add_argument("--at-once", type=int, default=4, help="how many batches to have under way (4)")
+    parser.add_argument("--url", default="http://127.0.0.1:8000", help="URL of the node (http://127.0.0.1:8000)")
+    parser.add_argument("--at-once", type=int, default=4, help="number of concurrent batches (4)")
     arguments = parser.parse_args()
     try:
         return 1 if asyncio.run(run(arguments.url, arguments.at_once)) else 0
     except* KvcoreError as errors:
-        print(f"cannot go on: {errors.exceptions[0]}", file=sys.stderr)
+        print(f"error: {errors.exceptions[0]}", file=sys.stderr)
     return 1
 
 

@@ -13,19 +13,19 @@ __all__ = ("Audit", "plugin")
 
 
 class Audit:
-    """The plugin: one object, so that its hooks share what it remembers."""
+    """The plugin. Its hooks share state through this object."""
 
     def __init__(self, size: int = 1000) -> None:
         self._latest: deque[dict[str, Any]] = deque(maxlen=size)
 
     @hookimpl
     def kvcore_applied(self) -> Callable[[Sequence[Mutation]], None]:
-        """Be told what is applied."""
+        """Register a callback for applied mutations."""
         return self._note
 
     @hookimpl
     def kvcore_routes(self) -> Sequence[Any]:
-        """Serve what was noted, newest first."""
+        """Serve the recorded mutations, newest first."""
         from litestar import get  # noqa: PLC0415 - only a process that serves HTTP needs it
 
         @get("/audit")
