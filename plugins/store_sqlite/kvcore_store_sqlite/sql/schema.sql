@@ -41,7 +41,7 @@ BEGIN DELETE FROM large_values WHERE id = old.large_id; END;
 
 CREATE TABLE answered (
     request_id BLOB NOT NULL PRIMARY KEY,
-    at INTEGER NOT NULL, -- Unix time in milliseconds, from the mutation's version
+    at INTEGER NOT NULL, -- Unix time in milliseconds of the version of the mutation that it was given to
     outcome TEXT NOT NULL -- JSON: verdict, version, whether the key existed
 ) STRICT, WITHOUT ROWID;
 
