@@ -187,7 +187,7 @@ def _growth(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
         large = next(samples)
         large.figures |= {
             "cpu_growth_percent": 100 * (large.figures["cpu_us"] / small.figures["cpu_us"] - 1),
-            "memory_growth_mb": large.figures["memory_mb"] - small.figures["memory_mb"],
+            "memory_growth_mb": large.figures["anonymous_mb"] - small.figures["anonymous_mb"],
         }
         large.case += f", large {_STORES[large.system]}"
         large.errors += small.errors

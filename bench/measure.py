@@ -52,9 +52,10 @@ def cpu_s(processes: Iterable[ServerProcess]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def memory_mb(system: System) -> float:
-    """Return the resident memory of the HTTP server, in millions of bytes."""
-    return int(Path(f"/proc/{system.server.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
+def memory_mb(system: System, *, with_files: bool = True) -> float:
+    """Return the resident memory of the HTTP server, in millions of bytes. The kernel can drop mapped files at any time."""
+    _, resident, files, *_ = map(int, Path(f"/proc/{system.server.pid}/statm").read_text().split())
+    return (resident if with_files else resident - files) * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
 def settle(system: System) -> None:
@@ -84,6 +85,7 @@ def measure(system: System, load: Callable[[], Tally]) -> Sample:
         "cpu_us": server_s * 1e6 / tally.succeeded,
         "total_cpu_us": (server_s + others_s) * 1e6 / tally.succeeded,
         "memory_mb": memory,
+        "anonymous_mb": memory_mb(system, with_files=False),
     }
     saturated = generator_s > _SATURATED * tally.seconds
     return Sample(figures, tally.errors, ["the load generator limited the throughput"] if saturated else [])
