@@ -239,7 +239,8 @@ class Batcher(Generic[Item, Result]):
 
     async def _run(self) -> None:
         """Make a bulk call. If one or two items trigger a bug in the backend, find them and serve the others."""
-        if self._bytes <= self._batch_bytes:
+        # A caller with several items has collected them already.
+        if self._bytes <= self._batch_bytes and not self._waiting[-1].position:
             await let_grow(self._waiting, self._batch)
         taken = self._take()
         self._is_collecting = False

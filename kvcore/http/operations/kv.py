@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 import time
+from functools import lru_cache
 from typing import Final, Literal
 
 import msgspec
@@ -212,21 +213,30 @@ def found_answer(found: Found, is_raw: bool, now_s: int, is_known: bool = False)
     entry, fields = found.entry, _CACHE_STATUS[found.cache]
     if entry is None or entry.value is None:
         return problem("key-not-found", KEY_NOT_FOUND, fields)
-    if not entry.version.isalnum() or (is_raw and _CONTROL.search(entry.media_type)):
-        raise ValueError("the entry has a damaged version or media type")  # a line break would add header fields
-    written_s = version_ms(entry.version) // 1000
-    modified = http_date(min(written_s, now_s))  # the clock of another node can be ahead
-    fields += b'etag: "%s"\r\nlast-modified: %s\r\n' % (entry.version.encode(), modified)
+    fields += _validators(entry.version, now_s)
     if entry.expires_at_ms is not None:
         fields += b"expires-at: %s\r\n" % _encode(moment(entry.expires_at_ms)).strip(b'"')
     if is_known:
         return Answer(304, fields)
     if is_raw:
+        if _CONTROL.search(entry.media_type):  # a line break would add header fields
+            raise ValueError("the entry has a damaged media type")
         return answer_with(entry.value, entry.media_type.encode(), fields + _SANDBOX)
     if entry.media_type != JSON:
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it as /kv/{{key}}"
         return problem("not-json", detail, fields)
     return answer_with(b'{"data":{"value":%s}}' % entry.value, b"application/json", fields)
+
+
+@lru_cache(maxsize=4096)  # popular keys are read many times a second
+def _validators(version: Version, now_s: int) -> bytes:
+    """Return `ETag` and `Last-Modified`. The time is never in the future, although another node's clock can be ahead."""
+    if not version.isalnum():
+        raise ValueError("the entry has a damaged version")
+    return b'etag: "%s"\r\nlast-modified: %s\r\n' % (
+        version.encode(),
+        http_date(min(version_ms(version) // 1000, now_s)),
+    )
 
 
 async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Answer:

@@ -81,6 +81,8 @@ def check_content(body: bytes, whole: bytes = b"") -> None:
             body.decode()
         except UnicodeDecodeError as error:
             raise invalid_json(fault_in(whole or body, error)) from None
+    if body.startswith(b'"'):
+        return  # a string has no members and no numbers
     shapes = body.translate(_SHAPES)
     is_far = shapes.find(b"e000") >= 0 or shapes.find(b"e-000") >= 0  # as in all numbers near the limits of a double
     is_long = shapes.find(_LONG_RUN) >= 0  # also for digits in a string
