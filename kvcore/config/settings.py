@@ -57,9 +57,7 @@ class ClockSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
     max_ahead_s: Annotated[
         Seconds,
-        Meta(
-            description="The most that a version may be ahead of this node's clock. Beyond it, the node refuses writes."
-        ),
+        Meta(description="How far a version may be ahead of this node's clock. Beyond it, the node refuses writes."),
     ] = 60.0
 
 
@@ -71,7 +69,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         Meta(
             ge=1,
             le=MAX_KEY_BYTES,
-            description="Longest key, in bytes of UTF-8. The store may have a lower limit.",
+            description="Maximum length of a key, in bytes of UTF-8. The store may have a lower limit.",
         ),
     ] = MAX_KEY_BYTES
     max_value_bytes: Annotated[
@@ -79,16 +77,16 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         Meta(
             ge=65_536,
             le=1 << 30,
-            description="Largest value, in bytes. The store may have a lower limit.",
+            description="Maximum size of a value, in bytes. The store may have a lower limit.",
         ),
     ] = 1 << 20
-    batch_operations: Annotated[Count, Meta(description="Most operations in a batch.")] = 1000
-    batch_bytes: Annotated[Count, Meta(description="Largest body of a batch, in bytes.")] = 8 << 20
-    page_keys: Annotated[int, Meta(ge=1, le=1000, description="Most keys in a page of a listing.")] = 1000
+    batch_operations: Annotated[Count, Meta(description="Maximum number of operations in a batch.")] = 1000
+    batch_bytes: Annotated[Count, Meta(description="Maximum size of a batch, in bytes.")] = 8 << 20
+    page_keys: Annotated[int, Meta(ge=1, le=1000, description="Maximum number of keys in a page of a listing.")] = 1000
     page_bytes: Annotated[
         Count,
         Meta(
-            description="Most bytes in a page of a listing, or of the values that a batch reads. A single value may be larger."
+            description="Maximum number of bytes in a page of a listing, or of the values that a batch reads. A single value may be larger."
         ),
     ] = 8 << 20
     write_deadline_s: Annotated[
@@ -117,18 +115,20 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         Count | None,
         Meta(description="Requests that may come at once after a pause. Not set: those of one second."),
     ] = None
-    concurrent_requests: Annotated[Count, Meta(description="Most requests in progress. Further ones get 503.")] = 1000
+    concurrent_requests: Annotated[
+        Count, Meta(description="Maximum number of requests in progress. Further ones get 503.")
+    ] = 1000
     connections: Annotated[
         Count,
         Meta(
-            description="Most open connections. For a new one, the node closes an idle or slow one. The system's limit of open files"
-            " may be lower."
+            description="Maximum number of open connections. For a new one, the node closes an idle or slow one. The system's limit"
+            " of open files may be lower."
         ),
     ] = 4096
     buffered_bytes: Annotated[
         Count,
         Meta(
-            description="Most bytes of all requests in progress and unread answers together. Beyond it, the node closes slow"
+            description="Maximum number of bytes of all requests in progress and unread answers together. Beyond it, the node closes slow"
             " connections, or answers requests with 503."
         ),
     ] = 256 << 20
@@ -154,18 +154,18 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         ),
     ] = ()
     head_timeout_s: Annotated[
-        ClientTimeout, Meta(description="Longest time for the head of a request. After it, the client gets 408.")
+        ClientTimeout, Meta(description="Maximum time for the head of a request. After it, the client gets 408.")
     ] = 10.0
     body_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Longest time that a body may be slower than `http.min_bytes_per_s`. After it, the client gets 408."
+            description="Maximum time that a body may be slower than `http.min_bytes_per_s`. After it, the client gets 408."
         ),
     ] = 10.0
     send_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Longest time that a client may read an answer more slowly than `http.min_bytes_per_s`. After it, the"
+            description="Maximum time that a client may read an answer more slowly than `http.min_bytes_per_s`. After it, the"
             " connection is closed."
         ),
     ] = 30.0
@@ -265,13 +265,15 @@ class TierSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         Seconds, Meta(description="Time after which an open circuit breaker allows a trial call.")
     ] = 0.5
     in_flight: Annotated[Count, Meta(description="Calls of one operation that can run at once.")] = 2
-    batch: Annotated[Count, Meta(description="Most items in a call.")] = 1000
-    batch_bytes: Annotated[Count, Meta(description="Most bytes in a call. A single item may be larger.")] = 1 << 20
+    batch: Annotated[Count, Meta(description="Maximum number of items in a call.")] = 1000
+    batch_bytes: Annotated[
+        Count, Meta(description="Maximum number of bytes in a call. A single item may be larger.")
+    ] = 1 << 20
     waiting: Annotated[
-        Count, Meta(description="Most items that wait for a call of one operation. Further ones get 503.")
+        Count, Meta(description="Maximum number of items that wait for a call of one operation. Further ones get 503.")
     ] = 10_000
     waiting_bytes: Annotated[
-        Count, Meta(description="Most bytes that wait for a call of one operation. Further ones get 503.")
+        Count, Meta(description="Maximum number of bytes that wait for a call of one operation. Further ones get 503.")
     ] = 64 << 20
 
 
@@ -323,7 +325,7 @@ class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     port: Annotated[int, Meta(ge=0, le=65_535, description="Port for these. 0: any free port.")] = 8001
 
     in_node: Annotated[bool, Meta(description="Run a worker in the node (`kvctl serve --with-worker`).")] = False
-    batch: Annotated[Count, Meta(description="Most writes in one call to the store.")] = 1000
+    batch: Annotated[Count, Meta(description="Maximum number of writes in one call to the store.")] = 1000
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a worker's call to a backend.")] = 30.0
     backoff_s: Annotated[
         Seconds,

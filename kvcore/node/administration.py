@@ -40,12 +40,12 @@ T = TypeVar("T")
 U = TypeVar("U")
 
 _PURGE_ROWS: Final = 1000
-"""The most rows that one purge removes."""
+"""The maximum number of rows that one purge removes."""
 _SLOW_OPERATION_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
 _PROBE_S: Final = 5.0
 _MAX_WAITING: Final = 1000
-"""The most requests that may wait for the same operation."""
+"""The maximum number of requests that may wait for the same operation."""
 
 
 class Administration:

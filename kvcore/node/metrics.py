@@ -235,7 +235,7 @@ class TierMetrics:
         )
         self._connections_limit = families.gauge(
             "kvcore_backend_connections_limit",
-            "The most connections that the backend opens. At this limit, calls wait. Missing if there is no limit.",
+            "The maximum number of connections that the backend opens. At this limit, calls wait. Missing if there is no limit.",
             tier=kinds,
         )
         self._retries = families.counter(

@@ -25,12 +25,12 @@ _SLOT_BYTES: Final = 250
 class MemoryCacheSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The size of the cache. At either limit, the least recently used slots are evicted."""
 
-    max_keys: Annotated[int, Meta(ge=1, description="Most keys.")] = 1_000_000
+    max_keys: Annotated[int, Meta(ge=1, description="Maximum number of keys.")] = 1_000_000
     max_bytes: Annotated[
         int,
         Meta(
             ge=1 << 16,
-            description="Most memory in bytes. A larger entry is not cached.",
+            description="Maximum memory in bytes. A larger entry is not cached.",
         ),
     ] = 100 << 20
 

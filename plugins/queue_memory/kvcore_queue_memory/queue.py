@@ -28,7 +28,7 @@ class MemoryQueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
         int,
         Meta(
             ge=1,
-            description="Most messages, including dead letters. Further writes get 503.",
+            description="Maximum number of messages, including dead letters. Further writes get 503.",
         ),
     ] = 100_000
 

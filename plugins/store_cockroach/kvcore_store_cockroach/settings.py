@@ -33,7 +33,9 @@ class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     ca_file: Annotated[str | None, Meta(description="Trusted certificates. Default: those of the system.")] = None
     cert_file: Annotated[str | None, Meta(description="Client certificate to log in with.")] = None
     key_file: Annotated[str | None, Meta(description="Private key of the client certificate.")] = None
-    connections: Annotated[int, Meta(ge=1, le=1000, description="Most connections at once, over all servers.")] = 8
+    connections: Annotated[
+        int, Meta(ge=1, le=1000, description="Maximum number of connections at once, over all servers.")
+    ] = 8
     connect_timeout_s: Annotated[
-        float, Meta(gt=0, le=60, description="Longest wait for a connection to one server.")
+        float, Meta(gt=0, le=60, description="Maximum wait for a connection to one server.")
     ] = 2.0

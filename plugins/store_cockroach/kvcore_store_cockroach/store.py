@@ -23,7 +23,7 @@ from kvcore_store_cockroach.writing import Writing
 __all__ = ("CockroachStore", "open_cockroach")
 
 _STATEMENT_BYTES: Final = 4 * READ_BYTES
-"""The most bytes of values that one statement returns for several keys."""
+"""The maximum number of bytes of values that one statement returns for several keys."""
 _UNLIMITED: Final = 1 << 62
 
 
