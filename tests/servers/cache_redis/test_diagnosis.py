@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from deploy.servers import RedisServers, ServerProcess
+from deploy.servers.ports import free_port
 from kvcore.backends import Finding, Install, Refresh, Reserve
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
@@ -53,7 +54,7 @@ LIMITED = ("--user", "limited", "on", ">sesame", "~*", "+hello", "+auth", "+clie
         (" ".join(LIMITED), {"username": "limited", "password": Secret("sesame")}, "error", "ACL"),
         ("--replicaof 127.0.0.1 1", {}, "error", "cache.redis.sentinels"),
         ("--min-replicas-to-write 1", {}, "error", "min-replicas-to-write"),
-        ("--cluster-enabled yes", {}, "error", "Sentinels"),
+        ("--cluster-enabled yes --cluster-port {port}", {}, "error", "Sentinels"),  # the default port may be in use
         ("--maxmemory 0", {}, "warning", "set `maxmemory`"),
         ("--maxmemory-policy noeviction", {}, "warning", "volatile-ttl"),
         ("--maxmemory-policy allkeys-lru", {}, "warning", "volatile-ttl"),
@@ -68,7 +69,7 @@ async def test_finds_what_is_wrong_with_a_server(
     remedy: str,
 ) -> None:
     """The finding names the setting to change and shows no password; what is an error keeps the cache from working."""
-    wrong = settings_of(start_redis(*arguments.split()), **settings)
+    wrong = settings_of(start_redis(*arguments.format(port=free_port()).split()), **settings)
     found = (await problems(wrong))[0]
     assert found.level == level
     assert remedy in found.remedy
