@@ -132,7 +132,14 @@ export class TextEditor {
  * @param {any} view
  */
 function replaceSelection({ inputType, data }, view) {
-  if (inputType !== "insertText" || !data || view.state.selection.main.empty) return false;
+  if (inputType !== "insertText" || !data) return false;
+  if (view.state.selection.main.empty) {
+    // The editor learns of a new selection a moment later than the browser. Only Chrome has this method.
+    const selected = view.root.getSelection?.();
+    if (selected?.type !== "Range") return false;
+    const anchor = view.posAtDOM(selected.anchorNode, selected.anchorOffset);
+    view.dispatch({ selection: { anchor, head: view.posAtDOM(selected.focusNode, selected.focusOffset) } });
+  }
   view.dispatch(view.state.replaceSelection(data), { userEvent: "input.type", scrollIntoView: true });
   return true;
 }
