@@ -38,7 +38,7 @@ def main() -> int:
         signal.signal(number, signal.default_int_handler)  # which restores the code
     missed = 0
     for bug in bugs:
-        found = _try(bug, slow=arguments.slow)
+        found = _try(bug, slow=arguments.slow or bug.get("slow", False))
         missed += not found
         print(f"{'found ' if found else 'MISSED'}  {bug['name']}: {found or 'no test failed'}", flush=True)
     print(f"{len(bugs) - missed} of {len(bugs)} bugs were found")

@@ -14,8 +14,13 @@ def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Cl
     console.save()
     assert text_of(client, key) == '{"n": 1}'
 
+    client.put("elsewhere", 1)
     console.open("keys")
+    console.page.reload()
+    expect(console.item("elsewhere")).to_be_visible()
     console.find("test/")
+    expect(console.item("elsewhere")).to_have_count(0)
+    client.delete("elsewhere")
     console.item(key.removeprefix("test/")).click()
     console.expect_value('{\n"n": 1\n}')
     console.value.fill('{"n": 2}')

@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from threading import Barrier
+from threading import Barrier, Event
 
 import httpx
 import msgspec
@@ -136,7 +136,16 @@ def test_a_file_without_valid_entries_is_refused(node: MemoryNode, run: Import) 
 @pytest.mark.parametrize("between", [1, 1500])
 def test_the_last_value_of_a_key_wins(node: MemoryNode, run: Import, between: int) -> None:
     """A key may be in a file twice, in the same batch or in another one that would be sent at the same time."""
-    assert run(line("a") + lines(between) + line("a", value=2)).written == between + 2
+    overtaken = Event()
+
+    def delay_the_first(request: httpx.Request) -> None:
+        if b'"value":"old"' in request.content:
+            assert not overtaken.wait(0.5)  # time for a batch that must not come yet
+        else:
+            overtaken.set()
+
+    node.before = delay_the_first
+    assert run(line("a", value="old") + lines(between) + line("a", value=2)).written == between + 2
     assert node.held["a"].data == b"2"
 
 
@@ -200,7 +209,7 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
 
 
 def test_batches_are_limited_and_sent_at_the_same_time(node: MemoryNode, run: Import) -> None:
-    """A batch has up to 1,000 keys or 2 MiB, and two are under way at once."""
+    """A batch has up to 1,000 keys or 2 MiB, and several are under way at once."""
     run(lines(2001))
     assert node.requests.count("/batch") == 3
     both = Barrier(2, timeout=60)
