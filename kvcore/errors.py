@@ -16,6 +16,7 @@
     │   ├── UnauthenticatedError    there is no valid token
     │   └── ForbiddenError          the token does not allow this
     ├── ConditionFailedError        the key has another version: read it again
+    ├── CursorExpiredError          the change feed cannot continue: start from the beginning
     └── UnavailableError            wait and send the request again
         ├── OverloadedError         too many requests are waiting
         ├── RateLimitedError        this client sends too many requests
@@ -40,6 +41,7 @@ __all__ = (
     "CircuitOpenError",
     "ClockSkewError",
     "ConditionFailedError",
+    "CursorExpiredError",
     "ForbiddenError",
     "InvalidKeyError",
     "KeyTooLongError",
@@ -131,6 +133,10 @@ class ConditionFailedError(KvcoreError):
     def __init__(self, message: str, *, version: str | None = None) -> None:
         super().__init__(message)
         self.version = version
+
+
+class CursorExpiredError(KvcoreError):
+    """The change feed cannot continue from this cursor without a gap. Start again from the beginning."""
 
 
 class UnavailableError(KvcoreError):

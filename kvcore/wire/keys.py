@@ -10,7 +10,7 @@ from msgspec import Meta, field
 
 from kvcore.wire.kv import EmbeddedValue, KeyVersion, Moment, Value, WriteQuery
 
-__all__ = ("DeletePageQuery", "DeletedCount", "DeletedPage", "KeyPage", "ListQuery", "ListedKey")
+__all__ = ("DeletePageQuery", "DeletedCount", "DeletedPage", "KeyPage", "ListQuery", "ListedKey", "Prefix")
 
 Prefix = Annotated[
     str, Meta(description="The beginning of the keys. Empty: all keys.", extra_json_schema={"pattern": r"^[^\x00]*$"})

@@ -11,6 +11,7 @@ from kvcore.errors import (
     AnswerTooLargeError,
     ClockSkewError,
     ConditionFailedError,
+    CursorExpiredError,
     Fate,
     ForbiddenError,
     InvalidKeyError,
@@ -104,6 +105,14 @@ _TYPES: Final = (
         "The request took too long to arrive. The node closes the connection.",
     ),
     ProblemType(
+        "cursor-expired",
+        410,
+        "Cursor expired",
+        "The changes after this cursor were removed (`store.change_retention_s`), or the store was restored or replaced."
+        " Start again with `after=beginning`.",
+        CursorExpiredError,
+    ),
+    ProblemType(
         "condition-failed",
         412,
         "Condition failed",
@@ -159,7 +168,7 @@ _TYPES: Final = (
         "rate-limited",
         429,
         "Rate limited",
-        "This token or address has sent too many requests. Send the request again after `Retry-After`.",
+        "This token or address has sent too many requests, or the token has too many watchers. Send the request again after `Retry-After`.",
         RateLimitedError,
     ),
     ProblemType(

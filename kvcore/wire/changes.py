@@ -1,0 +1,74 @@
+"""The change feed: `/changes`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, field
+
+from kvcore.wire.keys import Prefix
+from kvcore.wire.kv import EmbeddedValue, KeyVersion, Moment, Value
+
+__all__ = ("BEGINNING", "MAX_CHANGES", "NOW", "Change", "ChangePage", "ChangesQuery", "Heartbeat", "StreamHeaders")
+
+NOW: Final = "now"
+"""In place of a cursor: start with the next change."""
+BEGINNING: Final = "beginning"
+"""In place of a cursor: start with all existing keys, then follow their changes."""
+MAX_CHANGES: Final = 1000
+
+
+class ChangesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Which changes to return, and how long to wait for them."""
+
+    prefix: Prefix = ""
+    after: Annotated[
+        str, Meta(description="The last `cursor` that you got, `now`, or `beginning` to get all existing keys first.")
+    ] = NOW
+    values: Annotated[bool, Meta(description="Whether to return the values too.")] = False
+    wait: Annotated[int, Meta(ge=0, le=60, description="How long to wait for a change, in seconds.")] = 0
+    limit: Annotated[int, Meta(ge=1, le=MAX_CHANGES, description="The largest number of changes on this page.")] = (
+        MAX_CHANGES
+    )
+
+
+class StreamHeaders(msgspec.Struct, frozen=True):
+    """The headers of a request that resumes an event stream."""
+
+    last_event_id: Annotated[str | None, Meta(description="A cursor. It overrides `after`.")] = field(
+        name="Last-Event-ID", default=None
+    )
+
+
+class Change(EmbeddedValue, frozen=True):
+    """The state of a key after a change. If it is `deleted`, then `size`, `media_type` and `expires_at` are null."""
+
+    key: str
+    version: KeyVersion
+    deleted: bool
+    size_bytes: int | None = field(name="size")
+    media_type: str | None
+    expires_at: Moment | None
+    cursor: Annotated[str, Meta(description="Send this as `after` to continue after this change.")]
+
+    @property
+    def value(self) -> Value | None:
+        """The value, or None if the key was deleted or the request did not ask for values."""
+        return self.value_as(self.media_type or "", self.version, self.expires_at)
+
+
+class ChangePage(msgspec.Struct, frozen=True):
+    """Changes, oldest first. Send `cursor` as `after` in the next request. `more` is false once you have caught up."""
+
+    changes: Sequence[Change] = field(name="data")
+    cursor: str
+    more: bool
+
+
+class Heartbeat(msgspec.Struct, frozen=True):
+    """The data of the event `heartbeat`: a page without its changes."""
+
+    cursor: str
+    more: bool
