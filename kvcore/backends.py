@@ -19,11 +19,11 @@ that everything else is refused.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
 from pkgutil import resolve_name
-from typing import Any, ClassVar, Final, Generic, Literal, Protocol, TypeVar
+from typing import Any, ClassVar, Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 import msgspec
 
@@ -37,6 +37,7 @@ __all__ = (
     "Ability",
     "Cache",
     "CacheStats",
+    "ChangeLog",
     "Channel",
     "DeadLetter",
     "DeadLetters",
@@ -50,6 +51,7 @@ __all__ = (
     "Limits",
     "Listed",
     "Listing",
+    "LogEnds",
     "Message",
     "PoolStats",
     "Pooled",
@@ -57,11 +59,15 @@ __all__ = (
     "Purged",
     "Queue",
     "QueueStats",
+    "Record",
+    "RecordHead",
+    "RecordId",
     "Refresh",
     "Reserve",
     "Scanned",
     "Store",
     "StoreStats",
+    "record_of",
     "require",
 )
 
@@ -93,6 +99,8 @@ class Ability(StrEnum):
     """A store lists keys by prefix: see `Listing`."""
     IDEMPOTENCY = "idempotency"
     """A store remembers the outcome of a request: see `Store.apply`."""
+    CHANGES = "changes"
+    """A store logs which keys have changed: see `ChangeLog`."""
     POOL = "pool"
     """A backend reports its connections: see `Pooled`."""
 
@@ -418,6 +426,74 @@ class Listing(Protocol):
         A call takes a part of a second at most. If there are many tombstones, it may return fewer keys, or none, and where to
         continue.
         """
+        ...
+
+
+Record = Mapping[str, Version | None]
+"""The keys that one transaction has changed, at least one. A deleted key has its last version, the others have None."""
+
+
+def record_of(written: Iterable[Mutation]) -> Record:
+    """Return the record for mutations that a store has written."""
+    return {one.key: one.entry.version if one.entry.value is None else None for one in written}
+
+
+class RecordId(NamedTuple):
+    """Where a record is in the change log. Lanes count from 0, numbers from 1."""
+
+    lane: int
+    number: int
+
+
+class RecordHead(msgspec.Struct, frozen=True, gc=False):
+    """When a record was written, in Unix microseconds, and about how large it is."""
+
+    at_us: int
+    size_bytes: int
+
+
+class LogEnds(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a change log ends.
+
+    Attributes:
+        epoch: Identifies the log. Change it when the store is restored or has lost its data: all cursors then expire.
+        numbers: The number of the last record in each lane, or 0. A store has a fixed number of lanes, from 1 to 64.
+        incomplete: Empty, or why some writes may not be logged yet and what to do. Watchers get this text with 503.
+    """
+
+    epoch: int
+    numbers: tuple[int, ...]
+    incomplete: str = ""
+
+
+class ChangeLog(Protocol):
+    """The ability CHANGES of a store. The core builds cursors and the change feed on it.
+
+    `Store.apply` adds a `Record` of the keys that it changes, in the same transaction. So does `Store.purge` for the expired
+    entries that it removes, but not for tombstones.
+
+    The log has lanes. In each lane, records are numbered 1, 2, 3 without gaps, **in the order of their commits**. So a writer
+    must lock its lane from taking a number until it commits. A sequence is not enough: a lower number could commit after a
+    reader has passed it. One lane is correct; more lanes let more writers commit at once.
+    """
+
+    async def log_ends(self) -> LogEnds:
+        """Return the ends of all lanes at one moment. They include every `apply` that has returned, and never go back.
+
+        A node with watchers calls this many times per second.
+        """
+        ...
+
+    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+        """Return the times and sizes of records. None: the record does not exist."""
+        ...
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+        """Return records. None: the record does not exist."""
+        ...
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        """Remove records atomically, if they exist. They are the oldest of a lane, and never include its last one."""
         ...
 
 

@@ -118,6 +118,12 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     concurrent_requests: Annotated[
         Count, Meta(description="Maximum number of requests in progress. Further ones get 503.")
     ] = 1000
+    watchers: Annotated[
+        Count, Meta(description="Maximum number of open requests for `/changes`. Further ones get 503.")
+    ] = 2000
+    token_watchers: Annotated[
+        Count, Meta(description="Maximum number of open requests for `/changes` with one token. Further ones get 429.")
+    ] = 1000
     connections: Annotated[
         Count,
         Meta(
@@ -310,6 +316,13 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
             " than any message waits in the queue."
         ),
     ] = 7 * 86_400.0
+    change_retention_s: Annotated[
+        Seconds,
+        Meta(
+            description="How long the change log keeps a change, but no longer than `store.tombstone_retention_s`. A watcher that is"
+            " further behind gets 410."
+        ),
+    ] = 86_400.0
     purge_interval_s: Annotated[
         Seconds, Meta(description="Time between two purges of old deletes and expired keys.")
     ] = 3600.0

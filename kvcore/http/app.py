@@ -19,6 +19,7 @@ from kvcore.http.middleware import Middleware, internal_error, method_not_allowe
 from kvcore.http.openapi import openapi_config
 from kvcore.http.operations.admin import admin_handlers
 from kvcore.http.operations.batch import batch_handlers
+from kvcore.http.operations.changes import change_handlers
 from kvcore.http.operations.health import health_handlers, stats_handlers
 from kvcore.http.operations.keys import listing_handlers
 from kvcore.http.operations.kv import kv_handlers
@@ -36,9 +37,10 @@ def build_app(node: Node, plugins: Plugins) -> Middleware:
         PluginError: the path of a plugin's handler is taken.
     """
     limits = node.settings.limits
-    of_keys = kv_handlers(node.service)
+    gate, limiter = gate_of(node), Limiter(node.settings, node.metrics)
+    direct = [*kv_handlers(node.service), *change_handlers(node, gate, limiter)]
     own = [
-        *of_keys,
+        *direct,
         *listing_handlers(node.service, limits),
         *batch_handlers(node.service, limits, node.metrics.http.batch_operations),
         *health_handlers(node),
@@ -53,7 +55,7 @@ def build_app(node: Node, plugins: Plugins) -> Middleware:
         if given:
             raise PluginError(f"the routes of plugins conflict with kvcore's: {error}") from error
         raise
-    return Middleware(app, node, gate_of(node), Limiter(node.settings, node.metrics), of_keys)
+    return Middleware(app, node, gate, limiter, direct)
 
 
 def build_worker_app(worker: WorkerInstance) -> Middleware:

@@ -7,6 +7,7 @@ import itertools
 import logging
 import re
 import time
+from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterable
 from functools import cache
 from typing import Any, Final
@@ -26,12 +27,28 @@ from kvcore.logs import about
 from kvcore.node.runtime import Instance
 from kvcore.tracing import ORIGIN, Origin, traceparent_in
 
-__all__ = ("SEND_WHOLE", "Middleware", "common_fields", "internal_error", "method_not_allowed", "stopped")
+__all__ = (
+    "SEND_WHOLE",
+    "SENT_METHOD",
+    "WAITS",
+    "Middleware",
+    "Waiting",
+    "common_fields",
+    "internal_error",
+    "method_not_allowed",
+    "stopped",
+)
 
 logger = logging.getLogger(__name__)
 
 SEND_WHOLE: Final = "kvcore.send_whole"
 """In the scope: a function of our server that sends an `Answer` with more header fields."""
+WAITS: Final = "kvcore.waits"
+"""In the scope: the answer is `Waiting`."""
+SENT_METHOD: Final = "kvcore.sent_method"
+"""In the scope of a HEAD or OPTIONS request, whose `method` is replaced."""
+_CLIENT_CLOSED: Final = 499
+"""For logs and metrics, as in NGINX: the client disconnected before the answer."""
 _OPERATION: Final = "kvcore.operation"
 _MAX_PATH_CHARS: Final = 1024
 """Of a path that is not a key. Litestar remembers the last thousand paths."""
@@ -44,6 +61,28 @@ _HANDLED_AS: Final = {"HEAD": "GET", "OPTIONS": _ANY_METHOD}
 of an unknown method names the methods of all: see `method_not_allowed`."""
 
 Handle = Callable[[Request[Any, Any, Any]], Awaitable[ASGIApp]]
+
+
+class Waiting(ABC):
+    """An answer that waits for events. It does not count as work in progress, and is cancelled if the client disconnects."""
+
+    @abstractmethod
+    async def answer(self, receive: Receive, send: Send) -> None:
+        """Send the answer."""
+
+    async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
+        """Run `answer` while the client is connected."""
+        scope[WAITS] = True
+
+        async def cancel_on_disconnect() -> None:
+            while (await receive())["type"] != "http.disconnect":
+                pass
+            answering.cancel()
+
+        async with asyncio.TaskGroup() as tasks:
+            answering = tasks.create_task(self.answer(receive, send))
+            listening = tasks.create_task(cancel_on_disconnect())
+            answering.add_done_callback(lambda _: listening.cancel())
 
 
 class Middleware:
@@ -93,7 +132,7 @@ class Middleware:
             span = self._tracer.begin(method, "server", parents, {"http.request.method": method})
             traceparent = span.traceparent
         ORIGIN.set(Origin(request_id.decode(), (traceparent,) if traceparent else ()))
-        status = 0
+        status, waited_s = 0, 0.0
 
         async def send_with_id(message: Message) -> None:
             nonlocal status
@@ -102,17 +141,19 @@ class Middleware:
                 message["headers"] = [*message["headers"], *asgi_headers(common_fields() % request_id)]
             await send(message)
 
-        if method in _HANDLED_AS:
-            scope = scope | {"method": _HANDLED_AS[method]}
-        receive = self._counting(receive, scope["path"])
+        scope = scope | {"method": _HANDLED_AS[method], SENT_METHOD: method} if method in _HANDLED_AS else scope
+        counting = self._counting(receive, scope["path"])
         self.in_progress += 1
         try:
-            answer = await self._answer(scope, receive)
+            answer = await self._answer(scope, counting)
             if isinstance(answer, Answer) and SEND_WHOLE in scope:
                 status = answer.status
                 scope[SEND_WHOLE](answer, common_fields() % request_id)
+            elif isinstance(answer, Waiting):
+                waited_s = await self._wait(answer(scope, receive, send_with_id))
+                status = status or _CLIENT_CLOSED
             else:
-                await answer(scope, receive, send_with_id)
+                await answer(scope, counting, send_with_id)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
                 await stopped()(scope, receive, send_with_id)
@@ -121,12 +162,22 @@ class Middleware:
             status = status or 500
             operation = scope.get(_OPERATION) or _operation(scope.get("route_handler"))
             seconds = time.perf_counter() - began_s
-            self.durations(operation, status).observe(seconds)
+            self.durations(operation, status).observe(seconds - waited_s)
             if self.logs_requests:
                 self.log(scope, key_of(scope), operation, status, seconds)
             if span is not None:
                 failure = str(status) if status >= 500 else ""
                 span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
+
+    async def _wait(self, answering: Awaitable[None]) -> float:
+        """Await an answer without counting it as in progress. Return how long it took."""
+        began_s = time.perf_counter()
+        self.in_progress -= 1
+        try:
+            await answering
+        finally:
+            self.in_progress += 1
+        return time.perf_counter() - began_s
 
     def _identify(self, scope: HTTPScope) -> tuple[bytes, str]:
         """Return the id of a request, a new one if the client sends no valid one, and its traceparent, or ""."""

@@ -61,7 +61,7 @@ class Administration:
         cache: Tier[Cache] = tiers["cache"]
         store: Tier[Store] = tiers["store"]
         self._cache_stats = cache.guarded("stats", lambda _: cache.backend.stats())
-        self._clear = _with_long_deadline(cache, "clear", lambda _: cache.backend.clear())
+        self._clear = cache.patient("clear", _SLOW_OPERATION_S, lambda _: cache.backend.clear())
         self._purge = store.guarded("purge", partial(store.backend.purge, limit=_PURGE_ROWS))
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
         self._probes = _single("the lag probe", self._probe)
@@ -158,16 +158,16 @@ class Administration:
             UnavailableError: the queue does not answer. Retrying is safe.
         """
         queue, letters = self._letters()
-        return await _with_long_deadline(queue, "replay", letters.replay)(ids)
+        return await queue.patient("replay", _SLOW_OPERATION_S, letters.replay)(ids)
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many there were. Raises the errors of `replay`."""
         queue, letters = self._letters()
-        return await _with_long_deadline(queue, "discard", letters.discard)(ids)
+        return await queue.patient("discard", _SLOW_OPERATION_S, letters.discard)(ids)
 
     async def _list(self, limits: Sequence[int]) -> Sequence[Sequence[DeadLetter]]:
         queue, letters = self._letters()
-        listed = _with_long_deadline(queue, "dead-letters", letters.dead_letters)
+        listed = queue.patient("dead-letters", _SLOW_OPERATION_S, letters.dead_letters)
         return [await listed(limit) for limit in limits]
 
     def _letters(self) -> tuple[Tier[Queue], DeadLetters]:
@@ -178,12 +178,6 @@ class Administration:
         if self._queue is None:
             raise UnsupportedError("this node has no queue (queue.backend): it writes straight to the store")
         return self._queue
-
-
-def _with_long_deadline(
-    tier: Tier[Any], operation: str, call: Callable[[T], Awaitable[U]]
-) -> Callable[[T], Awaitable[U]]:
-    return tier.guarded(operation, call, deadline_s=_SLOW_OPERATION_S, slow_is_failure=False)
 
 
 def _single(name: str, call: Callable[[Sequence[T]], Awaitable[Sequence[U]]]) -> Batcher[T, U]:

@@ -65,6 +65,7 @@ class Metrics:
         self.http = HttpMetrics(families)
         self.reads = ReadMetrics(families)
         self.writes = WriteMetrics(families)
+        self.changes = ChangeMetrics(families)
         self.tiers = TierMetrics(families)
         self.worker = WorkerMetrics(families)
 
@@ -80,6 +81,8 @@ Limit = Literal[
     "token-rate",
     "concurrent-requests",
     "waiting-readers",
+    "watchers",
+    "token-watchers",
     "connections",
     "buffered-bytes",
     "head-size",
@@ -97,14 +100,14 @@ class HttpMetrics:
     def __init__(self, families: Families) -> None:
         self.requests = families.histogram(
             "kvcore_http_request_duration_seconds",
-            "Duration of requests, from the end of the head to the end of the answer.",
+            "Duration of requests, from the end of the head to the end of the answer. For /changes, only until the wait begins.",
             _SECONDS,
             operation="the `operationId` in the OpenAPI document, or `none` for unknown paths and requests that were refused early",
             status="the status of the answer, such as `200`",
         )
         self.in_progress = families.gauge(
             "kvcore_http_requests_in_progress",
-            "Requests in progress, including those whose bodies are still arriving.",
+            "Requests in progress, including those whose bodies are still arriving, but without watchers.",
         ).labels()
         self.connections = families.gauge(
             "kvcore_http_connections", "Open connections. limits.connections is the limit."
@@ -188,6 +191,25 @@ class WriteMetrics:
         """Count the outcomes of mutations."""
         for verdict, number in collections.Counter([outcome.verdict for outcome in outcomes]).items():
             self._mutations.labels(verdict.value).inc(number)
+
+
+class ChangeMetrics:
+    """The change feed."""
+
+    def __init__(self, families: Families) -> None:
+        self.watchers = families.gauge(
+            "kvcore_watchers", "Open requests for /changes. limits.watchers is the limit."
+        ).labels()
+        self.delay = families.histogram(
+            "kvcore_change_delay_seconds",
+            "Time from a commit in the store until the node has read it for the watchers that keep up. It includes any difference"
+            " between their clocks.",
+            _LAG_SECONDS,
+        ).labels()
+        self.records = families.gauge(
+            "kvcore_change_log_records",
+            "Records in the change log of the store, one for each batch of writes. Nodes count them once a minute.",
+        ).labels()
 
 
 # --- backends ---------------------------------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ from kvcore.model import Mutation
 from kvcore.node.administration import Administration
 from kvcore.node.batching import Batcher
 from kvcore.node.clock import HybridClock
+from kvcore.node.feed import Feed
 from kvcore.node.health import ping
 from kvcore.node.metrics import Metrics
 from kvcore.node.service import KeyValueService
@@ -116,7 +117,7 @@ class Instance:
 
 
 class Node(Instance):
-    """A running node."""
+    """A running node. It has no `feed` if its store does not have the ability CHANGES."""
 
     def __init__(
         self,
@@ -126,11 +127,13 @@ class Node(Instance):
         clock: HybridClock,
         service: KeyValueService,
         administration: Administration,
+        feed: Feed | None,
     ) -> None:
         super().__init__(resolved, clock.tag, parts)
         self.clock = clock
         self.service = service
         self.administration = administration
+        self.feed = feed
         self.metrics.clock_ahead.set_function(lambda: clock.ahead_ms() / 1000)
 
     def can_work(self, up: Collection[Kind]) -> bool:
@@ -178,11 +181,15 @@ async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock 
     if clock is None:
         is_shared = Ability.SHARED in plugins.choose("store", settings.store.backend).abilities
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
-    applied = _observers(plugins)
     async with AsyncExitStack() as stack:
         parts = await _open_parts(stack, resolved, plugins, clock.tag)
         tiers, metrics = parts.tiers, parts.metrics
         cache, queue, store = tiers["cache"], tiers.get("queue"), tiers["store"]
+        feed = Feed(settings, store, metrics) if Ability.CHANGES in store.backend.abilities else None
+        if feed is not None:
+            await stack.enter_async_context(_running(feed.poll, "change feed"))
+            await stack.enter_async_context(_running(feed.trim, "change log"))
+        applied = _observers(plugins, feed)
         service = KeyValueService(
             settings, clock=clock, cache=cache, queue=queue, store=store, metrics=metrics, applied=applied
         )
@@ -193,7 +200,7 @@ async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock 
         administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
         purge = partial(_purge, administration, settings.store.purge_interval_s)
         await stack.enter_async_context(_running(purge, "purge"))
-        yield Node(resolved, parts, clock=clock, service=service, administration=administration)
+        yield Node(resolved, parts, clock=clock, service=service, administration=administration, feed=feed)
 
 
 @asynccontextmanager
@@ -254,10 +261,12 @@ async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugin
     return Parts(tiers, metrics, authenticator, tracer)
 
 
-def _observers(plugins: Plugins) -> Callable[[Sequence[Mutation]], None]:
+def _observers(plugins: Plugins, feed: Feed | None = None) -> Callable[[Sequence[Mutation]], None]:
     functions: list[Callable[[Sequence[Mutation]], None]] = plugins.given("kvcore_applied")
 
     def applied(mutations: Sequence[Mutation]) -> None:
+        if feed is not None:
+            feed.wake()
         for function in functions:
             try:
                 function(mutations)

@@ -221,6 +221,13 @@ class Tier(Generic[B]):
 
         return guarded if self.tracer is None else self._in_span(self.tracer, operation, guarded)
 
+    def patient(
+        self, operation: str, deadline_s: float, call: Callable[[Item], Awaitable[Result]]
+    ) -> Callable[[Item], Awaitable[Result]]:
+        """Return `guarded` for an operation that may be slow. Missing the deadline does not open the circuit breaker."""
+        deadline_s = max(deadline_s, self.settings.deadline_s)
+        return self.guarded(operation, call, deadline_s=deadline_s, slow_is_failure=False)
+
     def _admit(self, *, insists: bool) -> None:
         try:
             self.breaker.admit()

@@ -31,6 +31,7 @@ a token for all keys."""
 _GRANT: Final = "kvcore.grant"
 _KEY: Final = "kvcore.key"
 _BEARER: Final = re.compile(rb"[Bb][Ee][Aa][Rr][Ee][Rr] +([A-Za-z0-9._~+/-]+=*)")
+_COOKIE: Final = re.compile(rb"(?:^|; ?)kvcore_token=([^;]*)")
 _MAX_TOKEN_CHARS: Final = 8192
 _MAX_HOST_BYTES: Final = 300
 _PORT: Final = re.compile(r":[0-9]*$")
@@ -152,6 +153,7 @@ def _rules(auth: AuthSettings) -> dict[str, Rule]:
         "/kv": "token",
         "/kv/": "token",
         "/keys": "token",
+        "/changes": "token",
         "/batch": "token",
         "/cache/stats": "token",
         "/admin": "admin",
@@ -170,5 +172,9 @@ def _is_address(name: str) -> bool:
 def _token_of(scope: HTTPScope) -> str:
     """Return the token of a request, or "" if there is none, or more than one."""
     fields = [value for name, value in scope["headers"] if name == b"authorization"]
+    if not fields and scope["path"] == "/changes":
+        # EventSource cannot send headers. This path only reads, and other sites cannot read its answers.
+        cookies = b"; ".join(value for name, value in scope["headers"] if name == b"cookie")
+        fields = [b"Bearer " + token for token in _COOKIE.findall(cookies)]
     found = _BEARER.fullmatch(fields[0]) if len(fields) == 1 and len(fields[0]) <= _MAX_TOKEN_CHARS else None
     return found[1].decode() if found else ""

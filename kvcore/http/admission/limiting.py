@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections import OrderedDict
-from collections.abc import Callable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from litestar.types import HTTPScope
@@ -71,6 +72,29 @@ class Limiter:
         self._by_address = _rate_limit(limits.address_rate_per_s, limits.address_burst)
         self._by_token = _rate_limit(limits.token_rate_per_s, limits.token_burst)
         self.limits_tokens = self._by_token is not None
+        self._limits = limits
+        self._watchers: Counter[str] = Counter()
+        metrics.changes.watchers.set_function(self._watchers.total)
+
+    @contextmanager
+    def watcher(self, grant: Grant) -> Iterator[None]:
+        """Count a watcher. Raise RateLimitedError if its token has too many, and OverloadedError if the node has."""
+        watchers, limits = self._watchers, self._limits
+        if grant is not UNRESTRICTED and watchers[grant.name] >= limits.token_watchers:
+            self._limited("token-watchers")
+            raise RateLimitedError(
+                f"this token has reached limits.token_watchers ({limits.token_watchers}): close a watcher"
+            )
+        if watchers.total() >= limits.watchers:
+            self._limited("watchers")
+            raise OverloadedError(f"this node has reached limits.watchers ({limits.watchers}): try again")
+        watchers[grant.name] += 1
+        try:
+            yield
+        finally:
+            watchers[grant.name] -= 1
+            if not watchers[grant.name]:
+                del watchers[grant.name]
 
     def may_refuse(self, served: int) -> bool:
         """Return False if `check_served` and `check_address` would let in any request."""

@@ -16,7 +16,7 @@ from uvicorn.server import ServerState
 from kvcore.errors import OverloadedError
 from kvcore.http.answers import Answer
 from kvcore.http.bulk import PlainRequest
-from kvcore.http.middleware import SEND_WHOLE
+from kvcore.http.middleware import SEND_WHOLE, WAITS
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.reading.headers import http_date
 from kvcore.http.reading.requests import RAW_PREFIX
@@ -347,6 +347,8 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         complete = [request for request in self._unanswered if not request.more_body]
         if self._is_ending or not complete:
             return False
+        if type(complete[0]) is not PlainRequest and WAITS in complete[0].scope:
+            return False  # a watcher has left: free its place now, not when a write fails
         complete[-1].keep_alive = False
         return True
 

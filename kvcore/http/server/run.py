@@ -158,11 +158,14 @@ class NodeServer(InstanceServer):
     def __init__(self, node: Node, plugins: Plugins) -> None:
         app = build_app(node, plugins)
         super().__init__(app, node, node.settings.http.shutdown_s)
+        self._feed = node.feed
         if node.tracer is None:  # spans need a context for each request
             self.connections.bulk = BulkPath(app, node.service, self.connections.tasks)
 
     async def drain(self, listeners: list[socket.socket]) -> None:
         """Serve on until load balancers have noticed, close the port, and give the last connections time for a request."""
+        if self._feed is not None:
+            self._feed.drain()
         if drain_s := self._instance.settings.http.drain_s:
             await self._pause(drain_s)
             for listener in listeners:

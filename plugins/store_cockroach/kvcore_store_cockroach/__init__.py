@@ -10,7 +10,9 @@ from kvcore_store_cockroach.settings import CockroachSettings
 
 __all__ = ("ABILITIES", "CockroachSettings", "kvcore_stores")
 
-ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.LISTING, Ability.IDEMPOTENCY, Ability.POOL})
+ABILITIES = frozenset(
+    {Ability.DURABLE, Ability.SHARED, Ability.LISTING, Ability.IDEMPOTENCY, Ability.CHANGES, Ability.POOL}
+)
 
 
 @hookimpl

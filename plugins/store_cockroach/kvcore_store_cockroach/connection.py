@@ -94,7 +94,7 @@ class Connection(AsyncConnection[TupleRow]):
 
     async def run(self, name: str, parameters: dict[str, Any] | None = None) -> Sequence[TupleRow]:
         """Run the statement `<name>.sql`, prepared, and return its rows."""
-        cursor = await self.execute(statement(name), parameters, prepare=True, binary=True)
+        cursor = await self.execute(statement(name, self.server.kind), parameters, prepare=True, binary=True)
         return await cursor.fetchall()
 
 
@@ -172,3 +172,7 @@ async def _prepare(connection: Connection, database: str) -> None:
         # https://www.cockroachlabs.com/docs/stable/session-variables
         await connection.execute("SET disallow_full_table_scans = on")
         await connection.execute("SET large_full_scan_rows = 0")
+        await connection.execute("SET application_name = 'kvcore (change log)'")  # see old_sessions.sql
+    else:
+        # After it has locked a lane, the trigger must see the newest record there.
+        await connection.execute("SET default_transaction_isolation = 'read committed'")

@@ -46,7 +46,7 @@ class RefusedError(Exception):
     """The database will never accept the data of a statement. Does not leave this plugin."""
 
 
-_GRANT: Final = "GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE kv, answered, kvcore_migrations to it"
+_GRANT: Final = "GRANT SELECT, INSERT, UPDATE, DELETE on all tables of kvcore to it"
 _MEANINGS: Final = (
     # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for 40001.
     # https://www.postgresql.org/docs/current/errcodes-appendix.html

@@ -1,6 +1,6 @@
 """The schema of the database: how it is created, updated and checked.
 
-A migration is one statement that may run twice. CockroachDB and PostgreSQL have no lock in common that would keep two runs apart, and
+A migration is one transaction that may run twice. CockroachDB and PostgreSQL have no lock in common that would keep two runs apart, and
 CockroachDB changes a schema in the background, outside of transactions.
 
 During an update, nodes of two versions share the schema. So a migration only adds; a later release removes what no version
@@ -24,19 +24,26 @@ from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
 from kvcore_store_cockroach.errors import explain
 from kvcore_store_cockroach.settings import CockroachSettings
 
-__all__ = ("check", "migrate", "migrations")
+__all__ = ("START_FEED", "check", "migrate", "migrations", "start_feed")
 
 _TEXT: Final[dict[str, LiteralString]] = {"CockroachDB": "STRING", "PostgreSQL": 'TEXT COLLATE "C"'}
 """Text that sorts by its bytes. It replaces `{text}` in a migration."""
 _ATTEMPTS: Final = 20
+_FEED: Final = "0005_feed_breaking"
+"""CockroachDB only. Once this name is recorded, versions that do not write the change log refuse to connect."""
+START_FEED: Final = "update all nodes and workers, then run `kvctl cockroach start-feed`"
 
 
 @cache
 def migrations(server: Server) -> dict[str, LiteralString]:
     """Return the migrations for a server by name, in their order."""
-    files = resources.files(sql).joinpath("migrations").iterdir()
-    names = sorted(file.name.removesuffix(".sql") for file in files if file.name.endswith(".sql"))
-    return {name: sql.statement(f"migrations/{name}").replace("{text}", _TEXT[server.kind]) for name in names}
+    scripts = {
+        file.name.removesuffix(".sql"): file.read_text(encoding="utf-8").replace("{text}", _TEXT[server.kind])
+        for folder in ("migrations", f"migrations/{server.kind.lower()}")
+        for file in resources.files(sql).joinpath(folder).iterdir()
+        if file.name.endswith(".sql")
+    }
+    return dict(sorted(scripts.items()))
 
 
 async def check(connection: Connection) -> None:
@@ -78,12 +85,34 @@ async def migrate(settings: CockroachSettings) -> Sequence[str]:
                 await _apply(connection, script)
                 if await connection.run("record", {"name": name}):  # no row: another run has recorded it
                     done.append(name)
+        if connection.server.kind == "CockroachDB" and "0002_kv" not in names:  # a new database has no older writers
+            await connection.run("record", {"name": _FEED})
         await check(connection)
     except psycopg.Error as error:
         raise UnavailableError(f"the migration failed: {explain(error)}") from error
     finally:
         await connection.close()
     return done
+
+
+async def start_feed(settings: CockroachSettings, *, force: bool = False) -> None:
+    """Declare that all writers log their changes, and lock out older versions. PostgreSQL does not need this.
+
+    Raises:
+        UnavailableError: No server works, the schema is not migrated, or an older version is connected and `force` is False.
+    """
+    async with await connect_to_any(settings, settings.hosts, check) as connection:
+        if connection.server.kind != "CockroachDB":
+            return
+        try:
+            if not force and (old := await connection.run("old_sessions")):
+                hosts = ", ".join(sorted({address.rpartition(":")[0] for (address,) in old}))
+                raise UnavailableError(
+                    f"older nodes or workers are connected from {hosts}: update them, or add --force if they use another database"
+                )
+            await connection.run("record", {"name": _FEED})
+        except psycopg.Error as error:
+            raise UnavailableError(f"cannot start the change feed: {explain(error)}") from error
 
 
 async def _apply(connection: Connection, script: LiteralString) -> None:

@@ -10,13 +10,26 @@ from typing import ClassVar, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import READ_BYTES, Ability, Limits, PoolStats, Purged, Scanned, StoreStats
+from kvcore.backends import (
+    READ_BYTES,
+    Ability,
+    Limits,
+    LogEnds,
+    PoolStats,
+    Purged,
+    Record,
+    RecordHead,
+    RecordId,
+    Scanned,
+    StoreStats,
+)
 from kvcore.model import Entry, Mutation, Outcome, Version
 from kvcore_store_cockroach import ABILITIES
 from kvcore_store_cockroach.connection import LEAST_LIMITS, Server
 from kvcore_store_cockroach.database import Database
+from kvcore_store_cockroach.schema import START_FEED
 from kvcore_store_cockroach.settings import CockroachSettings
-from kvcore_store_cockroach.sql import Texts
+from kvcore_store_cockroach.sql import Integers, Texts
 from kvcore_store_cockroach.walking import Purge, scan
 from kvcore_store_cockroach.writing import Writing
 
@@ -25,6 +38,8 @@ __all__ = ("CockroachStore", "open_cockroach")
 _STATEMENT_BYTES: Final = 4 * READ_BYTES
 """The maximum number of bytes of values that one statement returns for several keys."""
 _UNLIMITED: Final = 1 << 62
+_LANE: Final = 1 << 48
+"""The id of a row in `changes` is its lane times this, plus its number."""
 
 
 @asynccontextmanager
@@ -85,6 +100,27 @@ class CockroachStore:
 
     async def purge(self, before: Version, limit: int) -> Purged:
         return await self._purge.purge(before, limit)
+
+    async def log_ends(self) -> LogEnds:
+        rows = await self._database.run("log_ends")
+        epoch, _, is_complete = rows[0]
+        numbers = tuple(last_id % _LANE for _, last_id, _ in rows)
+        return LogEnds(epoch=epoch, numbers=numbers, incomplete="" if is_complete else START_FEED)
+
+    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+        return [RecordHead(*row) if row else None for row in await self._by_id("log_heads", ids)]
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+        return [dict(zip(*row, strict=True)) if row else None for row in await self._by_id("log_records", ids)]
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        await self._by_id("trim_log", ids)
+
+    async def _by_id(self, name: str, ids: Sequence[RecordId]) -> list[TupleRow | None]:
+        """Run a statement on rows of `changes`. Return the other columns for each id."""
+        packed = Integers(lane * _LANE + number for lane, number in ids)
+        rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": packed})} if ids else {}
+        return [rows.get(id_) for id_ in packed]
 
     async def stats(self) -> StoreStats:
         """Return the size on PostgreSQL. CockroachDB would have to ask all its nodes."""

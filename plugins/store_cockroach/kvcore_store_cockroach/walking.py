@@ -16,6 +16,7 @@ from psycopg.types.numeric import Int8
 from kvcore.backends import READ_BYTES, Listed, Purged, Scanned
 from kvcore.model import Version
 from kvcore_store_cockroach.database import Database
+from kvcore_store_cockroach.sql import any_lane
 
 __all__ = ("Purge", "scan")
 
@@ -96,7 +97,7 @@ class Purge:
             if is_last:
                 until = await self._database.run(f"last_{table}")
             if until:
-                step = {"after": after, "until": until[0][0], "limit": Int8(limit - removed)}
+                step = {"after": after, "until": until[0][0], "limit": Int8(limit - removed), "lane": any_lane()}
                 keys = [key for (key,) in await self._database.run(f"purge_{table}", step | bound)]
                 removed += len(keys)
                 if removed == limit:

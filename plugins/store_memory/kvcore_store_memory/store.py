@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import secrets
 import time
 from bisect import bisect_left, bisect_right
+from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from itertools import takewhile
@@ -11,7 +13,21 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from kvcore.backends import MAX_KEY_BYTES, Ability, Limits, Listed, Purged, Scanned, Store, StoreStats
+from kvcore.backends import (
+    MAX_KEY_BYTES,
+    Ability,
+    Limits,
+    Listed,
+    LogEnds,
+    Purged,
+    Record,
+    RecordHead,
+    RecordId,
+    Scanned,
+    Store,
+    StoreStats,
+    record_of,
+)
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge
 
 __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
@@ -19,6 +35,8 @@ __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
 LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=1 << 30)
 _MOST_LOOKED_AT: Final = 10_000
 """The most keys that one call of `scan` reads, since the event loop waits for it."""
+_LOG_BYTES: Final = 64 << 20
+"""About the most memory for the change log. Beyond it, the oldest records are dropped."""
 
 
 class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -28,7 +46,7 @@ class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 class MemoryStore:
     """The store: see `kvcore.backends.Store`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.LISTING, Ability.IDEMPOTENCY})
+    abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.LISTING, Ability.IDEMPOTENCY, Ability.CHANGES})
 
     def __init__(self, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self._now_ms = now_ms
@@ -40,6 +58,9 @@ class MemoryStore:
         self._sorted = True
         self._size_bytes = 0
         self._newest: Version = ZERO
+        self._log: OrderedDict[int, tuple[RecordHead, Record]] = OrderedDict()
+        self._log_end = self._log_bytes = 0
+        self._epoch = secrets.randbits(63)
 
     @property
     def limits(self) -> Limits:
@@ -54,7 +75,11 @@ class MemoryStore:
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
         now_ms = self._now_ms()
-        return [self._apply(mutation, now_ms) for mutation in mutations]
+        before = [self._entries.get(mutation.key) for mutation in mutations]
+        outcomes = [self._apply(mutation, now_ms) for mutation in mutations]
+        pairs = zip(mutations, before, strict=True)
+        self._append(record_of(one for one, held in pairs if self._entries.get(one.key) is not held))
+        return outcomes
 
     async def scan(self, prefix: str, after: str | None, limit: int) -> Scanned:
         listed: list[Listed] = []
@@ -70,6 +95,7 @@ class MemoryStore:
     async def purge(self, before: Version, limit: int) -> Purged:
         before_ms = _written_ms(before)
         ended = [key for key, entry in self._entries.items() if _ended_ms(entry) < before_ms][:limit]
+        self._append({key: self._entries[key].version for key in ended if self._entries[key].value is not None})
         for key in ended:
             self._size_bytes -= _size_bytes(key, self._entries.pop(key))
         if ended:
@@ -84,6 +110,28 @@ class MemoryStore:
 
     async def ping(self) -> str:
         return "this process"
+
+    async def log_ends(self) -> LogEnds:
+        return LogEnds(epoch=self._epoch, numbers=(self._log_end,))
+
+    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+        return [self._log[number][0] if number in self._log else None for _, number in ids]
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+        return [self._log[number][1] if number in self._log else None for _, number in ids]
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        self._log_bytes -= sum(_memory_bytes(*self._log.pop(number)) for _, number in ids if number in self._log)
+
+    def _append(self, record: Record) -> None:
+        if not record:
+            return
+        while self._log_bytes > _LOG_BYTES:
+            self._log_bytes -= _memory_bytes(*self._log.popitem(last=False)[1])
+        head = RecordHead(time.time_ns() // 1000, sum(map(len, record)))
+        self._log_end += 1
+        self._log[self._log_end] = head, record
+        self._log_bytes += _memory_bytes(head, record)
 
     def _apply(self, mutation: Mutation, now_ms: int) -> Outcome:
         if mutation.request_id in self._answers:
@@ -118,6 +166,10 @@ class MemoryStore:
         keys = self._keys
         start = bisect_left(keys, prefix) if after is None or after < prefix else bisect_right(keys, after)
         return takewhile(lambda key: key.startswith(prefix), map(keys.__getitem__, range(start, len(keys))))
+
+
+def _memory_bytes(head: RecordHead, record: Record) -> int:
+    return 400 + 100 * len(record) + head.size_bytes
 
 
 def _refusal(mutation: Mutation) -> str:

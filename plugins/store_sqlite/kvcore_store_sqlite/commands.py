@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Final
@@ -128,6 +128,9 @@ def _copy_checked(file: Path, new: Path) -> int:
             typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_PLAIN_COPY}", err=True)
         with _made(new):
             connection.execute("VACUUM INTO ?", (str(new),))
+            with closing(apsw.Connection(str(new))) as copy:
+                if copy.table_exists("main", "change_epoch"):  # watchers may have seen what the backup does not have
+                    copy.execute("UPDATE change_epoch SET epoch = random()")
     return keys
 
 

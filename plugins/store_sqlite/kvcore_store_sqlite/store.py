@@ -11,6 +11,7 @@ finishes, even if its caller is cancelled. Reads use another connection, and run
 from __future__ import annotations
 
 import time
+from array import array
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
@@ -20,9 +21,22 @@ from typing import ClassVar, Final
 import apsw
 import msgspec
 
-from kvcore.backends import MAX_KEY_BYTES, Ability, Limits, Listed, Purged, Scanned, StoreStats
+from kvcore.backends import (
+    MAX_KEY_BYTES,
+    Ability,
+    Limits,
+    Listed,
+    LogEnds,
+    Purged,
+    Record,
+    RecordHead,
+    RecordId,
+    Scanned,
+    StoreStats,
+    record_of,
+)
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge
-from kvcore_store_sqlite import rows
+from kvcore_store_sqlite import changelog, rows
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.keyrange import key_range
@@ -64,7 +78,9 @@ async def open_sqlite(settings: SqliteSettings) -> AsyncIterator[SqliteStore]:
 class SqliteStore:
     """The store: see `kvcore.backends.Store`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.DURABLE, Ability.LISTING, Ability.IDEMPOTENCY})
+    abilities: ClassVar[frozenset[Ability]] = frozenset(
+        {Ability.DURABLE, Ability.LISTING, Ability.IDEMPOTENCY, Ability.CHANGES}
+    )
 
     def __init__(self, database: Database, *, now_ms: Callable[[], int] = _now_ms) -> None:
         self._database = database
@@ -127,6 +143,22 @@ class SqliteStore:
         with translating(unavailable("not-applied")):
             return StoreStats(size_bytes=self._reader.pragma("page_count") * self._reader.pragma("page_size"))
 
+    async def log_ends(self) -> LogEnds:
+        """Return where the change log ends."""
+        with translating(unavailable("not-applied")):
+            epoch, number = self._reader.execute(statement("log_ends")).get
+        return LogEnds(epoch=epoch, numbers=(number,))
+
+    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+        """Return the times and sizes of records."""
+        with translating(unavailable("not-applied")):
+            return [changelog.head(self._reader, number) for _, number in ids]
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+        """Return records of the change log."""
+        with translating(unavailable("not-applied")):
+            return [changelog.record(self._reader, number) for _, number in ids]
+
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
@@ -143,6 +175,12 @@ class SqliteStore:
         await self._turn()
         removed = await self._thread.run(partial(self._purge, before, limit))
         return Purged(removed, more=removed > 0)
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        """Remove records from the change log."""
+        if ids:
+            await self._turn()
+            await self._thread.run(partial(self._trim_log, ids))
 
     async def ping(self) -> str:
         """Read, and write if there was no commit in the last second."""
@@ -169,6 +207,7 @@ class SqliteStore:
             answers = self._answers([mutation.request_id for mutation in mutations if mutation.request_id])
             allowed = [one for one in mutations if one.request_id not in answers and not _too_large(one)]
             written = rows.write(self._writer, allowed, now)
+            changelog.append(self._writer, record_of(one for one in allowed if one.key in written))
             held = rows.held(self._writer, [mutation.key for mutation in mutations if mutation.key not in written])
             outcomes = [
                 answers.get(mutation.request_id)
@@ -231,10 +270,20 @@ class SqliteStore:
         bindings = {"before": before[:12], "before_ms": _written_ms(before), "bytes": _PURGE_BYTES}
         removed = 0
         with translating(read_only("unknown")), self._transaction():
-            for text in (*(statement("purge", table) for table in rows.TABLES), statement("purge_answered")):
-                self._writer.execute(text, bindings | {"limit": limit - removed})
+            for table in rows.TABLES:
+                # One row for all keys: each row would have to wait for the interpreter's lock.
+                keys, expired = self._writer.execute(
+                    statement("ended", table), bindings | {"limit": limit - removed}
+                ).get
+                self._writer.execute(statement("purge", table), (keys,))
                 removed += self._writer.changes()
-        return removed
+                changelog.append(self._writer, msgspec.json.decode(expired))
+            self._writer.execute(statement("purge_answered"), bindings | {"limit": limit - removed})
+            return removed + self._writer.changes()
+
+    def _trim_log(self, ids: Sequence[RecordId]) -> None:
+        with translating(read_only("unknown")), self._transaction():
+            self._writer.execute(statement("trim_log"), (apsw.carray(array("q", (id_.number for id_ in ids))),))
 
     def _prove(self) -> None:
         with translating(read_only("not-applied")), self._transaction():

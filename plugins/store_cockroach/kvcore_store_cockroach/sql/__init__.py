@@ -1,11 +1,15 @@
 """The SQL statements, one file each, and the types of their array parameters.
 
-CockroachDB and PostgreSQL run the same statements. For a plain list, the driver chooses the type by the items: a list of small integers,
+CockroachDB and PostgreSQL run the same statements, except those in the folders with their names. PostgreSQL writes the change log
+with triggers. On CockroachDB, `cockroachdb/log.sql` replaces the marker `/* log */`, and reads the rows of `written`.
+
+For a plain list, the driver chooses the type by the items: a list of small integers,
 or of NULLs only, would not have the type of the column.
 """
 
 from __future__ import annotations
 
+import random
 from functools import cache
 from importlib import resources
 from typing import Final, LiteralString
@@ -13,14 +17,25 @@ from typing import Final, LiteralString
 import psycopg
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import Format
+from psycopg.types.numeric import Int8
 
-__all__ = ("ADAPTERS", "Blobs", "Integers", "Texts", "statement")
+__all__ = ("ADAPTERS", "Blobs", "Integers", "Texts", "any_lane", "statement")
+
+_LOG: Final = "/* log */"
 
 
 @cache
-def statement(name: str) -> LiteralString:
-    """Return the text of `<name>.sql`."""
-    return resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
+def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
+    """Return the text of `<name>.sql` for "CockroachDB" or "PostgreSQL"."""
+    folder = resources.files(__package__)
+    own = folder.joinpath(f"{kind.lower()}/{name}.sql")
+    text = (own if own.is_file() else folder.joinpath(f"{name}.sql")).read_text(encoding="utf-8")
+    return text.replace(_LOG, statement("log", kind)) if kind == "CockroachDB" and _LOG in text else text
+
+
+def any_lane() -> Int8:
+    """Return the parameter `lane` of a statement that changes keys."""
+    return Int8(random.randrange(16))  # noqa: S311 - no secret
 
 
 class Texts(list[str]):

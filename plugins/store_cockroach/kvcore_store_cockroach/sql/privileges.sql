@@ -9,6 +9,9 @@ FROM (
         ('answered', 'SELECT'),
         ('answered', 'INSERT'),
         ('answered', 'DELETE'),
+        ('changes', 'SELECT'),
+        ('changes', 'INSERT'),
+        ('changes', 'DELETE'),
         ('kvcore_migrations', 'SELECT'),
         ('kvcore_migrations', 'UPDATE')
 ) AS wanted (tab, privilege)

@@ -20,3 +20,12 @@ CREATE TABLE answered (
     at_ms INT8 NOT NULL, -- Unix time in the version of the mutation
     outcome TEXT NOT NULL -- JSON: verdict, version, whether the key existed
 );
+
+-- The change log: one row for each statement that changed keys.
+CREATE TABLE changes (
+    id INT8 PRIMARY KEY, -- lane * 2^48 + number
+    at_us INT8 NOT NULL, -- Unix time in microseconds
+    size_bytes INT8 NOT NULL, -- of the keys
+    keys TEXT[] NOT NULL,
+    deletions TEXT[] NOT NULL -- for each key, its version if it was deleted
+);

@@ -26,7 +26,7 @@ written AS (
         AND kv.value IS NOT NULL
         AND (kv.expires_at_ms IS NULL OR kv.expires_at_ms > %(now_ms)b::int8)
         AND NOT EXISTS (SELECT 1 FROM answered WHERE answered.request_id = mutation.request_id)
-    RETURNING kv.key
+    RETURNING kv.key, CASE WHEN kv.value IS NULL THEN kv.version END AS deletion, true AS is_change
 ),
 remembered AS (
     INSERT INTO answered (request_id, at_ms, outcome)
@@ -34,7 +34,7 @@ remembered AS (
     FROM mutation
     JOIN written ON written.key = mutation.key
     RETURNING request_id
-)
+) /* log */
 SELECT mutation.key
 FROM mutation
 JOIN remembered ON remembered.request_id = mutation.request_id;

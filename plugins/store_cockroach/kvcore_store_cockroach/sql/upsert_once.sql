@@ -25,7 +25,7 @@ written AS (
             expires_at_ms = excluded.expires_at_ms
         WHERE held.version < excluded.version
             AND (NOT %(create)b::bool OR held.value IS NULL OR held.expires_at_ms <= %(now_ms)b::int8)
-    RETURNING key
+    RETURNING key, CASE WHEN value IS NULL THEN version END AS deletion, true AS is_change
 ),
 remembered AS (
     INSERT INTO answered (request_id, at_ms, outcome)
@@ -33,7 +33,7 @@ remembered AS (
     FROM mutation
     JOIN written ON written.key = mutation.key
     RETURNING request_id
-)
+) /* log */
 SELECT mutation.key
 FROM mutation
 JOIN remembered ON remembered.request_id = mutation.request_id;

@@ -1,0 +1,3 @@
+SELECT id, keys, deletions
+FROM changes
+WHERE id = ANY (%(ids)b::int8[]);

@@ -1,0 +1,3 @@
+DELETE FROM changes
+WHERE id = ANY (%(ids)b::int8[])
+RETURNING id;

@@ -1,0 +1,34 @@
+"""The rows of the change log. There is one writer, so there is one lane."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import apsw
+import msgspec
+
+from kvcore.backends import Record, RecordHead
+from kvcore_store_sqlite.sql import statement
+
+__all__ = ("append", "head", "record")
+
+_RECORDS: Final = msgspec.json.Decoder(Record)
+
+
+def append(connection: apsw.Connection, changed: Record) -> None:
+    """Add a record in the open transaction, unless it is empty."""
+    if changed:
+        connection.execute(statement("log"), (time.time_ns() // 1000, msgspec.json.encode(changed)))
+
+
+def head(connection: apsw.Connection, number: int) -> RecordHead | None:
+    """Return the time and size of a record, if it exists."""
+    row = connection.execute(statement("log_head"), (number,)).get
+    return None if row is None else RecordHead(*row)
+
+
+def record(connection: apsw.Connection, number: int) -> Record | None:
+    """Return a record, if it exists."""
+    encoded = connection.execute(statement("log_record"), (number,)).get
+    return None if encoded is None else _RECORDS.decode(encoded)

@@ -1,0 +1,2 @@
+INSERT INTO changes (at, record)
+VALUES (?1, ?2);

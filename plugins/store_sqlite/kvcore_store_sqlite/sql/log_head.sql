@@ -1,0 +1,3 @@
+SELECT at, length(record)
+FROM changes
+WHERE number = ?1;

@@ -1,0 +1,3 @@
+SELECT record
+FROM changes
+WHERE number = ?1;

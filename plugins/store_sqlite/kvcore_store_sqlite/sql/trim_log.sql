@@ -1,0 +1,2 @@
+DELETE FROM changes
+WHERE number IN (SELECT value FROM carray(?1));
