@@ -22,7 +22,7 @@ _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0
 _SHARED: Final = re.compile(
     r"limits\.(max_key_bytes|max_value_bytes|batch_operations|batch_bytes)"
-    r"|cache\.(\w+_)?ttl_s|store\.tombstone_retention_s|clock\.max_ahead_s|auth\.mode"
+    r"|cache\.(\w+_)?ttl_s|store\.\w+_retention_s|clock\.max_ahead_s|auth\.mode"
 )
 """Settings that must be the same on all nodes, because otherwise the answer depends on which node is asked."""
 _DATA: Final = re.compile(
@@ -125,7 +125,7 @@ def _lag(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding(
             level="error",
             about="lag",
-            what="writes in the queue do not reach the store",
+            what="writes in the queue do not reach the store or the change feed",
             evidence=str(snapshot.lag_s),
             remedy="check that workers are running (kvctl worker), and that the queue and the store are up",
         )

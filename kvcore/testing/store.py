@@ -1,4 +1,4 @@
-"""The suite for stores: what all of them do. What only some can is in `store_listing` and `store_idempotency`."""
+"""The suite for stores: what all of them do. Each ability has its own module."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ import pytest
 from kvcore.backends import MAX_KEY_BYTES, Ability, Store, StoreStats
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, version_at
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, key_of_bytes, odd_keys, version
+from kvcore.testing.store_changes import ChangeLogTests
 from kvcore.testing.store_expiry import ExpiryTests
 from kvcore.testing.store_idempotency import IdempotencyTests
 from kvcore.testing.store_listing import ListingTests
@@ -33,7 +34,7 @@ WRITES: Final[dict[str, Entry]] = {
 }
 
 
-class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests):
+class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTests):
     """Tests for every store. It may contain other keys; the suite purges entries that ended before 2001."""
 
     # --- the guarded apply ---

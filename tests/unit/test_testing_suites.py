@@ -11,7 +11,20 @@ from typing import Any, ClassVar, TypeVar
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import Ability, Channel, Delivery, Factory, Install, PoolStats, Purged, Refresh, Reserve, Scanned
+from kvcore.backends import (
+    Ability,
+    Channel,
+    Delivery,
+    Factory,
+    Install,
+    PoolStats,
+    Purged,
+    Record,
+    RecordHead,
+    Refresh,
+    Reserve,
+    Scanned,
+)
 from kvcore.model import Entry, Mutation, Outcome, Verdict, Version, is_final
 from kvcore.slots import Reservation
 from kvcore_cache_memory import FACTORY as CACHE
@@ -417,6 +430,52 @@ class _ForgetsAllAnswers(MemoryStore):
     async def purge(self, before: Version, limit: int) -> Purged:
         self._answers.clear()
         return await super().purge(before, limit)
+
+
+# --- stores that lose changes -----------------------------------------------------------------------------------------
+
+
+@breaks("test_a_reader_misses_no_concurrent_write")
+class _NumbersRecordsWithASequence(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+        self._sequence: int = getattr(self, "_sequence", 0) + 1
+        number = self._sequence
+        for _ in mutations:
+            await asyncio.sleep(0)  # a large batch commits later
+        self._log[number] = RecordHead(0, 0), dict.fromkeys(mutation.key for mutation in mutations)
+        self._log_end = max(self._log)
+        return [self._apply(mutation, 0) for mutation in mutations]
+
+
+@breaks("test_logs_a_cancelled_write_that_was_applied")
+class _LogsAfterTheCommit(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+        new = [mutation.key for mutation in mutations if mutation.key not in self._entries]
+        outcomes = [self._apply(mutation, 0) for mutation in mutations]
+        await asyncio.sleep(0)
+        self._append(dict.fromkeys(new))
+        return outcomes
+
+
+@breaks("test_a_reader_misses_no_concurrent_write", "test_does_not_log_what_changes_nothing")
+class _LogsBeforeTheCommit(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+        self._append(dict.fromkeys(mutation.key for mutation in mutations))
+        await asyncio.sleep(0)
+        return [self._apply(mutation, 0) for mutation in mutations]
+
+
+@breaks("test_logs_every_kind_of_write", "test_logs_every_key_of_a_batch", "test_logs_the_purge_of_an_expired_key")
+class _LogsNoDeletions(MemoryStore):
+    def _append(self, record: Record) -> None:
+        super()._append({key: None for key in record if record[key] is None})
+
+
+@breaks("test_the_log_survives_reopening_or_gets_a_new_epoch")
+class _KeepsItsEpoch(MemoryStore):
+    def __init__(self) -> None:
+        super().__init__()
+        self._epoch = 0
 
 
 # --- backends without optional abilities --------------------------------------------------------------------------------

@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from typing import Final
+from collections.abc import AsyncIterator
+from typing import Final, Literal
 
 import psycopg
 
 from kvcore.backends import Diagnosis, Finding
-from kvcore_store_cockroach.connection import connect
+from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.errors import explain
-from kvcore_store_cockroach.schema import check
+from kvcore_store_cockroach.schema import START_FEED, check
 from kvcore_store_cockroach.settings import CockroachSettings
 
 __all__ = ("diagnose",)
@@ -41,7 +42,42 @@ async def diagnose(settings: CockroachSettings) -> Diagnosis:
     """Check each server: whether it accepts a connection, and whether the store can read and write there."""
     ahead_ms: dict[str, int] = {}
     findings = await asyncio.gather(*(_check_server(settings, host, ahead_ms) for host in settings.hosts))
+    working = [host for host, finding in zip(settings.hosts, findings, strict=True) if finding.level != "error"]
+    if working:
+        try:
+            async with await connect(settings, working[0]) as connection, asyncio.timeout(_CHECKS_S):
+                findings += [finding async for finding in _check_feed(connection)]
+        except (TimeoutError, psycopg.Error) as error:
+            evidence = str(explain(error)) if isinstance(error, psycopg.Error) else f"no answer within {_CHECKS_S:g} s"
+            remedy = "check the privileges of the user, and look for long transactions on the tables of kvcore"
+            findings.append(_about_feed("error", "the change log cannot be read", evidence, remedy))
     return Diagnosis(findings=findings, ahead_ms=ahead_ms)
+
+
+async def _check_feed(connection: Connection) -> AsyncIterator[Finding]:
+    """Yield what holds the change feed back."""
+    if connection.server.kind == "CockroachDB":
+        (*_, is_complete), *_ = await connection.run("log_ends")
+        if not is_complete:
+            yield _about_feed("warning", "has not started", "older versions may write without logging", START_FEED)
+        return
+    if await connection.run("triggers") != [(True,)]:
+        remedy = "run ALTER TABLE kv ENABLE TRIGGER USER, then TRUNCATE changes, so that watchers start again"
+        yield _about_feed("error", "writes are not logged", "a trigger on the table kv is disabled or missing", remedy)
+    for pid, user, application, age_s, locked in await connection.run("long_transactions"):
+        yield _about_feed(
+            "warning",
+            f"a transaction holds locks on {locked}, so writes and their events may wait"
+            if locked
+            else "a long transaction keeps the log from being vacuumed, but does not delay events",
+            f"process {pid} of user {user}, application {application!r}"
+            + (f", open for {age_s:.0f} s" if age_s else ""),
+            f"let it finish, or end it with SELECT pg_terminate_backend({pid})",
+        )
+
+
+def _about_feed(level: Literal["warning", "error"], what: str, evidence: str, remedy: str) -> Finding:
+    return Finding(level=level, about="change feed", what=what, evidence=evidence, remedy=remedy)
 
 
 async def _check_server(settings: CockroachSettings, host: str, ahead_ms: dict[str, int]) -> Finding:

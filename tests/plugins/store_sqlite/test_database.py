@@ -36,8 +36,12 @@ def test_the_migrations_produce_the_documented_schema(database: Database) -> Non
 
 def test_purges_and_listings_use_an_index(database: Database) -> None:
     """No statement that runs regularly reads a whole table or sorts."""
-    bindings = {"before": "", "before_ms": 0, "limit": 0, "bytes": 0, "start": "", "stop": "", "most": 0}
-    texts = [*(statement("purge", table) for table in TABLES), statement("purge_answered"), statement("scan")]
+    bindings = {"before": "", "before_ms": 0, "limit": 0, "bytes": 0, "start": "", "stop": "", "most": 0, "keys": "[]"}
+    texts = [
+        *(statement(name, table) for name in ("ended", "purge") for table in TABLES),
+        statement("purge_answered"),
+        statement("scan"),
+    ]
     with closing(database):
         for text in texts:
             plan = [detail for *_, detail in database.reader.execute(f"EXPLAIN QUERY PLAN {text}", bindings)]

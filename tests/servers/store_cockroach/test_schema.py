@@ -23,10 +23,11 @@ Execute = Callable[[str], Awaitable[None]]
 
 COLUMNS = """
 SELECT table_name, column_name, ordinal_position, data_type, is_nullable, column_default, collation_name
-FROM information_schema.columns WHERE table_schema = 'public' ORDER BY table_name, ordinal_position
+FROM information_schema.columns WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_name, ordinal_position
 """
 KEYS = """
-SELECT table_name, column_name FROM information_schema.key_column_usage WHERE table_schema = 'public' ORDER BY table_name
+SELECT table_name, column_name FROM information_schema.key_column_usage
+WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_name
 """
 
 
@@ -43,15 +44,20 @@ async def test_the_migrations_produce_the_documented_schema(
             return [row for query in (COLUMNS, KEYS) for row in await (await connection.execute(query)).fetchall()]
 
     text = {"cockroachdb": "STRING", "postgresql": 'TEXT COLLATE "C"'}[database.kind]
-    written = statement("schema").replace("{text}", text).split(";\n")[:3]
+    written = statement("schema").replace("{text}", text).split(";\n")[:4]
     assert await described(own) == await described(settings_of(database.create_database()), *written)
 
 
-def test_migrations_can_run_twice() -> None:
-    """Each is one statement, and the keys sort by their bytes on both kinds of server."""
+async def test_migrations_can_run_twice(own: CockroachSettings, execute: Execute) -> None:
+    """A run may have ended before it recorded its migration."""
+    await execute("DELETE FROM kvcore_migrations WHERE name > ''")
+    assert len(await migrate(own)) >= 5
+
+
+def test_keys_sort_by_their_bytes() -> None:
+    """This holds on both kinds of server."""
     for server, text in ((Server("PostgreSQL", (15,)), 'TEXT COLLATE "C"'), (Server("CockroachDB", (21, 2)), "STRING")):
         known = migrations(server)
-        assert all(script.count(";") == 1 and "IF NOT EXISTS" in script for script in known.values())
         assert f"key {text} PRIMARY KEY" in known["0002_kv"]
 
 

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from psycopg.types.numeric import Int8
 
+from deploy.servers import Database
 from kvcore_store_cockroach import CockroachSettings, sql
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.sql import Blobs, Integers, Texts
@@ -23,7 +24,7 @@ TYPES: dict[str, Any] = {
     "bytea[]": Blobs([b"a"]),
     "int8[]": Integers([1]),
 }
-OWN_TABLES = ("kv", "answered", "kvcore_migrations")
+OWN_TABLES = ("kv", "answered", "changes", "kvcore_migrations")
 STATEMENTS = sorted(
     file.name.removesuffix(".sql")
     for file in resources.files(sql).iterdir()
@@ -38,10 +39,10 @@ def parts(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
         yield from parts(part)
 
 
-@pytest.mark.parametrize("name", STATEMENTS)
-async def test_no_statement_reads_a_whole_table(migrated: CockroachSettings, name: str) -> None:
+@pytest.mark.parametrize("name", [*STATEMENTS, "log_ends"])
+async def test_no_statement_reads_a_whole_table(database: Database, migrated: CockroachSettings, name: str) -> None:
     """Each looks up keys in an index, however large the table is, and a listing needs no sorting. CockroachDB refuses any other."""
-    text = sql.statement(name)
+    text = sql.statement(name, "CockroachDB" if database.kind == "cockroachdb" else "PostgreSQL")
     parameters = {found[1]: TYPES[found[2]] for found in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
     async with await connect(migrated, migrated.hosts[0]) as connection:
         if connection.server.kind == "CockroachDB":

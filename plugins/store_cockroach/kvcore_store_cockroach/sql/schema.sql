@@ -1,4 +1,4 @@
--- The result of all migrations, as documentation. A test compares the two.
+-- The result of the migrations that both servers share, as documentation. A test compares the two.
 CREATE TABLE kvcore_migrations (
     name TEXT PRIMARY KEY,
     applied_at TIMESTAMPTZ NOT NULL DEFAULT now(),

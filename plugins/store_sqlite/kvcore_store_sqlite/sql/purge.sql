@@ -1,2 +1,2 @@
 DELETE FROM {table}
-WHERE key IN (SELECT value FROM json_each(?1));
+WHERE key IN (SELECT value FROM json_each(:keys));

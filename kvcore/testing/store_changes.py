@@ -1,0 +1,164 @@
+"""The part of the suite for stores that is about the change log, for those that declare the ability."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+import msgspec
+import pytest
+
+from kvcore.backends import Ability, ChangeLog, LogEnds, RecordId, Store, require
+from kvcore.errors import UnsupportedError
+from kvcore.model import PRESENT, ZERO, Entry, Mutation, Version, version_at
+from kvcore.testing.samples import odd_keys, version
+from kvcore.testing.store_model import PAST_MS
+from kvcore.testing.store_opening import StoreOpening, purge_all
+from kvcore.testing.waiting import cancel_midway, now_ms
+
+__all__ = ("ChangeLogTests",)
+
+
+class ChangeLogTests(StoreOpening):
+    """The log has every change, from the moment of its commit, and no gaps."""
+
+    async def test_logs_every_kind_of_write(self, store: Store, prefix: str) -> None:
+        """Puts and deletes are logged, with any condition or request id. A delete has its version."""
+        if (reader := await self.reader(store)) is None:
+            return
+        steps = [(ZERO, b"a"), (PRESENT, b""), (version(2), None), (ZERO, b"b"), (None, None), (None, b"c")]
+        for id_bytes in (0, 32) if Ability.IDEMPOTENCY in store.abilities else (0,):
+            key = f"{prefix}{id_bytes}"
+            for number, (expected, value) in enumerate(steps, start=1):
+                request_id = secrets.token_bytes(id_bytes if expected else 0)
+                await store.apply([Mutation(key, Entry(version(number), value), expected, request_id)])
+                assert await reader.new() == {key: version(number) if value is None else None}
+
+    async def test_logs_every_key_of_a_batch(self, store: Store, prefix: str) -> None:
+        """A batch can have new and existing keys of every kind, and both puts and deletes."""
+        keys = [*odd_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(900))]
+        await self.keep(store, dict.fromkeys(keys[::3], Entry(version(1), b"old")))
+        if (reader := await self.reader(store)) is None:
+            return
+        await self.keep(store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)})
+        assert await reader.new() == {key: None if n % 2 else version(n + 2) for n, key in enumerate(keys)}
+
+    async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
+        """A repeated write, an older one and a failed condition are not changes."""
+        await self.keep(store, {prefix: Entry(version(5), b"five")})
+        if (reader := await self.reader(store)) is None:
+            return
+        for number, expected in ((5, None), (4, None), (6, ZERO)):
+            await store.apply([Mutation(prefix, Entry(version(number), b"five"), expected)])
+        assert await reader.new() == {}
+
+    async def test_logs_the_purge_of_an_expired_key(self, store: Store, prefix: str) -> None:
+        """The key is logged as deleted. A tombstone was logged when it was written, and is not logged again."""
+        await purge_all(store, version_at(PAST_MS))
+        expired = dict.fromkeys(odd_keys(prefix, 255)[:40], Entry(version(1), b"x", expires_at_ms=PAST_MS - 1))
+        await self.keep(store, expired | {f"{prefix}deleted": Entry(version(2))})
+        if (reader := await self.reader(store)) is None:
+            return
+        await purge_all(store, version_at(PAST_MS))
+        assert await reader.new() == dict.fromkeys(expired, version(1))
+
+    async def test_a_reader_misses_no_concurrent_write(self, settings: msgspec.Struct, prefix: str) -> None:
+        """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
+        async with self.opened_twice(settings) as (store, second):
+            if (reader := await self.reader(store)) is None:
+                return
+            stores = [store, second if Ability.SHARED in store.abilities else store]
+            written: set[str] = set()
+            seen: set[str] = set()
+
+            async def write(number: int, size: int) -> None:
+                for turn in range(8 if size > 1 else 40):
+                    keys = [f"{prefix}{number}/{turn}/{n}" for n in range(size)]
+                    await self.keep(stores[number % 2], dict.fromkeys(keys, Entry(version(1), b"x")))
+                    written.update(keys)
+                    await asyncio.sleep(0)  # let the reader run
+
+            async with asyncio.TaskGroup() as tasks:
+                writers = [tasks.create_task(write(*one)) for one in enumerate((200, 1, 1, 50, 1, 1))]
+                while not all(writer.done() for writer in writers):
+                    keys = list(await reader.new())
+                    assert None not in await store.versions(keys)
+                    seen.update(keys)
+                    await asyncio.sleep(0)  # let the writers run
+            assert seen.union(await reader.new()) == written
+
+    async def test_logs_a_cancelled_write_that_was_applied(self, store: Store, prefix: str) -> None:
+        """The entry and its record are written in one transaction."""
+        if (reader := await self.reader(store)) is None:
+            return
+        keys = [f"{prefix}{n}" for n in range(30)]
+        mutations = [Mutation(key, Entry(version(1), b"x")) for key in keys]
+        await cancel_midway(store.apply([mutation]) for mutation in mutations)
+        await store.apply(mutations)  # writes only the missing ones
+        assert set(await reader.new()) == set(keys)
+
+    async def test_trims_only_the_given_records(self, store: Store, prefix: str) -> None:
+        """Trimming can be repeated, and changes neither the ends nor other records."""
+        if (reader := await self.reader(store)) is None:
+            return
+        log = reader.log
+        for number in range(len(reader.ends.numbers) + 1):
+            await self.keep(store, {prefix: Entry(version(number + 1), b"x")})
+        await reader.new()
+        end, lane = max((end, lane) for lane, end in enumerate(reader.ends.numbers))
+        *old, last = [RecordId(lane, number) for number in range(1, end + 1)]
+        (head,) = await log.log_heads([last])
+        assert head is not None
+        assert PAST_MS < head.at_us / 1000 < now_ms() + 60_000
+        for _ in range(2):
+            await log.trim_log(old)
+        assert list(await log.log_heads([old[-1], last])) == [None, head]
+        assert [record is None for record in await log.log_records([old[-1], last])] == [True, False]
+        assert [*await log.log_heads([]), *await log.log_records([])] == []
+        await self.keep(store, {f"{prefix}later": Entry(version(1), b"x")})
+        assert await reader.new() == {f"{prefix}later": None}
+
+    async def test_the_log_survives_reopening_or_gets_a_new_epoch(self, settings: msgspec.Struct, prefix: str) -> None:
+        """A store that keeps its entries keeps its log. If it loses them, old cursors must expire."""
+        async with self.factory.open(settings) as store:
+            if (reader := await self.reader(store)) is None:
+                return
+            await self.keep(store, {prefix: Entry(version(1), b"x")})
+        async with self.factory.open(settings) as store:
+            reader.log = require(store, Ability.CHANGES)
+            if list(await store.versions([prefix])) == [None]:
+                assert (await reader.log.log_ends()).epoch != reader.ends.epoch
+            else:
+                assert await reader.new() == {prefix: None}
+
+    async def reader(self, store: Store) -> _Reader | None:
+        """Return a reader at the end of the log, or None if the store does not have the ability."""
+        if Ability.CHANGES not in self.factory.abilities:
+            with pytest.raises(UnsupportedError):
+                require(store, Ability.CHANGES)
+            return None
+        log: ChangeLog = require(store, Ability.CHANGES)
+        ends = await log.log_ends()
+        assert not ends.incomplete
+        assert 1 <= len(ends.numbers) <= 64
+        return _Reader(log, ends)
+
+
+class _Reader(msgspec.Struct):
+    log: ChangeLog
+    ends: LogEnds
+
+    async def new(self) -> dict[str, Version | None]:
+        """Return the keys of all records since the last call."""
+        before, self.ends = self.ends, await self.log.log_ends()
+        assert self.ends.epoch == before.epoch
+        ids: list[RecordId] = []
+        for lane, (read, end) in enumerate(zip(before.numbers, self.ends.numbers, strict=True)):
+            assert end >= read
+            ids += [RecordId(lane, number + 1) for number in range(read, end)]
+        keys: dict[str, Version | None] = {}
+        for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
+            assert record, f"{id_} is missing or empty, although its lane ends at {self.ends.numbers[id_.lane]}"
+            keys |= record
+        assert None not in await self.log.log_heads(ids)
+        return keys

@@ -1,0 +1,116 @@
+"""`/changes` on real nodes: event streams, tokens, restarts and restores."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from deploy.servers.nodes import running_node
+from deploy.servers.process import wait_until
+from kvcore.auth.tokens import new_token
+from tests.api.calls import JSON, client_of, metric
+from tests.api.test_auth import entry
+
+STREAM = {"Accept": "text/event-stream"}
+
+
+@contextmanager
+def stream(client: httpx.Client, headers: dict[str, str] | None = None, **query: Any) -> Iterator[Iterator[Any]]:
+    """Yield the events of a stream: the members of their data, with `event` and `id`."""
+
+    def events(lines: Iterator[str]) -> Iterator[Any]:
+        while fields := dict(line.split(": ", 1) for line in iter(lambda: next(lines, ""), "")):
+            yield {"event": "message"} | fields | json.loads(fields["data"])
+
+    with client.stream("GET", "/changes", params=query, headers=STREAM | (headers or {})) as answer:
+        yield events(answer.raise_for_status().iter_lines())
+
+
+def test_a_stream_has_the_changes_of_its_prefix_and_resumes(client: httpx.Client, key: str) -> None:
+    """An entry looks like one of `/keys`. `Last-Event-ID` overrides `after`."""
+    with stream(client, prefix=key, values=True) as events:
+        assert next(events)["event"] == "heartbeat"
+        client.put(f"/kv/other/{key}?ack=stored", content="1")
+        client.put(f"/kv/{key}?ttl=600", content='{\r\n\r\n"a": "b\\n"\n}', headers=JSON)
+        change = next(one for one in events if one["event"] != "heartbeat")
+    (listed,) = client.get("/keys", params={"prefix": key, "values": True}).json()["data"]
+    assert listed.items() <= change.items()
+    version = client.delete(f"/kv/{key}?ack=stored").json()["data"]["version"]
+    with stream(client, {"Last-Event-ID": change["id"]}, prefix=key, after="now") as events:
+        assert next(events).items() >= {"key": key, "version": version, "deleted": True}.items()
+    assert client.head("/changes", headers=STREAM).status_code == 200
+
+
+def test_a_token_limits_its_watchers(tmp_path: Path) -> None:
+    """It limits their prefix and their number, and they end when it is revoked. Its cookie works nowhere else."""
+    file, reader, writer = tmp_path / "tokens.toml", new_token(), new_token()
+    kept = entry("writer", writer, ["write"], [""])
+    file.write_text(kept + entry("reader", reader, ["read"], ["a/"]))
+    cookie, writing = {"Cookie": f"theme=dark; kvcore_token={reader}"}, {"Authorization": f"Bearer {writer}"}
+    settings = {"profile": "memory", "auth.file": str(file), "limits.token_watchers": "1"}
+    with running_node(settings) as node, client_of(node) as client:
+        assert client.get("/changes?prefix=a/").status_code == 401
+        assert client.get("/changes?prefix=a/", headers=writing).status_code == 403
+        assert client.get("/keys?prefix=a/", headers=cookie).status_code == 401
+        for target in ("/changes", "/changes?prefix=a&after=beginning"):
+            assert client.get(target, headers=cookie).status_code == 403
+            assert client.get(target, headers=cookie | STREAM).status_code == 403
+        with stream(client, cookie, prefix="a/"):
+            assert client.get("/changes?prefix=a/", headers=cookie).status_code == 429
+        wait_until(lambda: metric(client, "kvcore_watchers") == 0, within_s=5, what="the place is free")
+        with stream(client, cookie, prefix="a/") as events:
+            file.write_text(kept)
+            while (event := next(events))["event"] != "problem":
+                client.put("/kv/a/1", content="1", headers=writing)
+            assert event["status"] == 401
+
+
+def test_watchers_leave_a_stopping_node_and_resume_after_a_restart(tmp_path: Path) -> None:
+    """Streams and long polls end when the node begins to drain."""
+    settings = {"store.sqlite.path": str(tmp_path / "kvcore.db"), "http.drain_s": "60"}
+    with (
+        running_node(settings) as node,
+        client_of(node) as client,
+        ThreadPoolExecutor() as threads,
+        stream(client) as events,
+    ):
+        polling = threads.submit(client.get, "/changes?wait=60")
+        wait_until(lambda: metric(client, "kvcore_watchers") == 2, within_s=10, what="both wait")
+        node.signal(signal.SIGTERM)
+        *_, heartbeat, last = events
+        assert last["type"] == client.get("/changes").json()["type"] == "/problems/draining"
+        assert polling.result(10).json() == {"data": [], "cursor": heartbeat["id"], "more": False}
+        client.put("/kv/late", content="1").raise_for_status()
+    with running_node(settings) as node, client_of(node) as client, stream(client, after=heartbeat["id"]) as events:
+        assert next(events)["key"] == "late"
+
+
+@pytest.mark.slow
+def test_cursors_expire_after_a_restore_and_after_the_retention(tmp_path: Path) -> None:
+    """Streams get 410 too."""
+    path = str(tmp_path / "kvcore.db")
+    with running_node({"store.sqlite.path": path}) as node, client_of(node) as client:
+        client.put("/kv/a", content="1")
+        cursor = client.get("/changes").json()["cursor"]
+    for command in ("backup", "restore"):
+        subprocess.run(
+            [sys.executable, "-m", "kvcore.cli", "sqlite", command, f"{path}.copy", "--path", path], check=True
+        )
+    with (
+        running_node({"store.sqlite.path": path, "store.change_retention_s": "0.2"}) as node,
+        client_of(node) as client,
+    ):
+        assert client.get("/changes", headers=STREAM | {"Last-Event-ID": cursor}).status_code == 410
+        cursor = client.get("/changes").json()["cursor"]
+        client.put("/kv/a", content="2")
+        wait_until(lambda: client.get(f"/changes?after={cursor}").status_code == 410, within_s=10, what="it expires")
