@@ -20,6 +20,7 @@ from kvcore.client._clients import AsyncClient, Client
 from kvcore.client._retrying import Retries
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
+from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.health import CacheStats, Health, NodeCacheStats
 from kvcore.wire.health import ComponentHealth as Tier
 from kvcore.wire.keys import KeyPage as Page
@@ -34,6 +35,8 @@ __all__ = (
     "Backend",
     "BrokenPlugin",
     "CacheStats",
+    "Change",
+    "ChangePage",
     "Channel",
     "Client",
     "DeadLetter",

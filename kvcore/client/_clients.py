@@ -7,7 +7,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from copy import copy
 from types import TracebackType
-from typing import Any, ClassVar, Generic, Self, TypeVar
+from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 import httpx
 
@@ -16,15 +16,19 @@ from kvcore.client._answers import Memory
 from kvcore.client._connecting import Endpoint
 from kvcore.client._operations import Operations
 from kvcore.client._retrying import Attempt, Retries, Retrying, Steps, awaitable, blocking
+from kvcore.client._watching import OnRetry, Watch
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import KvcoreError
 from kvcore.secret import Secret
+from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
 
 __all__ = ("AsyncClient", "Client")
 
 T = TypeVar("T")
 Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
+
+WAIT_S: Final = 20
 
 
 class _Connected(Generic[Http]):
@@ -43,7 +47,8 @@ class _Connected(Generic[Http]):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._endpoint = Endpoint(url, token)
-        self._retrying = Retrying(retries or Retries(), clock)
+        self._retries = retries or Retries()
+        self._retrying = Retrying(self._retries, clock)
         self._operations = Operations(self._retrying, Memory(0))
         self._http: Http = http or self._make_http(**self._endpoint.connecting())
         self._owns_http = http is None
@@ -72,7 +77,7 @@ class Client(_Connected[httpx.Client]):
     `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables. It raises `SettingsError` if one of them is invalid.
     `sleep` and `clock` (in seconds) are for tests.
 
-    Every method repeats requests as `retries` says. After that, it raises one of these errors:
+    Every method except a watch repeats requests as `retries` says. After that, it raises one of these errors:
 
     * `UnavailableError`: the node did not answer, or cannot do this now. If `outcome` is "not-applied", nothing was changed.
       If it is "unknown", the write may have happened, or may still happen. You can safely call the method again, except for
@@ -93,6 +98,7 @@ class Client(_Connected[httpx.Client]):
     batch = blocking(Operations.batch)
     page = blocking(Operations.page)
     delete_prefix = blocking(Operations.delete_prefix)
+    changes = blocking(Operations.changes)
     health = blocking(Operations.health)
     is_ready = blocking(Operations.is_ready)
     metrics = blocking(Operations.metrics)
@@ -110,6 +116,45 @@ class Client(_Connected[httpx.Client]):
             cursor = page.cursor
             if cursor is None:
                 return
+
+    def watch(
+        self,
+        prefix: str = "",
+        *,
+        after: str = NOW,
+        values: bool = False,
+        wait_s: int = WAIT_S,
+        on_retry: OnRetry | None = None,
+    ) -> Iterator[Change]:
+        """Yield the changes of the keys that begin with a prefix, without end. Reconnect and resume when necessary.
+
+        `after`: a cursor, "now" (when the loop first reaches a node), or "beginning" to get all existing keys first.
+        `wait_s`: how long one request waits for a change, from 1 to 60.
+        `on_retry`: a plain function that gets each `UnavailableError`. It can raise an error to end the watch.
+
+        Raises:
+            CursorExpiredError: the feed cannot continue without a gap. Start again from "beginning".
+            AccessError, RequestError: the node refuses the request.
+        """
+        for page in self.watch_pages(prefix, after=after, values=values, wait_s=wait_s, on_retry=on_retry):
+            yield from page.changes
+
+    def watch_pages(
+        self,
+        prefix: str = "",
+        *,
+        after: str = NOW,
+        values: bool = False,
+        wait_s: int = WAIT_S,
+        on_retry: OnRetry | None = None,
+    ) -> Iterator[ChangePage]:
+        """Do the same as `watch`, but yield whole pages, including empty ones. The first page comes without waiting.
+
+        Save the `cursor` of a page after you have handled its `changes`. You have caught up when `more` is False.
+        """
+        watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
+        while True:
+            yield self._drive(watch.next_page())
 
     @property
     def admin(self) -> Admin:
@@ -162,6 +207,7 @@ class AsyncClient(_Connected[httpx.AsyncClient]):
     batch = awaitable(Operations.batch)
     page = awaitable(Operations.page)
     delete_prefix = awaitable(Operations.delete_prefix)
+    changes = awaitable(Operations.changes)
     health = awaitable(Operations.health)
     is_ready = awaitable(Operations.is_ready)
     metrics = awaitable(Operations.metrics)
@@ -177,6 +223,34 @@ class AsyncClient(_Connected[httpx.AsyncClient]):
             cursor = page.cursor
             if cursor is None:
                 return
+
+    async def watch(
+        self,
+        prefix: str = "",
+        *,
+        after: str = NOW,
+        values: bool = False,
+        wait_s: int = WAIT_S,
+        on_retry: OnRetry | None = None,
+    ) -> AsyncIterator[Change]:
+        """Yield the changes of the keys that begin with a prefix, without end. See `Client.watch`."""
+        async for page in self.watch_pages(prefix, after=after, values=values, wait_s=wait_s, on_retry=on_retry):
+            for change in page.changes:
+                yield change
+
+    async def watch_pages(
+        self,
+        prefix: str = "",
+        *,
+        after: str = NOW,
+        values: bool = False,
+        wait_s: int = WAIT_S,
+        on_retry: OnRetry | None = None,
+    ) -> AsyncIterator[ChangePage]:
+        """Yield pages of changes, without end. See `Client.watch_pages`."""
+        watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
+        while True:
+            yield await self._drive(watch.next_page())
 
     @property
     def admin(self) -> AsyncAdmin:

@@ -23,8 +23,10 @@ from kvcore.client._answers import (
 from kvcore.client._arguments import body_of, check_type, headers_of, path_of, query_of
 from kvcore.client._batches import Batches, Operation, Result, Written
 from kvcore.client._retrying import Attempt, Call, Retrying, Steps
+from kvcore.client._watching import changes_call
 from kvcore.errors import ConditionFailedError, RequestError, UnavailableError
 from kvcore.model import JSON, Ack
+from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.health import CacheStats, Health, Ready
 from kvcore.wire.keys import DeletedPage, KeyPage, ListedKey
 from kvcore.wire.kv import Value, WrittenAnswer
@@ -228,6 +230,20 @@ class Operations:
             cursor = page.cursor
             if cursor is None:
                 return deleted
+
+    def changes(
+        self, prefix: str = "", *, after: str = NOW, values: bool = False, wait_s: int = 0, limit: int = MAX_CHANGES
+    ) -> Steps[ChangePage]:
+        """Return one page of the changes of the keys that begin with a prefix.
+
+        `after`: the `cursor` of a page or a change, "now", or "beginning" to get all existing keys first.
+        `wait_s`: wait up to this long (at most 60) for a change. This time is added to the limits of `Retries`.
+
+        Raises:
+            CursorExpiredError: the feed cannot continue without a gap. Start again from "beginning".
+        """
+        call = changes_call(prefix, after, values=values, wait_s=wait_s, limit=limit)
+        return self._retrying.result(call, self._retrying.begin(call, extra_s=call.wait_s))
 
     # --- the node -----------------------------------------------------------------------------------------------------
 

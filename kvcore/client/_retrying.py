@@ -12,7 +12,7 @@ import msgspec
 
 from kvcore.errors import SettingsError, UnavailableError, VersionNotReachedError
 
-__all__ = ("Attempt", "Attempts", "Call", "Retries", "Retrying", "Steps", "awaitable", "blocking")
+__all__ = ("Attempt", "Attempts", "Call", "Retries", "Retrying", "Steps", "awaitable", "backoff_s", "blocking")
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -72,12 +72,12 @@ Steps = Generator[Attempt | float, Any, T]
 class Attempts:
     """The attempts of one call."""
 
-    def __init__(self, call: Call[object], retries: Retries, clock: Callable[[], float]) -> None:
+    def __init__(self, call: Call[object], retries: Retries, clock: Callable[[], float], extra_s: float) -> None:
         self._call = call
         self._retries = retries
         self._clock = clock
         self._start_s = clock()
-        self._deadline_s = self._start_s + retries.deadline_s
+        self._deadline_s = self._start_s + retries.deadline_s + extra_s
         self._failed = 0
         self._unknown = False
 
@@ -100,7 +100,7 @@ class Attempts:
         self._unknown = self._unknown or (self._call.writes and error.outcome == "unknown")
         error.outcome = "unknown" if self._unknown else "not-applied"
         self._failed += 1
-        pause_s = self._pause_s(error.retry_after_s)
+        pause_s = backoff_s(self._retries, self._failed, error.retry_after_s)
         if (
             self._failed >= self._retries.tries
             or self._call.once
@@ -111,10 +111,12 @@ class Attempts:
             raise error
         return pause_s
 
-    def _pause_s(self, retry_after_s: float) -> float:
-        backoff_s = self._retries.first_pause_s * 2.0 ** min(self._failed - 1, 60)  # avoids an overflow
-        jittered_s = backoff_s * random.uniform(0.5, 1)  # noqa: S311 - not a secret
-        return min(retry_after_s + jittered_s, self._retries.longest_pause_s)
+
+def backoff_s(retries: Retries, failed: int, retry_after_s: float) -> float:
+    """Return how long to pause after a number of failed attempts."""
+    doubled_s = retries.first_pause_s * 2.0 ** min(failed - 1, 60)  # avoids an overflow
+    jittered_s = doubled_s * random.uniform(0.5, 1)  # noqa: S311 - not a secret
+    return min(retry_after_s + jittered_s, retries.longest_pause_s)
 
 
 class Retrying:
@@ -124,9 +126,9 @@ class Retrying:
         self._retries = retries
         self._clock = clock
 
-    def begin(self, call: Call[object]) -> Attempts:
-        """Start to count the attempts of a call and their time."""
-        return Attempts(call, self._retries, self._clock)
+    def begin(self, call: Call[object], *, extra_s: float = 0.0) -> Attempts:
+        """Start to count the attempts of a call and their time. `extra_s` extends the deadline."""
+        return Attempts(call, self._retries, self._clock, extra_s)
 
     def result(self, call: Call[T], attempts: Attempts | None = None) -> Steps[T]:
         """Return the result of a call. It can share the attempts of an earlier call.

@@ -46,6 +46,14 @@ def data(content: object, **members: object) -> httpx.Response:
     return httpx.Response(200, json={"data": content, **members})
 
 
+def changed(cursor: str, *keys: str, more: bool = False) -> httpx.Response:
+    """Return a page of the change feed in which keys were deleted."""
+    members = {"version": VERSION, "deleted": True, "size": None, "media_type": None, "expires_at": None}
+    return data(
+        [{"key": key, **members, "cursor": f"{cursor}.{at}"} for at, key in enumerate(keys)], cursor=cursor, more=more
+    )
+
+
 def done(key: str = "k", version: str = VERSION) -> dict[str, Any]:
     """Return the result of a write in a batch."""
     return {"status": 200, "key": key, "version": version, "detail": "stored"}
