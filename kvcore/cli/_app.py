@@ -12,7 +12,7 @@ from typer.core import TyperGroup
 from typer.main import get_group
 
 from kvcore import __version__
-from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _node, _token, _top, _transfer
+from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _node, _token, _top, _transfer, _watch
 from kvcore.cli._arguments import FreeText
 from kvcore.cli._output import AsJson, ExitCode, note, show
 from kvcore.environment import own_variables
@@ -101,6 +101,7 @@ app.command(cls=FreeText)(_keys.get)
 app.command(cls=FreeText)(_keys.put)
 app.command(cls=FreeText)(_keys.delete)
 app.command("list", cls=FreeText)(_keys.list_keys)
+app.command(cls=FreeText)(_watch.watch)
 app.command()(_batch.batch)
 app.command()(_transfer.export)
 app.command("import")(_transfer.import_keys)

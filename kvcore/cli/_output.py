@@ -24,6 +24,7 @@ __all__ = (
     "ExitCode",
     "ValueFile",
     "in_line",
+    "json_line",
     "note",
     "progress",
     "save",
@@ -76,13 +77,18 @@ def show(result: Any, text: str, *, as_json: bool) -> None:
     On a terminal, control characters are escaped. In JSON they always are.
     """
     if as_json:
-        import msgspec
-
-        document = msgspec.json.format(msgspec.json.encode(result), indent=-1).decode()
-        text = _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", document)
+        text = json_line(result)
     elif _on_a_terminal():
         text = visible(text)
     write(f"{text}\n".encode(errors="backslashreplace"))
+
+
+def json_line(result: Any) -> str:
+    """Return a result as one line of JSON, with control characters escaped."""
+    import msgspec
+
+    document = msgspec.json.format(msgspec.json.encode(result), indent=-1).decode()
+    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", document)
 
 
 def note(message: str) -> None:

@@ -1,0 +1,188 @@
+"""The command `kvctl watch`."""
+
+from __future__ import annotations
+
+import os
+import select
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from kvcore.cli._connection import TokenFile, Url, connected
+from kvcore.cli._output import json_line, note, show
+from kvcore.environment import LOCAL_URL, text_of
+from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
+
+if TYPE_CHECKING:
+    from kvcore.client import Change, ChangePage, Client
+
+__all__ = ("watch",)
+
+
+def watch(
+    prefix: Annotated[
+        str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
+    ] = "",
+    values: Annotated[bool, typer.Option("--values", help="Include the values.")] = False,
+    after: Annotated[
+        str, typer.Option("--after", metavar="CURSOR", help='A cursor, or "beginning" to get all existing keys first.')
+    ] = "now",
+    cursor_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE", help="Save the cursor here. A saved cursor overrides --after. Use one file per prefix."
+        ),
+    ] = None,
+    command: Annotated[
+        str | None,
+        typer.Option(
+            "--exec", metavar="COMMAND", help="Run this shell command for each change instead of printing it."
+        ),
+    ] = None,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+) -> None:
+    """Print changes as they happen, one JSON document per line.
+
+    If the connection is lost, kvctl reconnects and resumes. It runs until Ctrl-C, SIGTERM or a closed pipe.
+
+    COMMAND gets the document on stdin, and the variables KV_KEY, KV_VERSION and KV_DELETED (true or false). Quote them, as in
+    --exec 'logger "changed: $KV_KEY"'. If COMMAND fails, kvctl exits with 1, and the cursor stays before that change. On SIGTERM, a running
+    COMMAND finishes first.
+
+    A printed change counts as handled, even if the reader of a pipe crashes. To handle each change at least once, use
+    --exec with --cursor-file.
+
+    \b
+    kvctl watch config/ --values
+    kvctl watch user/ --after beginning | jq .key
+    kvctl watch config/ --cursor-file config.cursor --exec ./reload.sh
+    """
+    if command is not None and not command.strip():
+        raise typer.BadParameter("the command is empty", param_hint="--exec")
+    position = _Position(cursor_file, after)
+    with _handling(signal.SIGTERM, _exit), connected(url, token_file) as client:
+        threading.Thread(target=_stop_with_the_reader, daemon=True).start()
+        # Unlike a watch, this request gives up if the URL is wrong.
+        now = client.changes(prefix).cursor
+        if position.cursor == "now":
+            position.save(now)
+        try:
+            for page in _pages(client, prefix, position.cursor, values=values):
+                for change in page.changes:
+                    if command:
+                        _run(command, change, position)
+                    else:
+                        show(change, "", as_json=True)
+                position.save(page.cursor)
+        except BrokenPipeError:
+            _exit()
+        except CursorExpiredError:
+            first = f"Delete {cursor_file} and start" if cursor_file else "Start"
+            raise CursorExpiredError(f"the cursor has expired. {first} again with --after beginning") from None
+
+
+class _Position:
+    """The cursor after the last change that was handled, and its file."""
+
+    def __init__(self, file: Path | None, after: str) -> None:
+        self._file = file
+        self._saved = ""
+        try:
+            with suppress(FileNotFoundError):
+                self._saved = text_of(file.read_bytes()).strip() if file else ""
+        except OSError as error:
+            raise SettingsError(f"cannot read the cursor file {file}: {error.strerror}") from None
+        except UnicodeError:
+            raise SettingsError(f"the cursor file {file} must contain a cursor and nothing else") from None
+        self.cursor = self._saved or after
+
+    def save(self, cursor: str) -> None:
+        from kvcore.transfer.files import replace_file
+
+        self.cursor = cursor
+        if self._file and cursor != self._saved:
+            with _uninterrupted():
+                replace_file(self._file, f"{cursor}\n".encode())
+            self._saved = cursor
+
+
+def _pages(client: Client, prefix: str, after: str, *, values: bool) -> Iterator[ChangePage]:
+    """Yield the pages, and say when an outage begins and ends."""
+    is_down = False
+
+    def report(error: UnavailableError) -> None:
+        nonlocal is_down
+        if not is_down:
+            note(f"reconnecting: {error}")
+        is_down = True
+
+    for page in client.watch_pages(prefix, after=after, values=values, on_retry=report):
+        if is_down:
+            note("reconnected")
+        is_down = False
+        yield page
+
+
+def _run(command: str, change: Change, position: _Position) -> None:
+    """Run the command of --exec, and move past the change if it succeeds."""
+    # Not KVCORE_…, because a kvctl in the command would read these as settings.
+    variables = {
+        b"KV_KEY": change.key.encode(),
+        b"KV_VERSION": change.version.encode(),
+        b"KV_DELETED": b"true" if change.deleted else b"false",
+    }
+    with _uninterrupted():
+        code = subprocess.run(  # noqa: S602 - the user's own command; keys and values are never part of it
+            command, shell=True, input=f"{json_line(change)}\n".encode(), env=os.environb | variables, check=False
+        ).returncode
+        position.save(position.cursor if code else change.cursor)
+    if code:
+        raise KvcoreError(
+            f"the command failed with exit code {code} for the key {change.key!r}."
+            f" To try again, use --after {shlex.quote(position.cursor)}"
+        )
+
+
+def _stop_with_the_reader() -> None:
+    """Stop when the reader of a pipe, such as `head`, exits. The next write could be hours away."""
+    with suppress(AttributeError, OSError, ValueError):  # stdout is not a file
+        poll = select.poll()
+        poll.register(sys.stdout, 0)
+        if poll.poll()[0][1] & (select.POLLERR | select.POLLHUP):
+            os.kill(os.getpid(), signal.SIGTERM)
+
+
+def _exit(*_: object) -> None:
+    os._exit(0)  # a normal exit flushes stdout, which blocks on a full pipe and fails on a closed one
+
+
+@contextmanager
+def _handling(number: signal.Signals, handler: Callable[[int, object], None]) -> Iterator[None]:
+    before = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, before)
+
+
+@contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Delay Ctrl-C and SIGTERM, so that no command or temporary file is left behind."""
+    received: list[int] = []
+
+    def delay(number: int, _: object) -> None:
+        received.append(number)
+
+    with _handling(signal.SIGINT, delay), _handling(signal.SIGTERM, delay):
+        yield
+    for number in received:
+        signal.raise_signal(number)
