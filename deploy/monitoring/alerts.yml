@@ -100,6 +100,7 @@ groups:
   - name: kvcore-requests
     rules:
       # Each operation of a batch counts as a request. Status 501 is not a failure: it means that a backend lacks an ability.
+      # listChanges is left out, because every restart sends watchers to another node with 503.
       - record: kvcore:operations:rate5m
         expr: >-
           sum(rate(kvcore_http_request_duration_seconds_count{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|deleteRawValue|listKeys|deleteKeys|runBatch|none"}[5m]))
@@ -152,8 +153,16 @@ groups:
           summary: "1 % of the {{ $labels.operation }} requests take longer than {{ $value | humanizeDuration }}"
           runbook_url: docs/operations.md#kvcoreslow
 
+      - alert: KvcoreChangesLate
+        expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvcore_change_delay_seconds_bucket[5m]))) > 5
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "1 % of the changes took longer than {{ $value | humanizeDuration }} to reach {{ $labels.instance }}"
+          runbook_url: docs/operations.md#kvcorechangeslate
+
       - alert: KvcoreAtLimit
-        expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|waiting-readers|buffered-bytes"}[5m])) > 0
+        expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|waiting-readers|watchers|buffered-bytes"}[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -161,7 +170,7 @@ groups:
           runbook_url: docs/operations.md#kvcoreatlimit
 
       - alert: KvcoreRateLimited
-        expr: sum by (limit) (rate(kvcore_http_limited_total{limit=~"address-rate|token-rate"}[5m])) > 1
+        expr: sum by (limit) (rate(kvcore_http_limited_total{limit=~"address-rate|token-rate|token-watchers"}[5m])) > 1
         for: 15m
         labels: {severity: warning}
         annotations:

@@ -525,6 +525,24 @@ tests:
               summary: "1 % of the accepted writes took longer than 20s to reach the store"
               runbook_url: docs/operations.md#kvcorelaghigh
 
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_change_delay_seconds_bucket{job="kvcore-node", instance="node-1:8000", le="5.0"}'
+        values: '0+1000x20 20980+980x40'
+      - series: 'kvcore_change_delay_seconds_bucket{job="kvcore-node", instance="node-1:8000", le="10.0"}'
+        values: '0+1000x60'
+      - series: 'kvcore_change_delay_seconds_bucket{job="kvcore-node", instance="node-1:8000", le="+Inf"}'
+        values: '0+1000x60'
+    alert_rule_test:
+      - {eval_time: 32m, alertname: KvcoreChangesLate, exp_alerts: []}
+      - eval_time: 33m
+        alertname: KvcoreChangesLate
+        exp_alerts:
+          - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
+            exp_annotations:
+              summary: "1 % of the changes took longer than 7.5s to reach node-1:8000"
+              runbook_url: docs/operations.md#kvcorechangeslate
+
   # Does not fire while the number of messages falls.
   - interval: 1m
     input_series:

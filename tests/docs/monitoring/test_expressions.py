@@ -96,11 +96,11 @@ def test_a_panel_shows_what_was_selected(panel: dict[str, Any], target: dict[str
 
 @pytest.mark.parametrize("record", ["kvcore:operations:rate5m", "kvcore:failed_operations:rate5m"])
 def test_failures_of_every_operation_count(record: str) -> None:
-    """The ratio of failures is made of all operations for clients, and none for operators."""
+    """The ratio of failures is made of all operations for clients except watching, and none for operators."""
     (expression,) = [rule["expr"] for rule in rules() if rule.get("record") == record]
     (asked,) = [matcher.value for matcher in named(expression).matchers if matcher.label == "operation"]
     for_clients = {name for name, tag in tags_of_operations().items() if tag not in ("operations", "administration")}
-    assert set(asked.split("|")) == for_clients | {"none"}
+    assert set(asked.split("|")) == (for_clients - {"listChanges"}) | {"none"}
 
 
 def promtool(*arguments: str | Path) -> None:
