@@ -86,28 +86,30 @@ def too_large(name: str, limit_bytes: int) -> str:
 def locations(always: Iterable[str]) -> str:
     """Return the locations of all error messages. Each message has the header fields `always`."""
     always = ("X-Request-Id $request_id", *always)
-    media_type = MEDIA_TYPE.decode()
-    blocks = [
-        _location(one.location, media_type, PROBLEMS[one.name].status, _document(one), (*always, *one.headers))
-        for one in _PROBLEMS
-    ]
-    blocks.append(_location("@too_large", media_type, 413, "$kvcore_too_large", always))
-    return "\n".join(blocks)
+    lines = [line for problem in _PROBLEMS for line in _answers(problem, always)]
+    return "\n".join((*lines, *_location("@too_large", MEDIA_TYPE.decode(), 413, "$kvcore_too_large", always)))
 
 
-def _document(problem: _Problem) -> str:
+def _answers(problem: _Problem, always: Iterable[str]) -> Iterator[str]:
     members: dict[str, Any] = {"outcome": problem.outcome} if problem.outcome else {}
-    return _quoted(problem_body(problem.name, problem.detail, **members))
+    document = problem_body(problem.name, problem.detail, **members)
+    status, headers = PROBLEMS[problem.name].status, (*always, *problem.headers)
+    first: tuple[str, ...] = ()
+    if _SOON in headers or _LATER in headers:
+        place, event = f"{problem.location}_event", _quoted(b"event: problem\ndata: %s\n\n" % document)
+        yield from _location(place, "text/event-stream", 200, event, (*headers, "Cache-Control no-store"))
+        first = (f"error_page 477 =200 {place};", 'if ($kvcore_resumes_after != "") { return 477; }')
+    yield from _location(problem.location, MEDIA_TYPE.decode(), status, _quoted(document), headers, *first)
 
 
-def _location(place: str, media_type: str, status: int, body: str, headers: Iterable[str]) -> str:
-    return "\n".join(_location_lines(place, media_type, status, body, headers))
-
-
-def _location_lines(place: str, media_type: str, status: int, body: str, headers: Iterable[str]) -> Iterator[str]:
+def _location(
+    place: str, media_type: str, status: int, body: str, headers: Iterable[str], *first: str
+) -> Iterator[str]:
     yield f"location {place} {{"
     if not place.startswith("@"):
         yield "    internal;"
+    for directive in first:
+        yield f"    {directive}"
     yield f"    default_type {media_type};"
     for header in headers:
         yield f"    add_header {header} always;"
@@ -117,5 +119,5 @@ def _location_lines(place: str, media_type: str, status: int, body: str, headers
 
 def _quoted(text: bytes) -> str:
     """Return text as a string for the configuration of NGINX. NGINX replaces variables such as `$request_id` in it."""
-    escaped = text.decode().replace("\\", "\\\\").replace("'", "\\'")
+    escaped = text.decode().replace("\\", "\\\\").replace("'", "\\'").replace("\n", "\\n")
     return f"'{escaped}'"

@@ -31,6 +31,8 @@ _FAILOVERS: Final = 3
 """Number of nodes that a read tries if they hang."""
 _PATIENCE_S: Final = 10.0
 """Longest time that a read can wait for a version."""
+_POLL_S: Final = 60.0
+"""Longest time that a long poll can wait for a change."""
 
 
 def render(proxy: Proxy) -> str:
@@ -41,10 +43,12 @@ def render(proxy: Proxy) -> str:
         | _times(proxy.limits)
         | {
             "nodes": "\n".join(f"server {node} max_fails=1 fail_timeout=2s;" for node in proxy.nodes),
+            "watched_nodes": "\n".join(f"server {node} max_fails=0;" for node in proxy.nodes),
             "most_repeats": min(len(proxy.nodes), _MOST_ATTEMPTS) - 1,
             "internal": "\n".join(f"{network} 1;" for network in proxy.internal),
             "limit_zones": _limit_zones(proxy),
             "limits": "\n".join(_limits(proxy)),
+            "watcher_limit": f"limit_conn kvcore_watching {proxy.connections};" if proxy.connections else "",
             "redirect": _redirect(proxy),
             "listen": "\n".join(_listening(proxy)),
             "server_name": _server_name(proxy),
@@ -108,6 +112,7 @@ def _times(limits: LimitSettings) -> dict[str, object]:
         "answer_timeout": _seconds(answer_s),
         "failover_timeout": _seconds(_FAILOVERS * answer_s),
         "patient_timeout": _seconds(answer_s + _PATIENCE_S),
+        "watch_timeout": _seconds(answer_s + _POLL_S),
     }
 
 
@@ -124,6 +129,7 @@ def _zones(proxy: Proxy) -> Iterator[str]:
         yield f"limit_req_zone $kvcore_caller zone=kvcore_rate:10m rate={proxy.rate_per_s}r/s;"
     if proxy.connections:
         yield "limit_conn_zone $kvcore_caller zone=kvcore_connections:10m;"
+        yield "limit_conn_zone $kvcore_caller zone=kvcore_watching:10m;"
 
 
 def _limits(proxy: Proxy) -> Iterator[str]:

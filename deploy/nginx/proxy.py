@@ -35,7 +35,7 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
         trusted_proxies: Networks of load balancers whose `X-Forwarded-For` NGINX trusts.
         rate_per_s: Requests per second for each client address. An IPv6 network of 64 bits counts as one address.
         burst: Requests that a client can send at once after a pause. Default: `rate_per_s`.
-        connections: Concurrent requests per client address.
+        connections: Concurrent requests per client address. The same number of watchers is allowed in addition.
         access_log: File for the access log, with one JSON object per request.
         maintenance_file: While this file exists, NGINX answers all requests with 503.
         limits: Limits of the nodes.

@@ -21,3 +21,8 @@ spec:
       timeouts: {request: 30s}
       backendRefs:
         - {name: kvcore, port: 80}
+    - matches:
+        - path: {type: Exact, value: /changes}
+      timeouts: {request: 0s} # no limit, because an event stream never ends
+      backendRefs:
+        - {name: kvcore, port: 80}
