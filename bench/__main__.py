@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from bench import comparisons, goals, guard, report
+from bench import changes, comparisons, goals, guard, report
 from bench.lab import Lab, progress
 from bench.measure import Sample
 from bench.results import FIGURES, Result, label, number
@@ -32,6 +32,7 @@ _PARTS: Final[dict[str, Callable[[Lab, ExitStack, range], Iterator[Sample]]]] = 
     "ycsb": comparisons.ycsb,
     "connections": comparisons.connections,
     "stores": comparisons.stores,
+    "changes": changes.changes,
     "values": comparisons.values,  # last, because it leaves the backends with much to clean up
 }
 _COMMANDS: Final = {

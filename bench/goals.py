@@ -115,7 +115,7 @@ def _bulk(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
     nodes = start_available([Embedded(lab, stack), Production(lab, stack)])
     for run in runs:
         for node in nodes:
-            yield _batches(node, keys // 2, "stored").of(node, f"/batch, {node.store}", run)
+            yield batches(node, keys // 2, "stored").of(node, f"/batch, {node.store}", run)
             yield _import(node, keys).of(node, f"import, {node.store}", run)
             if isinstance(node, Production):
                 yield _drain(node, keys).of(node, "worker", run)
@@ -129,7 +129,8 @@ class _Results(msgspec.Struct):
     data: list[_Result]
 
 
-def _batches(node: Kvcore, keys: int, ack: str) -> Sample:
+def batches(node: Kvcore, keys: int, ack: str) -> Sample:
+    """Write new keys through /batch."""
     statuses: list[int] = []
 
     def post(batch: list[str]) -> Operation:
@@ -162,7 +163,7 @@ def _drain(node: Production, keys: int) -> Sample:
     """Fill the queue while the worker is stopped, then time the worker from its first write to its last."""
     (worker,) = node.workers
     worker.stop()
-    errors = _batches(node, keys, "accepted").errors
+    errors = batches(node, keys, "accepted").errors
     worker.start(wait=False)
     deadline_s = time.perf_counter() + 120
     readings: list[tuple[float, float]] = []

@@ -36,19 +36,31 @@ def publish(results: Sequence[Result], page: Path) -> None:
 
 def table(result: Result) -> str:
     """Return the table of a part and its notes. Columns are aligned for terminals."""
-    rows = _goal_rows(result) if result.part == "goals" else _comparison_rows(result)
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    rows.insert(1, ["-" * width for width in widths])
-    lines = [f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows]
+    tables = [_goal_rows(result)] if result.part == "goals" else map(_comparison_rows, _split(result))
+    lines = [line for rows in tables for line in (*_aligned(rows), "")]
     notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
     if result.quick:
         notes.insert(0, "**Measured with `--quick` on small data sets: do not rely on these figures**")
     notes += [f"{label(sample)}: {note}" for sample in result.samples for note in sample.notes]
-    return "\n".join([*lines, "", *(f"* {note}." for note in notes), ""])
+    return "\n".join([*lines, *(f"* {note}." for note in notes), ""])
+
+
+def _split(result: Result) -> list[Result]:
+    """Give each kind of measurement of the change feed its own table, because they share no figure."""
+    if result.part != "changes":
+        return [result]
+    kinds = ([one for one in result.samples if name in one.figures] for name in ("keys_per_s", "p50_ms", "cpu_percent"))
+    return [msgspec.structs.replace(result, samples=samples) for samples in kinds]
+
+
+def _aligned(rows: list[list[str]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    rows.insert(1, ["-" * width for width in widths])
+    return [f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows]
 
 
 def _section(result: Result, folder: Path, link: str) -> str:
-    if result.part == "goals" or not result.samples:
+    if result.part in ("goals", "changes") or not result.samples:
         return table(result)
     draw(result, folder / f"{result.part}.svg")
     summary = f"Table and notes ({sum(sample.errors for sample in result.samples):,} errors)"

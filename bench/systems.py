@@ -138,6 +138,8 @@ class Kvcore(System):
     """A node whose store starts with `keys` keys. With `cold`, its cache drops each key before it is read again."""
 
     store: ClassVar[str]
+    node_count: ClassVar = 1
+    nodes: Sequence[ServerProcess]
 
     def __init__(self, lab: Lab, stack: ExitStack, keys: int = 0, *, cold: bool = False) -> None:
         super().__init__(lab, stack)
@@ -159,7 +161,8 @@ class Kvcore(System):
 
     def _service(self, settings: Mapping[str, SettingValue], workers: int = 0) -> Service:
         limits = {"limits.connections": _MAX_CONNECTIONS, "limits.concurrent_requests": _MAX_CONNECTIONS}
-        service = self._stack.push(Service({**limits, **settings}, workers=workers))
+        service = self._stack.push(Service({**limits, **settings}, nodes=self.node_count, workers=workers))
+        self.nodes = service.nodes
         self.server, self.port, self.workers = service.nodes[0], service.nodes[0].port, service.workers
         if self.keys:
             progress(f"filling {self.store} with {self.keys:,} keys")
@@ -308,7 +311,7 @@ def start_available(systems: Iterable[S]) -> list[S]:
     """Start and return the systems that are selected and installed. The reference is always selected."""
     running = []
     for system in systems:
-        if type(system) in (Bare, *(SYSTEMS[name] for name in system.lab.only)):
+        if isinstance(system, (Bare, *(SYSTEMS[name] for name in system.lab.only))):
             progress(f"starting {system.name}")
             try:
                 system.start()
