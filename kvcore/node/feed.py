@@ -33,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 _POLL_S: Final = 0.025
 """How often the poller looks for the writes of other processes. Without watchers, it does not."""
-_PAUSE_S: Final = 0.005
+_PAUSE_S: Final = 0.01
 _READS: Final = 3
 """Reads in one round. Further watchers that are behind take turns, so they cannot take all connections to the store."""
 _TRIM_S: Final = 60.0
@@ -99,7 +99,7 @@ class Feed:
         loop = asyncio.get_running_loop()
         watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, loop.create_future())
         self._waiting[watcher] = None
-        if not wait_s or after != self._followed or len(self._waiting) == 1:
+        if not wait_s or after is None or after != self._followed:
             self._woken.set()
         try:
             result = await watcher.result
@@ -147,7 +147,7 @@ class Feed:
         """Serve watchers, until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_S if self._waiting else None):
+                async with asyncio.timeout(_POLL_S if self._waiting or self._followed else None):
                     await self._woken.wait()
             self._woken.clear()
             # Take the watchers before the ends: a later one may bring a position beyond them.

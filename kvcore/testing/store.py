@@ -18,7 +18,7 @@ from kvcore.testing.store_expiry import ExpiryTests
 from kvcore.testing.store_idempotency import IdempotencyTests
 from kvcore.testing.store_listing import ListingTests
 from kvcore.testing.store_model import CONDITIONS, FUTURE_MS, HELD, NOW_MS, PAST_MS, StoreModel, below, histories
-from kvcore.testing.store_opening import purge_all
+from kvcore.testing.store_opening import purge_all, purge_up_to
 from kvcore.testing.waiting import cancel_midway, for_all, now_ms, read_all
 
 __all__ = ("StoreConformance",)
@@ -230,7 +230,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTes
             "deleted later": Entry(late),
         }
         await self.keep(store, {f"{prefix}{name}": entry for name, entry in (gone | kept).items()})
-        assert (await store.purge(bound, 100)).removed == len(gone)
+        assert (await purge_up_to(store, bound, 100)).removed == len(gone)
         found = dict(zip(gone | kept, await store.get([f"{prefix}{name}" for name in gone | kept]), strict=True))
         assert {name: entry for name, entry in found.items() if entry is not None} == kept
 
@@ -239,7 +239,7 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTes
         bound, early = version_at(PAST_MS), version_at(PAST_MS - 1)
         await purge_all(store, bound)
         await self.keep(store, {f"{prefix}{n}": Entry(early) for n in range(5)})
-        calls = [await store.purge(bound, 2) for _ in range(4)]
+        calls = [await purge_up_to(store, bound, 2) for _ in range(4)]
         assert [call.removed for call in calls] == [2, 2, 1, 0]
         assert calls[0].more
         assert not calls[3].more

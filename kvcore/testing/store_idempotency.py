@@ -18,7 +18,7 @@ from kvcore.backends import Ability, Store
 from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store_model import CONDITIONS, FUTURE_MS, HELD, NOW_MS, PAST_MS, StoreModel, below, histories
-from kvcore.testing.store_opening import StoreOpening, purge_all
+from kvcore.testing.store_opening import StoreOpening, purge_all, purge_up_to
 from kvcore.testing.waiting import for_all
 
 __all__ = ("IdempotencyTests",)
@@ -178,7 +178,7 @@ class IdempotencyTests(StoreOpening):
         first.append(_stamped(f"{prefix}conflict", early, PRESENT))
         answers = list(await store.apply(first))
         assert [answer.verdict for answer in answers] == [Verdict.APPLIED] * 3 + [Verdict.CONFLICT]
-        assert (await store.purge(bound, 100)).removed == 2
+        assert (await purge_up_to(store, bound, 100)).removed == 2
         newest = version_at(PAST_MS + 2)
         again = [_stamped(one.key, newest, one.expected or ZERO) for one in first]
         assert list(await store.apply(again)) == [
@@ -195,7 +195,7 @@ class IdempotencyTests(StoreOpening):
         await purge_all(store, bound)
         await store.apply([_stamped(f"{prefix}{n}", early, ZERO) for n in range(4)])
         await self.keep(store, {f"{prefix}tombstone": Entry(early)})
-        calls = [await store.purge(bound, 2) for _ in range(4)]
+        calls = [await purge_up_to(store, bound, 2) for _ in range(4)]
         assert [call.removed for call in calls] == [2, 2, 1, 0]
         assert calls[0].more
         assert not calls[3].more

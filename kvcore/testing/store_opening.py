@@ -8,11 +8,11 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import Factory, Purged, Store
 from kvcore.model import Entry, Mutation, Verdict, Version
 from kvcore.testing.backend import BackendConformance
 
-__all__ = ("StoreOpening", "purge_all")
+__all__ = ("StoreOpening", "purge_all", "purge_up_to")
 
 
 class StoreOpening(BackendConformance):
@@ -38,3 +38,12 @@ async def purge_all(store: Store, before: Version) -> None:
     """Remove all that ended before a version, such as earlier tests have left."""
     while (await store.purge(before, 1000)).more:
         pass
+
+
+async def purge_up_to(store: Store, before: Version, limit: int) -> Purged:
+    """Purge until the limit or the end is reached. A call of a slow store may return before either."""
+    removed, more = 0, True
+    while more and removed < limit:
+        purged = await store.purge(before, limit - removed)
+        removed, more = removed + purged.removed, purged.more
+    return Purged(removed, more)

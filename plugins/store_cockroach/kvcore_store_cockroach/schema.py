@@ -79,6 +79,8 @@ async def migrate(settings: CockroachSettings) -> Sequence[str]:
     done = []
     try:
         await connection.execute("SET statement_timeout = 0")  # it takes long to change a large table
+        if connection.server.kind == "CockroachDB":
+            await connection.execute("SET disallow_full_table_scans = off")
         names = await _applied(connection)
         for name, script in migrations(connection.server).items():
             if name not in names:

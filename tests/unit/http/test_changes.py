@@ -199,6 +199,18 @@ async def test_watchers_that_are_behind_do_not_delay_the_others(served: Served) 
     assert all(page["data"] for page in await asyncio.gather(*behind))
 
 
+async def test_the_delay_metric_leaves_out_a_watcher_that_was_away(served: Served) -> None:
+    """Its pause is not a delay of the feed."""
+    start = await served.now()
+    await served.write("a")
+    await asyncio.sleep(5)  # virtual time
+    waiting = asyncio.create_task(served.page(after=(await served.page(after=start))["cursor"], wait=5))
+    await served.until_watchers(1)
+    await served.write("b")
+    await waiting
+    assert served.node.metrics.registry.get_sample_value("kvcore_change_delay_seconds_count") == 1
+
+
 async def test_a_cursor_expires_only_if_it_would_miss_a_change(served: Served) -> None:
     """A cursor that has read all old records stays valid, however old it is."""
     cursors = []
