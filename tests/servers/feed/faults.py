@@ -1,0 +1,50 @@
+"""The faults of the feed checker: those of the fault tests, and three more."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from deploy.servers.process import wait_until
+from tests.servers.endurance import Fault
+from tests.servers.feed.watchers import Totals
+from tests.servers.test_faults import QUICK, SLOW
+from tests.topology import Topology
+
+__all__ = ("FAULTS", "inject")
+
+
+def node_paused(topology: Topology) -> Fault:
+    """A node hangs, and is behind the other one when it continues."""
+    node = topology.service.nodes[1]
+    return Fault(strike=node.pause, is_over=node.is_ready)
+
+
+def node_stopped(topology: Topology) -> Fault:
+    """A node shuts down and sends its watchers away."""
+    node = topology.service.nodes[1]
+    return Fault(strike=node.stop, is_over=node.is_ready)
+
+
+def worker_paused(topology: Topology) -> Fault:
+    """A worker hangs, and applies old writes when it continues."""
+    worker = topology.service.workers[1]
+    return Fault(strike=worker.pause, is_over=worker.is_ready)
+
+
+FAULTS: Final = (*QUICK, *SLOW, node_paused, node_stopped, worker_paused)
+
+
+async def inject(topology: Topology, make: Callable[[Topology], Fault], totals: Totals, *, lasts_s: float) -> None:
+    """Cause a fault, and repair it after `lasts_s` and any failover."""
+    fault = await asyncio.to_thread(make, topology)
+    try:
+        await asyncio.to_thread(fault.strike)
+        totals.faults[make.__name__] += 1
+        await asyncio.sleep(lasts_s)
+        if fault.fails_over:
+            await asyncio.to_thread(wait_until, fault.is_over, within_s=120, what=f"failover: {make.__name__}")
+        await asyncio.to_thread(fault.repair)
+    finally:
+        await asyncio.to_thread(topology.restore)

@@ -1,0 +1,172 @@
+"""Watchers that keep a copy of the store. They use plain HTTP, so `kvcore.client` cannot hide a mistake of a node."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import sys
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import httpx
+
+from kvcore.model import ZERO
+
+__all__ = ("State", "Totals", "Watcher")
+
+
+class State(NamedTuple):
+    """The state of a key. `value` is None after a deletion, and for a watcher without values."""
+
+    version: str = ZERO
+    deleted: bool = True
+    value: str | None = None
+
+
+@dataclass
+class Totals:
+    """What was done and found. `wrong`: a watcher has something that the store does not have."""
+
+    counts: Counter[str] = field(default_factory=Counter)
+    faults: Counter[str] = field(default_factory=Counter)
+    missed: set[str] = field(default_factory=set)
+    gone_back: set[str] = field(default_factory=set)
+    wrong: set[str] = field(default_factory=set)
+
+    @property
+    def violations(self) -> list[str]:
+        """Every broken guarantee."""
+        return sorted(self.missed | self.gone_back | self.wrong)
+
+    def __str__(self) -> str:
+        rows = [*sorted(self.counts.items()), ("faults", self.faults.total())]
+        rows += [(f"  {name}", count) for name, count in sorted(self.faults.items())]
+        rows += [("missed", len(self.missed)), ("gone back", len(self.gone_back)), ("wrong", len(self.wrong))]
+        return "\n".join([*self.violations[:20], *(f"{name:36}{count:12,}" for name, count in rows)])
+
+
+@dataclass
+class Watcher:
+    """Follows the feed, and goes to the next node after a failure.
+
+    Attributes:
+        stream: Whether it uses Server-Sent Events instead of long polling.
+        pause_s: How long it rests between two requests.
+        hop_after: After this many changes it drops the rest of an answer. Each request goes to another node.
+        cursor: Where it continues.
+        caught_up_s: When it was last told that there are no more changes.
+    """
+
+    name: str
+    totals: Totals
+    prefix: str = ""
+    stream: bool = False
+    values: bool = False
+    limit: int = 1000
+    pause_s: float = 0.05
+    hop_after: int | None = None
+    cursor: str = "now"
+    caught_up_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        self._copy: dict[str, State] = {}
+        self._start = self.cursor
+
+    async def follow(self, urls: Sequence[str]) -> None:
+        """Read changes until cancelled.
+
+        Raises:
+            AssertionError: a node reported a problem other than 503, such as an expired cursor.
+        """
+        nodes = itertools.cycle(urls)
+        url = next(nodes)
+        read = self._stream if self.stream else self._poll
+        query = {"prefix": self.prefix, "values": json.dumps(self.values)}
+        async with httpx.AsyncClient(params=query, timeout=15, trust_env=False) as http:
+            while True:
+                try:
+                    stays = await read(http, f"{url}/changes")
+                except httpx.TransportError:
+                    stays = False
+                if not stays or self.hop_after:
+                    url = next(nodes)
+                    self.totals.counts["moves to another node"] += 1
+                await asyncio.sleep(self.pause_s)
+
+    def compare(self, stored: Mapping[str, State], prefixes: tuple[str, ...], totals: Totals) -> None:
+        """Add to `totals` how the copy differs from `stored`, which has all keys with these prefixes."""
+        keys = {key for key in stored if key.startswith(self.prefix)}
+        keys |= {key for key in self._copy if key.startswith(prefixes)}
+        totals.counts["comparisons"] += len(keys)
+        for key in keys:
+            seen, held = self._copy.get(key, State()), stored.get(key, State())
+            if self._start == "beginning" and held.deleted and key not in self._copy:
+                continue  # a listing leaves out deleted keys
+            if seen.version < held.version:
+                totals.missed.add(f"{self.name} missed {key}: has {seen.version}, not {held.version}")
+            elif seen != (held if self.values else held._replace(value=None)):
+                totals.wrong.add(f"{self.name} is wrong about {key}: has {seen}, not {held}")
+
+    async def _poll(self, http: httpx.AsyncClient, url: str) -> bool:
+        answer = await http.get(url, params={"after": self.cursor, "limit": self.limit, "wait": 2})
+        page = answer.json()
+        if answer.status_code != 200:
+            self._take_problem(page)
+            return False
+        for count, change in enumerate(page["data"], 1):
+            self._take_change(change, change["cursor"])
+            if count == self.hop_after:
+                return False
+        self._take_heartbeat(page["cursor"], more=page["more"])
+        return True
+
+    async def _stream(self, http: httpx.AsyncClient, url: str) -> bool:
+        # Like EventSource, keep the first URL and resume with the header.
+        headers = {"Accept": "text/event-stream"}
+        if self.cursor != self._start:
+            headers["Last-Event-ID"] = self.cursor
+        async with http.stream("GET", url, params={"after": self._start}, headers=headers) as answer:
+            if answer.status_code != 200:
+                self._take_problem(json.loads(await answer.aread()))
+                return False
+            event: dict[str, str] = {}
+            count = 0
+            async for line in answer.aiter_lines():
+                if line:
+                    name, _, value = line.partition(":")
+                    event[name] = value.removeprefix(" ")
+                    continue
+                match event:
+                    case {"event": "problem", "data": data}:
+                        self._take_problem(json.loads(data))
+                    case {"event": "heartbeat", "data": data}:
+                        self._take_heartbeat(event["id"], more=json.loads(data)["more"])
+                    case {"data": data}:
+                        self._take_change(json.loads(data), event["id"])
+                        count += 1
+                if count == self.hop_after:
+                    break
+                event = {}
+        return False
+
+    def _take_change(self, change: Mapping[str, Any], cursor: str) -> None:
+        key, version = sys.intern(change["key"]), sys.intern(change["version"])  # the copies share their strings
+        if version < (known := self._copy.get(key, State()).version):
+            self.totals.gone_back.add(f"{self.name} went back on {key}: got {version} after {known}")
+        if not key.startswith(self.prefix):
+            self.totals.wrong.add(f"{self.name} got {key}, which is outside its prefix")
+        self._copy[key] = State(version, change["deleted"], change.get("value"))
+        self.cursor = cursor
+        self.totals.counts["events"] += 1
+
+    def _take_heartbeat(self, cursor: str, *, more: bool) -> None:
+        self.cursor = cursor
+        if not more:
+            self.caught_up_s = time.monotonic()
+
+    def _take_problem(self, problem: Mapping[str, Any]) -> None:
+        assert problem["status"] == 503, f"{self.name} got {problem} after {self.cursor}"
