@@ -189,8 +189,9 @@ async def test_watchers_that_are_behind_do_not_delay_the_others(served: Served) 
     for n in range(1500):
         await served.write(f"{n}")
         cursors += [await served.now()] if n < 60 else []
-    current = asyncio.create_task(served.page(after=await served.now(), prefix="new", wait=30))
     behind = [asyncio.create_task(served.page(after=cursor, prefix="new", wait=30)) for cursor in cursors]
+    await served.until_watchers(60)
+    current = asyncio.create_task(served.page(after=await served.now(), prefix="new", wait=30))
     await served.until_watchers(61)
     began_s = asyncio.get_running_loop().time()
     await served.write("new")
