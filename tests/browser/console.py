@@ -23,6 +23,8 @@ class Console:
         self.page = page
         self.url = url
         self.status = page.locator("#node-status")
+        self.watching = page.locator("#watching")
+        self.notice = page.locator("#newer-text")
         self.result = page.locator("#result")
         self.alert = page.get_by_role("alert").filter(visible=True)
         self.tree = page.get_by_role("tree", name="Keys")

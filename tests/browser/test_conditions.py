@@ -60,8 +60,9 @@ def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str
     """The condition applies to deletes as well, until the user has seen the new value."""
     client.put(key, "first")
     console.read(key, '"first"')
+    console.press("Delete")
     client.put(key, "theirs")
-    console.delete()
+    console.confirm("Delete")
     expect(console.alert).to_contain_text('"theirs"')
     assert text_of(client, key) == '"theirs"'
     console.press("Delete anyway")

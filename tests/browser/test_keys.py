@@ -82,7 +82,7 @@ def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, 
     requested: list[str] = []
 
     def on_request(request: Request) -> None:
-        if "/keys?" in request.url:
+        if "/keys?prefix=test" in request.url:  # the root is listed again after the writes
             requested.append(request.url)
 
     console.page.on("request", on_request)

@@ -9,12 +9,13 @@ from playwright.sync_api import expect
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.auth.tokens import digest_of, new_token
+from kvcore.client import Client
 from tests.browser.console import Console, Opened
 
 pytestmark = pytest.mark.slow
 
-READER, ADMIN = new_token(), new_token()
-SCOPES = {READER: ["read"], ADMIN: ["read", "write", "admin"]}
+READER, ADMIN, TEAM = new_token(), new_token(), new_token()
+SCOPES = {READER: ["read"], ADMIN: ["read", "write", "admin"], TEAM: ["read", "write"]}
 EVERYTHING_KEPT = """async () => JSON.stringify([
     {...localStorage}, document.cookie, document.documentElement.outerHTML, location.href, history.state, window.name,
     await indexedDB.databases(), await caches.keys(),
@@ -23,10 +24,11 @@ EVERYTHING_KEPT = """async () => JSON.stringify([
 
 @pytest.fixture(scope="module")
 def guarded_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    """Give a node with two tokens."""
+    """Give a node with three tokens."""
     file = tmp_path_factory.mktemp("tokens") / "tokens.toml"
     entries = (
         f'[[tokens]]\nname = "{scopes[-1]}"\nsha256 = "{digest_of(token).hex()}"\nscopes = {scopes}\n'
+        + ('prefixes = ["team/"]\n' if token == TEAM else "")
         for token, scopes in SCOPES.items()
     )
     file.write_text("\n".join(entries), encoding="utf-8")
@@ -54,9 +56,22 @@ def test_a_valid_token_is_needed(guarded: Console) -> None:
     expect(guarded.dialog("Token").get_by_role("alert")).to_contain_text("not valid")
     give(guarded, ADMIN)
     expect(guarded.dialog("Token")).to_be_hidden()
+    expect(guarded.watching).to_have_text("Live")
     guarded.create("tokens/a", "1")
     guarded.save()
     guarded.find("tokens/")
+    expect(guarded.item("a")).to_be_visible()
+
+
+def test_a_token_with_a_prefix_sees_its_changes(guarded: Console) -> None:
+    """The console is live once the user has entered that prefix."""
+    give(guarded, TEAM)
+    expect(guarded.alert).to_contain_text("prefixes")
+    expect(guarded.watching).to_have_text("No live updates")
+    guarded.find("team/")
+    expect(guarded.page.get_by_text("No key starts with")).to_be_visible()
+    with Client(guarded.url, token=ADMIN) as client:
+        client.put("team/a", 1)
     expect(guarded.item("a")).to_be_visible()
 
 

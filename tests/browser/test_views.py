@@ -54,12 +54,18 @@ def furnished(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PickyNode]:
         yield node
 
 
-def conflict(console: Console) -> None:
-    """Lose an edit against another writer."""
+def outdate(console: Console) -> None:
+    """Edit a key that another writer then changes."""
     console.read(NOTE, "two\nlines")
+    console.value.fill("three\nlines")
     with Client(console.url) as client:
         client.put(NOTE, b"two\nlines", media_type="text/plain")
-    console.value.fill("three\nlines")
+    expect(console.notice).to_be_visible()
+
+
+def conflict(console: Console) -> None:
+    """Lose an edit against another writer."""
+    outdate(console)
     console.press("Save")
     expect(console.button("Save anyway")).to_be_visible()
 
@@ -84,6 +90,7 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
     "long": ("keys", lambda console: console.read(LONG, f'[\n"{LONG}"\n]')),
     "unreachable": ("keys", lose_the_node),
     "new": ("keys", lambda console: console.create("orders/", "{oops")),
+    "outdated": ("keys", outdate),
     "conflict": ("keys", conflict),
     "bytes": ("keys", show_bytes),
     "token": ("keys", lambda console: console.press("Token")),

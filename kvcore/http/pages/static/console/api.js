@@ -16,6 +16,7 @@ const TIMEOUT_MS = 15_000;
  * @property {Scope} [scope] the scope that a token needs for this request
  * @property {boolean} [isBackground] do not ask the user for a token
  * @property {number} [timeoutMs]
+ * @property {AbortSignal} [signal] cancels the request
  */
 
 /** An error response (RFC 9457), or no response at all. */
@@ -97,7 +98,7 @@ export async function isValidToken(token) {
  * @param {Options} options
  * @param {string} token
  */
-async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT_MS }, token = currentToken()) {
+async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT_MS, signal }, token = currentToken()) {
   // `no-store` keeps values out of the browser's cache. By itself it also sends `Cache-Control: no-cache`, which makes
   // the node bypass its cache: `max-age=0` replaces that.
   const sent = new Headers({ "Cache-Control": "max-age=0", ...headers });
@@ -111,7 +112,7 @@ async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT
       credentials: "omit",
       cache: "no-store",
       redirect: "error",
-      signal: AbortSignal.timeout(timeoutMs),
+      signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
     });
   } catch {
     // Browsers do not tell scripts why a request failed.

@@ -5,7 +5,7 @@
 import { keysAddress } from "./address.js";
 import { Problem } from "./api.js";
 import { copy } from "./copy.js";
-import { button, byId, element, fill, fillFacts } from "./elements.js";
+import { button, byId, element, fill, fillFacts, setText } from "./elements.js";
 import { deleteEntry, pathOf, readEntry, writeEntry } from "./entries.js";
 import { bytes, dateAndTime, plainKey, relativeTime, shownKey, timeOf } from "./format.js";
 import { currentHealth } from "./health.js";
@@ -20,6 +20,8 @@ import { editedValue, isValueChanged, replaceValue, showValue, startValue, value
 /** @typedef {import("./entries.js").Line} Line */
 
 const PREVIEW_CHARACTERS = 400;
+const BUSY_MS = 50;
+const FROM_STORE = { "Cache-Control": "no-cache" };
 /** @type {Record<string, number>} */
 const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
 
@@ -37,6 +39,10 @@ let shown = null;
 /** Counts the keys that were asked for, so that a late response does not replace a newer one. */
 let turn = 0;
 let isBusy = false;
+/** The key that was opened, even if it does not exist. @type {string | null} */
+let opened = null;
+/** What somebody else has made of the key while it is being edited; null: deleted. @type {Entry | null} */
+let newer = null;
 /**
  * Called after a key was written, or deleted (null). `isShown`: it is still in the editor.
  *
@@ -57,6 +63,10 @@ export function startEditor(changed) {
     void save();
   });
   byId("delete").addEventListener("click", () => void remove());
+  byId("show-newer").addEventListener("click", () => {
+    showTheirs(currentKey(), newer);
+    byId("main").focus({ preventScroll: true }); // the button is gone
+  });
   byId("copy-key").addEventListener("click", () => void copy(currentKey(), "the key"));
   byId("copy-value").addEventListener(
     "click",
@@ -93,19 +103,21 @@ export async function openKey(key) {
   if (asked !== turn) return true;
   if (!(await mayReplace())) return false;
   show(found instanceof Error ? null : found);
+  opened = key;
   if (found instanceof Error)
     showError(
       "key-alert",
       found,
       button("Try again", () => void openKey(key)),
     );
-  else if (found === null)
-    showError(
-      "key-alert",
-      `The key ${plainKey(key)} does not exist.`,
-      element("a", { href: keysAddress("", { new: key }) }, "Create it"),
-    );
+  else if (found === null) showMissing(key);
   return true;
+}
+
+/** @param {string} key */
+function showMissing(key, what = "does not exist") {
+  const create = element("a", { href: keysAddress("", { new: key }) }, "Create it");
+  showError("key-alert", `The key ${plainKey(key)} ${what}.`, create);
 }
 
 /**
@@ -132,15 +144,17 @@ export async function closeEditor() {
 }
 
 /** @param {Entry | "new" | null} entry */
-function show(entry) {
+function show(entry, isUpdate = false) {
+  opened = null;
   shown = entry;
   ttlField.value = "";
   if (entry === "new") showValue(new Uint8Array(), "application/json");
-  else showValue(entry?.value ?? new Uint8Array(), entry?.media_type ?? "");
+  else showValue(entry?.value ?? new Uint8Array(), entry?.media_type ?? "", isUpdate);
   showFacts();
 }
 
 function showFacts() {
+  showNotice("");
   form.hidden = shown === null;
   byId("no-key").hidden = shown !== null;
   const line = shown === "new" ? null : shown;
@@ -149,6 +163,7 @@ function showFacts() {
   ttlField.placeholder = line?.expires_at ? "unchanged" : "never";
   if (line === null) return;
   fill(byId("key-name"), ...shownKey(line.key));
+  const hadFocus = byId("facts").contains(document.activeElement);
   fillFacts(byId("facts"), [
     ["Modified", ...moment(timeOf(line.version))],
     ["Expires", ...(line.expires_at === null ? ["never"] : moment(new Date(line.expires_at)))],
@@ -160,11 +175,69 @@ function showFacts() {
       button("Copy version", () => void copy(line.version, "the version"), { class: "small" }),
     ],
   ]);
+  if (hadFocus) byId("facts").querySelector("button").focus({ preventScroll: true });
 }
 
 /** @param {Date} at */
 function moment(at) {
   return [relativeTime(at), element("span", { class: "note" }, ` ${dateAndTime(at)}`)];
+}
+
+// --- changes by others -----------------------------------------------------------------------------------------------
+
+/**
+ * Show what has become of the open key. If it has unsaved edits, only say that it has changed.
+ *
+ * @param {string} key
+ * @param {import("./watcher.js").Change[] | null} changes null: not known
+ * @returns {Promise<void>}
+ * @throws {Problem}
+ */
+export async function refreshKey(key, changes) {
+  const change = changes?.findLast((change) => change.key === key);
+  if (changes !== null && !change) return;
+  // The feed can report our own write before its response does. And a question is about the version that is shown.
+  while (isBusy || byId("question").open) await new Promise((resolve) => setTimeout(resolve, BUSY_MS));
+  const before = shown;
+  if (before === "new" || (before?.key ?? opened) !== key) return;
+  const version = before?.version ?? "";
+  if (change && (change.version < version || (change.version === version && !change.deleted))) return;
+  const theirs = change?.deleted ? null : await readNewest(key, version, change?.version);
+  if (isBusy || byId("question").open || shown !== before || (before?.key ?? opened) !== key)
+    return refreshKey(key, changes);
+  if ((theirs?.version ?? "") === version) return;
+  if (!isUnsaved()) return showTheirs(key, theirs);
+  newer = theirs;
+  showNotice(`Somebody else ${theirs ? "changed" : "deleted"} this key. Your edits are not saved.`);
+}
+
+/**
+ * Read a key, although the cache can be behind the store, and the store behind the queue.
+ *
+ * @param {string} key
+ * @param {string} shownVersion
+ * @param {string} [minVersion] from the feed
+ */
+async function readNewest(key, shownVersion, minVersion) {
+  const stored = minVersion ? null : await readEntry(key, { isBackground: true, headers: FROM_STORE });
+  return stored && stored.version >= shownVersion ? stored : readEntry(key, { isBackground: true, minVersion });
+}
+
+/**
+ * @param {string} key
+ * @param {Entry | null} theirs
+ */
+function showTheirs(key, theirs) {
+  if (shown === null) byId("key-alert").hidden = true;
+  show(theirs, shown !== null);
+  opened = key;
+  if (theirs === null) showMissing(key, "no longer exists");
+}
+
+/** @param {string} text */
+function showNotice(text) {
+  setText(byId("newer-text"), text);
+  byId("show-newer").hidden = text === "";
 }
 
 // --- saving and deleting --------------------------------------------------------------------------------------------
@@ -255,6 +328,7 @@ async function showFailure(error, before, key, label, retry) {
     clearNotices();
     show(theirs);
     onChange(key, theirs, true);
+    refreshKey(key, null).catch((fault) => showError("key-alert", fault)); // it may have changed again
   };
   const condition = theirs === null ? { isNew: true } : { version: theirs.version };
   showError(

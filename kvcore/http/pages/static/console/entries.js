@@ -32,12 +32,14 @@ export function pathOf(key) {
  * Return an entry, or null if the key does not exist.
  *
  * @param {string} key
+ * @param {import("./api.js").Options & {minVersion?: string}} options
  * @returns {Promise<Entry | null>}
  * @throws {Problem}
  */
-export async function readEntry(key) {
+export async function readEntry(key, { minVersion, ...options } = {}) {
+  const query = minVersion ? `${isDots(key) ? "&" : "?"}min_version=${minVersion}` : "";
   try {
-    const response = await request(pathOf(key), { scope: "read" });
+    const response = await request(pathOf(key) + query, { scope: "read", ...options });
     const body = new Uint8Array(await response.arrayBuffer());
     const value = isDots(key) ? valueInEnvelope(body) : body;
     return {

@@ -19,15 +19,16 @@ const LAST_CHARACTER = "\u{10ffff}";
  *
  * @param {string} prefix
  * @param {string | null} cursor null: from the beginning
+ * @param {boolean} isBackground do not ask the user for a token
  * @returns {Promise<{found: Map<string, Line | null>, cursor: string | null}>} keys, and folders with null
  * @throws {import("./api.js").Problem}
  */
-export async function listFolder(prefix, cursor) {
+export async function listFolder(prefix, cursor, isBackground = false) {
   /** @type {Map<string, Line | null>} */
   const found = new Map();
   for (let requests = 0; requests < MOST_REQUESTS && found.size < PAGE_KEYS; requests += 1) {
     const query = new URLSearchParams({ prefix, limit: String(PAGE_KEYS), ...(cursor === null ? {} : { cursor }) });
-    const page = await requestJson(`/keys?${query}`, { scope: "read" });
+    const page = await requestJson(`/keys?${query}`, { scope: "read", isBackground });
     for (const line of page.data) {
       const folder = folderIn(line.key, prefix);
       found.set(folder ?? line.key, folder === null ? line : null);

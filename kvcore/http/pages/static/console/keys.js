@@ -3,13 +3,18 @@
  */
 
 import { keysAddress } from "./address.js";
-import { byId } from "./elements.js";
-import { closeEditor, openKey, startEditor, startNewKey } from "./editor.js";
+import { byId, setText } from "./elements.js";
+import { closeEditor, openKey, refreshKey, startEditor, startNewKey } from "./editor.js";
 import { clearNotices } from "./notices.js";
-import { reloadTree, showTree, startTree, updateTree } from "./tree.js";
+import { refreshTree, reloadTree, showTree, startTree, updateTree } from "./tree.js";
+import { Watcher } from "./watcher.js";
+
+const STATES = { "": "", live: "Live", reconnecting: "Reconnecting…", refused: "No live updates" };
 
 /** @type {HTMLInputElement} */
 const prefixField = byId("prefix");
+const treeWatcher = new Watcher(refreshTree, showState);
+const keyWatcher = new Watcher(refreshKey, showState); // the open key can be outside the prefix of the tree
 
 /** The prefix of the keys in the tree. */
 let prefix = "";
@@ -45,9 +50,24 @@ export async function showKeys(parameters) {
   const [key, newKey] = [parameters.get("key"), parameters.get("new")];
   prefix = prefixField.value = parameters.get("prefix") ?? "";
   setShown(key !== null ? { key } : newKey !== null ? { new: newKey } : {});
-  void showTree(prefix, key);
+  void keyWatcher.watch(null);
+  // A listing from before the first cursor would have to be repeated.
+  void treeWatcher.watch(prefix).then(() => showTree(prefix, shown.key ?? null));
   const isReplaced = await (key !== null ? openKey(key) : newKey !== null ? startNewKey(newKey) : closeEditor());
   if (!isReplaced && location.hash === asked) location.replace(keysAddress(prefix, before));
+  else if (location.hash === asked) void keyWatcher.watch(key);
+}
+
+/** Stop watching while another view is shown. */
+export function leaveKeys() {
+  void treeWatcher.watch(null);
+  void keyWatcher.watch(null);
+}
+
+function showState() {
+  const { state, reason } = keyWatcher.state === "reconnecting" ? keyWatcher : treeWatcher;
+  setText(byId("watching"), STATES[state]);
+  Object.assign(byId("watching"), { className: `note ${state}`, title: reason });
 }
 
 /**
@@ -59,7 +79,10 @@ function onChange(key, line, isShown) {
   updateTree(key, line);
   if (!isShown) return;
   setShown(line ? { key } : {});
-  if (!byId("view-keys").hidden) history.replaceState(null, "", keysAddress(prefix, shown));
+  if (!byId("view-keys").hidden) {
+    history.replaceState(null, "", keysAddress(prefix, shown));
+    void keyWatcher.watch(line && key);
+  }
   void showTree(prefix, line && key);
 }
 

@@ -7,7 +7,7 @@ import { listLetters, startDeadLetters } from "./deadletters.js";
 import { byId } from "./elements.js";
 import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
-import { showKeys, startKeys } from "./keys.js";
+import { leaveKeys, showKeys, startKeys } from "./keys.js";
 import { pollLive, startLive } from "./live.js";
 import { clearNotices } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
@@ -30,6 +30,7 @@ function route() {
   const view = Object.hasOwn(VIEWS, name) ? name : "keys";
   clearNotices();
   if (view !== current) show(view);
+  if (view !== "keys") leaveKeys();
   void VIEWS[view](new URLSearchParams(parameters));
 }
 

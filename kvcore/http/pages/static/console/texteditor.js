@@ -68,13 +68,14 @@ export class TextEditor {
    */
   constructor(parent, label) {
     this.language = new Compartment();
+    this.history = new Compartment();
     this.extensions = [
       theme,
       syntaxHighlighting(colours),
       lineNumbers(),
       foldGutter(),
       highlightSpecialChars(),
-      history(),
+      this.history.of(history()),
       bracketMatching(),
       indentOnInput(),
       search({ top: true }),
@@ -106,6 +107,30 @@ export class TextEditor {
     this.view.setState(
       EditorState.create({ doc: text, extensions: [this.extensions, this.language.of(isJson ? jsonSupport : [])] }),
     );
+  }
+
+  /**
+   * Like `open`, but replace only the part that differs. So the selection, the scroll position and the search stay.
+   *
+   * @param {string} text
+   * @param {boolean} isJson
+   */
+  update(text, isJson) {
+    const [before, now] = [this.text, this.view.state.toText(text).toString()];
+    const shorter = Math.min(before.length, now.length);
+    let [head, tail] = [0, 0];
+    while (head < shorter && before[head] === now[head]) head += 1;
+    while (head + tail < shorter && before.at(-1 - tail) === now.at(-1 - tail)) tail += 1;
+    const { anchor, head: caret } = this.view.state.selection.main;
+    const scroll = this.view.scrollSnapshot();
+    const isInside = head < caret && caret < before.length - tail;
+    this.view.dispatch({
+      changes: { from: head, to: before.length - tail, insert: now.slice(head, now.length - tail) },
+      selection: isInside ? { anchor: Math.min(anchor, now.length), head: Math.min(caret, now.length) } : undefined,
+      effects: this.history.reconfigure([]),
+    });
+    this.view.dispatch({ effects: [this.history.reconfigure(history()), scroll] });
+    this.setLanguage(isJson);
   }
 
   /**

@@ -48,6 +48,7 @@ export function startToken(isValid, onChange) {
   });
   byId("token-remove").addEventListener("click", () => {
     sessionStorage.removeItem(STORED_AS);
+    document.dispatchEvent(new Event("tokenchange"));
     dialog.close();
     onChange();
   });
@@ -73,6 +74,7 @@ function open(isValid, why) {
     showFault(fault);
     if (fault) return;
     sessionStorage.setItem(STORED_AS, token);
+    document.dispatchEvent(new Event("tokenchange"));
     dialog.close("valid");
   };
   return new Promise((resolve) => {

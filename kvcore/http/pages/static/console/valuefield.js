@@ -42,8 +42,9 @@ export function startValue() {
  *
  * @param {Uint8Array} value
  * @param {string} mediaType
+ * @param {boolean} isUpdate it is another version of the value that is shown
  */
-export function showValue(value, mediaType) {
+export function showValue(value, mediaType, isUpdate = false) {
   const decoded = decode(value, mediaType);
   original = value;
   isReplaced = false;
@@ -56,7 +57,7 @@ export function showValue(value, mediaType) {
     lineBreak = decoded.lineBreak;
     const lines = isJsonType(mediaType) && isJson(decoded.text) ? indented(decoded.text) : decoded.text;
     if (lines !== decoded.text) style = oneLineStyle(decoded.text);
-    editor.open(style ? lines : decoded.text, isJsonType(mediaType));
+    editor[isUpdate ? "update" : "open"](style ? lines : decoded.text, isJsonType(mediaType));
     shown = editor.document;
   }
   showTools();

@@ -1,0 +1,214 @@
+"""The Keys view shows changes as they happen."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+import pytest
+from playwright.sync_api import Route, expect
+
+from deploy.servers.nodes import running_node
+from kvcore.client import Client, Put
+from tests.browser.console import Console, Opened
+from tests.picky_node import PickyNode
+
+SET_HIDDEN: Final = """hidden => {
+    Object.defineProperty(document, "hidden", {value: hidden, configurable: true});
+    document.dispatchEvent(new Event("visibilitychange"));
+}"""
+"""Playwright keeps every tab visible."""
+RECORD_NOTICES: Final = """notice => {
+    window.notices = [];
+    new MutationObserver(() => notices.push(notice.textContent)).observe(notice, {childList: true});
+}"""
+
+
+def watching(opened: Opened, url: str, prefix: str) -> Console:
+    """Open a console that is live for a prefix."""
+    console = opened(url, f"keys?prefix={prefix}")
+    expect(console.watching).to_have_text("Live")
+    return console
+
+
+def test_a_change_in_one_window_appears_in_another(opened: Opened, node: PickyNode, key: str) -> None:
+    """The other window shows that a key is created, changed and deleted."""
+    one, other = (watching(opened, node.url, f"{key}/") for _ in range(2))
+    one.create(f"{key}/a", "1")
+    one.save()
+    other.item("a").click()
+    other.expect_value("1")
+    one.value.fill("222")
+    one.save()
+    other.expect_value("222")
+    expect(other.tree).to_contain_text("3 B")
+    one.delete()
+    expect(other.item("a")).to_have_count(0)
+    expect(other.value).to_be_hidden()
+
+
+@pytest.mark.slow
+def test_unsaved_edits_stay(console: Console, client: Client, key: str) -> None:
+    """A notice offers the newest value, also for a key outside the tree."""
+    client.put(key, 1)
+    console.open(f"keys?prefix=other/&key={key}")
+    console.expect_value("1")
+    console.value.fill("2")
+    client.delete(key)
+    expect(console.notice).to_contain_text("deleted")
+    client.put(key, 3)
+    expect(console.notice).to_contain_text("changed")
+    console.expect_value("2")
+    expect(console.value).to_be_focused()
+    console.press("Discard my edits")
+    console.expect_value("3")
+    expect(console.notice).to_be_empty()
+
+
+@pytest.mark.slow
+def test_an_own_save_gives_no_notice(console: Console, client: Client, key: str) -> None:
+    """That holds even if the feed is faster than the response."""
+    console.open(f"keys?prefix={key}&key={key}")
+    expect(console.alert).to_be_visible()
+    client.put(key, 1)
+    console.expect_value("1")
+    console.notice.evaluate(RECORD_NOTICES)
+    held: list[Route] = []
+    path = f"**/kv/{quote(key, safe='')}"
+    console.page.route(path, lambda route: held.append(route) if route.request.method == "PUT" else route.continue_())
+    console.value.fill("22")
+    with console.page.expect_request(path):
+        console.press("Save")
+    console.value.fill("333")
+    response = held[0].fetch()
+    expect(console.tree).to_contain_text("2 B")
+    client.put(f"{key}-later", 1)
+    expect(console.tree).to_contain_text("-later")
+    held[0].fulfill(response=response)
+    expect(console.result).to_contain_text("Saved")
+    client.delete(key)
+    expect(console.notice).to_contain_text("deleted")
+    assert len(console.page.evaluate("notices")) == 1
+
+
+@pytest.mark.slow
+def test_the_editor_keeps_its_place(console: Console, client: Client, key: str) -> None:
+    """The caret and the scroll position stay, and the old value cannot come back with undo."""
+    client.put(key, [1, *range(1000, 1300), 1])
+    console.open_key(key)
+    console.value.press("Control+End")
+    for _ in range(60):
+        console.page.keyboard.press("ArrowUp")
+    expect(console.value.get_by_text("1245")).to_be_in_viewport()
+    expect(console.fact("Version")).to_contain_text(client.put(key, [2, *range(1000, 1300), 2]).version)
+    console.page.evaluate("new Promise(requestAnimationFrame)")
+    expect(console.value.get_by_text("1245")).to_be_in_viewport()
+    console.page.keyboard.press("Control+Z")
+    console.page.keyboard.type("0,")
+    console.save()
+    saved = client.get(key)
+    assert saved is not None
+    assert saved.json() == [2, *range(1000, 1241), 0, *range(1241, 1300), 2]
+
+
+@pytest.mark.slow
+def test_the_tree_keeps_its_place_in_a_flood(opened: Opened, node: PickyNode, client: Client, key: str) -> None:
+    """Focus, scroll position and open folders stay, and a folder does not grow beyond its page."""
+    client.batch([Put(f"{key}/{name}", 1) for name in ("a/first", *(f"b/{n:02}" for n in range(90)))], ack="stored")
+    console = watching(opened, node.url, f"{key}/")
+    console.item("a/").click()
+    console.item("b/").click()
+    console.item("50").focus()
+    place = console.item("50").bounding_box()
+    for batch in range(10):
+        client.batch([Put(f"{key}/a/n{batch}-{number}", 1) for number in range(1000)], ack="stored")
+    client.put(f"{key}/last", 1)
+    expect(console.item("last")).to_be_attached()
+    expect(console.item("Show more (100 shown)")).to_be_attached()
+    expect(console.item("50")).to_be_focused()
+    assert console.item("50").bounding_box() == pytest.approx(place, abs=2)
+    client.delete(f"{key}/b/50")
+    expect(console.item("51")).to_be_focused()
+
+
+@pytest.mark.slow
+def test_closed_folders_follow_their_keys(opened: Opened, node: PickyNode, client: Client, key: str) -> None:
+    """A folder comes with its first key, goes with its last, and is up to date when it is opened again."""
+    console = watching(opened, node.url, f"{key}/")
+    items = console.tree.get_by_role("treeitem")
+    client.batch([Put(f"{key}/a/1", 1), Put(f"{key}/b/1", 1)])
+    console.item("a/").click()
+    expect(items).to_have_text(["a/", "1", "b/"])
+    console.item("a/").click()
+    client.put(f"{key}/a/2", 1, ack="stored")
+    client.delete(f"{key}/b/1")
+    expect(items).to_have_text(["a/"])
+    console.item("a/").click()
+    expect(items).to_have_text(["a/", "1", "2"])
+
+
+@pytest.mark.slow
+def test_a_hidden_tab_gives_up_its_connection(console: Console, client: Client, key: str) -> None:
+    """It shows what it has missed when it is visible again."""
+    with console.page.expect_request(lambda request: "hidden_tab" in request.url and "wait=25" in request.url) as poll:
+        console.find(f"{key}/")
+    with console.page.expect_event("requestfailed", lambda request: request == poll.value):
+        console.page.evaluate(SET_HIDDEN, arg=True)
+    expect(console.watching).to_be_empty()
+    client.put(f"{key}/a", 1, ack="stored")
+    console.page.evaluate(SET_HIDDEN, arg=False)
+    expect(console.item("a")).to_be_visible()
+
+
+@pytest.mark.slow
+def test_many_visible_windows_leave_connections_free(console: Console, client: Client, key: str) -> None:
+    """No request has to wait for the end of a long poll, and every window is live."""
+    client.put(key, 1)
+    windows = [Console(console.page.context.new_page(), console.url) for _ in range(6)]
+    for window in windows:
+        window.open_key(key)
+        expect(window.value).to_have_text("1", timeout=12_000)  # half of a long poll
+    client.put(key, 2)
+    for window in windows:
+        window.expect_value("2")
+
+
+@pytest.mark.slow
+def test_the_console_reconnects_after_a_restart(opened: Opened, tmp_path: Path) -> None:
+    """It shows what another node has changed in the meantime."""
+    settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
+    with running_node(settings) as first, Client(first.url) as client:
+        client.put("a", 1)
+        console = watching(opened, first.url, "")
+        console.read("a", "1")
+    expect(console.watching).to_contain_text("Reconnecting")
+    with running_node(settings) as other, Client(other.url) as client:
+        client.batch([Put("a", 2), Put("b", 1)])
+    with running_node(settings | {"http.port": str(first.port)}):
+        console.expect_value("2")
+        expect(console.item("b")).to_be_visible()
+        expect(console.watching).to_have_text("Live")
+
+
+@pytest.mark.slow
+def test_an_expired_cursor_loses_nothing(console: Console, client: Client, key: str) -> None:
+    """The console lists the keys again."""
+    console.page.route("**/changes?*wait=25", lambda route: route.fulfill(status=410, json={"title": "Expired"}))
+    console.find(f"{key}/")
+    expect(console.page.get_by_text("No key starts with")).to_be_visible()
+    client.put(f"{key}/a", 1)
+    expect(console.item("a")).to_be_visible()
+    expect(console.alert).to_have_count(0)
+
+
+@pytest.mark.slow
+def test_the_console_works_without_a_feed(console: Console, key: str) -> None:
+    """It says that it is not live, and shows its own changes."""
+    console.page.route("**/changes?*", lambda route: route.fulfill(status=501, json={"title": "Not supported"}))
+    console.find(f"{key}/")
+    expect(console.watching).to_have_text("No live updates")
+    console.create(f"{key}/a", "1")
+    console.save()
+    expect(console.item("a")).to_be_visible()
+    expect(console.alert).to_have_count(0)
