@@ -14,6 +14,7 @@ import logging
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -178,10 +179,11 @@ class Feed:
             else:
                 behind.setdefault((watcher.position, watcher.limit), []).append(watcher)
         self._hand_out(idle, [], self._head)
-        # Watchers that keep up go first.
-        turns = sorted(behind, key=lambda group: group != (self._followed, MAX_CHANGES))
-        if not turns or turns[0][0] != self._followed:
+        if not any(position == self._followed for position, _ in behind):
             self._followed = self._head
+        # Those nearest to the end go first. One read is for the first in line, so that all get their turn.
+        nearest = sorted(behind, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
+        turns = list(dict.fromkeys([*islice(behind, 1), *nearest]))
         if len(turns) > _READS:
             self._woken.set()
         await asyncio.gather(*(self._serve(behind[group], *group) for group in turns[:_READS]))
