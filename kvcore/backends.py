@@ -467,7 +467,7 @@ class LogEnds(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangeLog(Protocol):
-    """The ability CHANGES of a store. The core builds cursors and the change feed on it.
+    """The ability CHANGES of a store. The core builds cursors and the change feed on it. A full copy also needs LISTING.
 
     `Store.apply` adds a `Record` of the keys that it changes, in the same transaction. So does `Store.purge` for the expired
     entries that it removes, but not for tombstones.

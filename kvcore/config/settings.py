@@ -319,7 +319,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     change_retention_s: Annotated[
         Seconds,
         Meta(
-            description="How long the change log keeps a change, but no longer than `store.tombstone_retention_s`. A watcher that is"
+            description="How long the change log keeps a change, but at most half of `store.tombstone_retention_s`. A watcher that is"
             " further behind gets 410."
         ),
     ] = 86_400.0

@@ -20,6 +20,7 @@ from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.http.admission.gate import Gate, key_of
 from kvcore.http.admission.limiting import Limiter
 from kvcore.http.answers import Answer, asgi_headers
+from kvcore.http.events import for_event_source
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.reading.headers import http_date
 from kvcore.http.reading.requests import RAW_PREFIX
@@ -204,7 +205,7 @@ class Middleware:
             handle, scope[_OPERATION] = found  # type: ignore[typeddict-unknown-key]  # applications may add keys
             return await handle(Request(scope, receive))
         except KvcoreError as error:
-            return problem_of(error)
+            return for_event_source(scope, problem_of(error))
         except Exception as error:  # noqa: BLE001 - it is logged
             return internal_error(key_of(scope), error)
 

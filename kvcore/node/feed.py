@@ -14,7 +14,7 @@ import logging
 import time
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import islice, takewhile
 from typing import Final
 
 import msgspec
@@ -75,11 +75,12 @@ class Feed:
     """The changes of a store with the ability CHANGES. `poll` and `trim` must run in the background."""
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics) -> None:
+        store = store.with_own_breaker("the change log")  # polls that work must not hide writes that fail
         self._log = Log(store)
         self._get = store.patient("get", DEADLINE_S, complete(store.backend.get, may_end_early=True))
         self._page_bytes = settings.limits.page_bytes
         # Without its tombstone, a key in the log could show an older version than before.
-        self._retention_s = min(settings.store.change_retention_s, settings.store.tombstone_retention_s)
+        self._retention_s = min(settings.store.change_retention_s, settings.store.tombstone_retention_s / 2)
         self._metrics = metrics.changes
         self._waiting: dict[_Watcher, None] = {}  # in the order of their turns
         self._woken = asyncio.Event()
@@ -179,7 +180,7 @@ class Feed:
             else:
                 behind.setdefault((watcher.position, watcher.limit), []).append(watcher)
         self._hand_out(idle, [], self._head)
-        if not any(position == self._followed for position, _ in behind):
+        if (self._followed, MAX_CHANGES) not in behind:
             self._followed = self._head
         # Those nearest to the end go first. One read is for the first in line, so that all get their turn.
         nearest = sorted(behind, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
@@ -194,22 +195,26 @@ class Feed:
         try:
             with Reading():
                 wanted, last = _matching(await self._log.read(after, self._ends), prefixes, limit)
-            entries = await self.entries([logged.key for logged in wanted])
+            keys = list(dict.fromkeys(logged.key for logged in wanted))
+            entries = dict(zip(keys, await self.entries(keys), strict=False))
         except KvcoreError as error:
             for watcher in watchers:
                 watcher.answer(error)
             return
-        if len(entries) < len(wanted):
-            last = wanted[len(entries) - 1]
+        if len(entries) < len(keys):  # the page is full
+            wanted = list(takewhile(lambda logged: logged.key in entries, wanted))
+            last = wanted[-1]
         position = self._head if last is None else last.position
-        if after == self._followed and last is not None:
+        if (after, limit) == (self._followed, MAX_CHANGES) and last is not None:
             self._followed = position
             self._metrics.delay.observe(max(0.0, time.time() - (wanted or [last])[0].at_us / 1e6))
+        newest = {logged.key: logged for logged in wanted}
         changes = [
-            Changed(logged.key, current, logged.position)
-            for logged, entry in zip(wanted, entries, strict=False)
+            Changed(logged.key, entry, logged.position)
+            for logged in wanted
+            if logged is newest[logged.key]
             # A key without an entry was purged. This record or a later one has its deletion.
-            if (current := entry or (Entry(logged.deletion) if logged.deletion else None)) is not None
+            and (entry := entries[logged.key] or (Entry(logged.deletion) if logged.deletion else None)) is not None
         ]
         self._hand_out(watchers, changes, position)
         for watcher in watchers:
@@ -230,17 +235,16 @@ class Feed:
 
 
 def _matching(log: Iterable[Logged], prefixes: set[str], limit: int) -> tuple[list[Logged], Logged | None]:
-    """Return up to `limit` keys that have one of the prefixes, each at its last change, and the last key that was read."""
+    """Return up to `limit` keys that have one of the prefixes, and the last key that was read."""
     lengths = set(map(len, prefixes))
-    wanted: dict[str, Logged] = {}
+    wanted: list[Logged] = []
     logged = None
     for logged in log:
         if any(logged.key[:length] in prefixes for length in lengths):
-            wanted.pop(logged.key, None)
-            wanted[logged.key] = logged
+            wanted.append(logged)
             if len(wanted) == limit:
                 break
-    return list(wanted.values()), logged
+    return wanted, logged
 
 
 def _by_prefix(changes: Sequence[Changed], prefixes: set[str]) -> dict[str, list[Changed]]:

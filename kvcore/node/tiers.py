@@ -7,6 +7,7 @@ until a trial call succeeds.
 from __future__ import annotations
 
 import asyncio
+import copy
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -220,6 +221,12 @@ class Tier(Generic[B]):
                 ended(outcome, time.perf_counter() - began)
 
         return guarded if self.tracer is None else self._in_span(self.tracer, operation, guarded)
+
+    def with_own_breaker(self, name: str) -> Tier[B]:
+        """Return the tier with another circuit breaker, for calls that say nothing about the others."""
+        tier = copy.copy(self)
+        tier.breaker = Breaker(name, failures=self.settings.failures, recovery_s=self.settings.recovery_s)
+        return tier
 
     def patient(
         self, operation: str, deadline_s: float, call: Callable[[Item], Awaitable[Result]]

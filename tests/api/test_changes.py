@@ -41,7 +41,7 @@ def test_a_stream_has_the_changes_of_its_prefix_and_resumes(client: httpx.Client
     with stream(client, prefix=key, values=True) as events:
         assert next(events)["event"] == "heartbeat"
         client.put(f"/kv/other/{key}?ack=stored", content="1")
-        client.put(f"/kv/{key}?ttl=600", content='{\r\n\r\n"a": "b\\n"\n}', headers=JSON)
+        client.put(f"/kv/{key}?ttl=600", content='{\r\n\r\n"a": "b\\n\u2028"\n}', headers=JSON)
         change = next(one for one in events if one["event"] != "heartbeat")
     (listed,) = client.get("/keys", params={"prefix": key, "values": True}).json()["data"]
     assert listed.items() <= change.items()

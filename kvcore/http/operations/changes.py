@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import random
-import re
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
@@ -17,6 +15,7 @@ from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.admission.gate import Gate, grant_of
 from kvcore.http.admission.limiting import Limiter
 from kvcore.http.answers import NO_STORE, Answer, answer_with, asgi_headers
+from kvcore.http.events import STREAM_FIELDS, accepts_events, event, for_event_source, last_event_id, retry_line
 from kvcore.http.middleware import SENT_METHOD, Waiting
 from kvcore.http.openapi import described
 from kvcore.http.operations.entries import moment
@@ -37,13 +36,6 @@ _RECHECK_S: Final = 1.0
 """For this time after a check, a token counts as valid."""
 _LISTING: Final = "_"
 """In a cursor, this separates the position in the log from the cursor of a listing that is not finished."""
-_ACCEPTS_STREAM: Final = re.compile(rb"text/event-stream(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
-_STREAM_FIELDS: Final = (
-    b"content-type: text/event-stream; charset=utf-8\r\n"
-    # Proxies must not collect events to buffer or compress them.
-    b"cache-control: no-store, no-transform\r\nx-accel-buffering: no\r\n"
-)
-_ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
 _DRAINING: Final = problem(
     "draining", "this node is stopping: resume on another one", b"retry-after: 1\r\n", outcome="not-applied"
 )
@@ -94,13 +86,11 @@ class _Watch(Waiting):
     def __init__(self, node: Node, feed: Feed, gate: Gate, limiter: Limiter, scope: Any, query: ChangesQuery) -> None:
         self._node, self._feed, self._gate, self._limiter = node, feed, gate, limiter
         self._scope, self._query = scope, query
-        headers = dict(scope["headers"])
-        self._is_stream = SENT_METHOD not in scope and bool(_ACCEPTS_STREAM.search(headers.get(b"accept", b"")))
+        self._is_stream = accepts_events(scope) and scope.get(SENT_METHOD) != "HEAD"
         self._limit = MAX_CHANGES if self._is_stream else query.limit
-        self._last_event_id = headers.get(b"last-event-id", b"").decode("latin-1").strip()
         self._has_started = False
         self._checked_s = asyncio.get_running_loop().time()
-        after = self._last_event_id or query.after or NOW
+        after = last_event_id(scope) or query.after or NOW
         self._position: Position | None = None
         self._is_listing = after == BEGINNING
         self._listed: str | None = None
@@ -121,11 +111,10 @@ class _Watch(Waiting):
                     answer = _json(await self._next(self._query.wait))
         except KvcoreError as error:
             answer = problem_of(error)
-        # EventSource stops reconnecting after any status but 200.
-        if self._has_started or (self._is_stream and self._last_event_id and answer.status in (429, 503)):
-            await self._send(send, b"event: problem\ndata: %s\n\n" % answer.body, more=False)
+        if self._has_started:
+            await self._send(send, event(answer.body, name=b"problem"), more=False)
         else:
-            await answer(self._scope, receive, send)
+            await for_event_source(self._scope, answer)(self._scope, receive, send)
 
     async def _stream(self, send: Send) -> None:
         """Send events until the node drains."""
@@ -142,8 +131,8 @@ class _Watch(Waiting):
     async def _send(self, send: Send, events: bytes, *, more: bool = True) -> None:
         if not self._has_started:
             self._has_started = True
-            await send({"type": "http.response.start", "status": 200, "headers": asgi_headers(_STREAM_FIELDS)})
-            events = b"retry: %d\n%s" % (random.randrange(250, 1000), events)  # noqa: S311 - spreads reconnections
+            await send({"type": "http.response.start", "status": 200, "headers": asgi_headers(STREAM_FIELDS)})
+            events = retry_line() + events
         await send({"type": "http.response.body", "body": events, "more_body": more})
 
     async def _next(self, wait_s: float) -> _Page:
@@ -166,11 +155,12 @@ class _Watch(Waiting):
     async def _next_listed(self) -> _Page:
         """Return existing keys. The position is from before the listing, so the log has everything that the listing misses."""
         prefix = self._query.prefix
-        if self._position is None:
-            self._position = (await self._feed.read(None, prefix)).position
+        page = await self._feed.read(
+            self._position, prefix, limit=1
+        )  # gets a position, or checks that it has not expired
+        self._position = self._position or page.position
         start = f"{self._position}{_LISTING}"
         async with self._feed.listings:
-            await asyncio.sleep(0)  # a local store never yields to other requests
             scanned = await self._node.service.scan(prefix, after=self._listed, limit=self._limit)
             keys = [listed.key for listed in scanned.listed]
             entries = await self._feed.entries(keys)
@@ -198,8 +188,7 @@ def _json(page: _Page) -> Answer:
 
 
 def _events(page: _Page, *, heartbeat: bool) -> bytes:
-    events = [b"id: %s\ndata: %s\n\n" % (id_.encode(), data.translate(_ONE_LINE)) for id_, data in page.changes]
+    events = [event(data, cursor) for cursor, data in page.changes]
     if heartbeat:
-        data = _encode(Heartbeat(page.cursor, page.more))
-        events.append(b"event: heartbeat\nid: %s\ndata: %s\n\n" % (page.cursor.encode(), data))
+        events.append(event(_encode(Heartbeat(page.cursor, page.more)), page.cursor, b"heartbeat"))
     return b"".join(events)

@@ -28,6 +28,7 @@ def start_feed(
 ) -> None:
     """Start the change feed after you have updated all nodes and workers.
 
+    Log in as the database user of the nodes, or as an admin. Other users cannot see whether older versions are still connected.
     Versions without a change feed cannot use the database afterwards. New databases and PostgreSQL do not need this.
 
     \b

@@ -13,12 +13,14 @@ import time
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from itertools import cycle
 from typing import Any, Final
 from weakref import WeakSet
 
 import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
+from psycopg.types.numeric import Int8
 from psycopg_pool import AsyncConnectionPool, TooManyRequests
 
 from kvcore.backends import PoolStats
@@ -35,6 +37,8 @@ _LIFETIME_S: Final = 300.0
 _AVOIDED_S: Final = 10.0
 """For this time after a server has failed a call, new connections go to the other servers first."""
 _MAX_WAITING: Final = 1000
+_LANES: Final = 16
+"""Of the change log. The migrations and log_ends.sql have the same number."""
 _ATTEMPTS: Final = 8
 _PAUSE_S: Final = 0.0025
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
@@ -53,6 +57,8 @@ class Database:
         self._waiting: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
         self._connections: WeakSet[Connection] = WeakSet()
         self._retries = 0
+        self.lanes = cycle(map(Int8, random.sample(range(_LANES), _LANES)))
+        """The parameter `lane` for each statement that changes keys on CockroachDB."""
         self._pool: AsyncConnectionPool[Connection] = AsyncConnectionPool(
             connection_class=_PooledConnection,
             kwargs={"by": self._connect},

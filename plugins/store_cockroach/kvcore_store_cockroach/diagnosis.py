@@ -50,13 +50,15 @@ async def diagnose(settings: CockroachSettings) -> Diagnosis:
         except (TimeoutError, psycopg.Error) as error:
             evidence = str(explain(error)) if isinstance(error, psycopg.Error) else f"no answer within {_CHECKS_S:g} s"
             remedy = "check the privileges of the user, and look for long transactions on the tables of kvcore"
-            findings.append(_about_feed("error", "the change log cannot be read", evidence, remedy))
+            findings.append(_about_feed("error", "the change log cannot be used", evidence, remedy))
     return Diagnosis(findings=findings, ahead_ms=ahead_ms)
 
 
 async def _check_feed(connection: Connection) -> AsyncIterator[Finding]:
     """Yield what holds the change feed back."""
     if connection.server.kind == "CockroachDB":
+        if await connection.run("may_log") != [(True,)]:
+            raise psycopg.errors.InsufficientPrivilege("missing: UPDATE on change_lanes")
         (*_, is_complete), *_ = await connection.run("log_ends")
         if not is_complete:
             yield _about_feed("warning", "has not started", "older versions may write without logging", START_FEED)

@@ -30,7 +30,8 @@ _TEXT: Final[dict[str, LiteralString]] = {"CockroachDB": "STRING", "PostgreSQL":
 """Text that sorts by its bytes. It replaces `{text}` in a migration."""
 _ATTEMPTS: Final = 20
 _FEED: Final = "0005_feed_breaking"
-"""CockroachDB only. Once this name is recorded, versions that do not write the change log refuse to connect."""
+"""CockroachDB only. Once this name is recorded, versions that do not write the change log refuse to connect: it sorts
+after their last migration, and before ours. log_ends.sql looks for it."""
 START_FEED: Final = "update all nodes and workers, then run `kvctl cockroach start-feed`"
 
 

@@ -16,7 +16,6 @@ from psycopg.types.numeric import Int8
 from kvcore.backends import READ_BYTES, Listed, Purged, Scanned
 from kvcore.model import Version
 from kvcore_store_cockroach.database import Database
-from kvcore_store_cockroach.sql import any_lane
 
 __all__ = ("Purge", "scan")
 
@@ -97,7 +96,12 @@ class Purge:
             if is_last:
                 until = await self._database.run(f"last_{table}")
             if until:
-                step = {"after": after, "until": until[0][0], "limit": Int8(limit - removed), "lane": any_lane()}
+                step = {
+                    "after": after,
+                    "until": until[0][0],
+                    "limit": Int8(limit - removed),
+                    "lane": next(self._database.lanes),
+                }
                 keys = [key for (key,) in await self._database.run(f"purge_{table}", step | bound)]
                 removed += len(keys)
                 if removed == limit:

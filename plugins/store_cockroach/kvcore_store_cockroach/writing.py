@@ -29,7 +29,7 @@ from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, is_final, judge
 from kvcore_store_cockroach.database import Database
 from kvcore_store_cockroach.errors import RefusedError, unavailable
-from kvcore_store_cockroach.sql import Blobs, Integers, Texts, any_lane
+from kvcore_store_cockroach.sql import Blobs, Integers, Texts
 
 __all__ = ("Writing",)
 
@@ -90,7 +90,7 @@ class Writing:
             try:
                 rows = await self._database.run(
                     statement,
-                    _columns(mutations, now_ms),
+                    _columns(mutations, now_ms) | {"lane": next(self._database.lanes)},
                     in_doubt=lambda: self._in_doubt.update(mutation.key for mutation in mutations),
                 )
             except RefusedError as refusal:
@@ -162,7 +162,6 @@ def _columns(mutations: Sequence[Mutation], now_ms: int) -> dict[str, Any]:
         "expected": Texts(mutation.expected or ZERO for mutation in mutations),
         "create": mutations[0].expected == ZERO,
         "now_ms": Int8(now_ms),
-        "lane": any_lane(),
     }
     if mutations[0].request_id:
         columns |= _answers([(mutation, _when_written(mutation, now_ms)) for mutation in mutations])

@@ -54,6 +54,14 @@ async def test_an_open_transaction_holds_nothing_back(own: CockroachSettings, st
     assert await logged(store) == {"fast", "last"} | ({"slow"} if end == "COMMIT" else set())
 
 
+@postgresql_only
+async def test_truncating_the_log_changes_its_epoch(store: CockroachStore, execute: Execute) -> None:
+    """Operators do this to expire all cursors."""
+    before = await store.log_ends()
+    await execute("TRUNCATE changes")
+    assert (await store.log_ends()).epoch != before.epoch
+
+
 async def test_an_upgrade_loses_no_write_of_an_older_version(empty: CockroachSettings) -> None:
     """PostgreSQL logs these writes. On CockroachDB, the feed starts only after the older version has gone."""
     async with await connect(empty, empty.hosts[0]) as old:

@@ -139,6 +139,33 @@ async def test_large_values_end_a_page_early(served: Served, start: str) -> None
     assert await served.keys(start, values=True) == list("abcde")
 
 
+async def test_a_full_page_does_not_put_off_a_key_that_changes_again(served: Served) -> None:
+    """Otherwise a watcher that stays behind would never get a hot key."""
+    start = await served.now()
+    for key in "abcda":
+        await served.write(key, value=b"1" * 4000)
+    assert [one["key"] for one in (await served.page(after=start))["data"]] == ["a", "b"]
+
+
+async def test_polls_do_not_close_the_circuit_breaker_of_the_store(served: Served) -> None:
+    """Writes may fail while the log can be read."""
+    breaker = served.node.tiers["store"].breaker
+    for _ in range(3):
+        await served.now()
+        breaker.failed()
+    assert breaker.state == "open"
+
+
+async def test_a_rate_limit_does_not_stop_an_event_source() -> None:
+    """If it reconnects, it gets the problem as an event."""
+    async with serving(limits__address_rate_per_s="0.001") as (_, client):
+        headers = {"Last-Event-ID": (await client.get("/changes")).json()["cursor"]}
+        assert (await client.get("/changes", headers=headers)).status_code == 429
+        answer = await client.get("/changes", headers=headers | {"Accept": "text/event-stream"})
+    assert answer.status_code == 200
+    assert "/problems/rate-limited" in answer.text
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_copies_end_up_equal_to_the_store(served: Served, seed: int) -> None:
     """Watchers of any speed and page size start from the beginning during writes. None sees a version go back."""
@@ -232,7 +259,9 @@ async def test_a_cursor_from_after_a_restored_backup_expires(served: Served) -> 
     backup = dict(store.records), list(store.ends)
     await served.write("lost")
     cursor = await served.now()
+    in_listing = (await served.page(after="beginning", limit=1))["cursor"]
     store.records, store.ends = backup
+    assert (await served.page(after=in_listing))["status"] == 410
     for _ in range(30):
         assert (await served.page(after=cursor))["status"] == 410
         await served.write("new")

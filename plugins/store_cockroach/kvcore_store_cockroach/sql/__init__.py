@@ -9,7 +9,6 @@ or of NULLs only, would not have the type of the column.
 
 from __future__ import annotations
 
-import random
 from functools import cache
 from importlib import resources
 from typing import Final, LiteralString
@@ -17,9 +16,8 @@ from typing import Final, LiteralString
 import psycopg
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import Format
-from psycopg.types.numeric import Int8
 
-__all__ = ("ADAPTERS", "Blobs", "Integers", "Texts", "any_lane", "statement")
+__all__ = ("ADAPTERS", "Blobs", "Integers", "Texts", "statement")
 
 _LOG: Final = "/* log */"
 
@@ -31,11 +29,6 @@ def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
     own = folder.joinpath(f"{kind.lower()}/{name}.sql")
     text = (own if own.is_file() else folder.joinpath(f"{name}.sql")).read_text(encoding="utf-8")
     return text.replace(_LOG, statement("log", kind)) if kind == "CockroachDB" and _LOG in text else text
-
-
-def any_lane() -> Int8:
-    """Return the parameter `lane` of a statement that changes keys."""
-    return Int8(random.randrange(16))  # noqa: S311 - no secret
 
 
 class Texts(list[str]):

@@ -1,0 +1,1 @@
+SELECT has_table_privilege('change_lanes', 'UPDATE');
