@@ -45,7 +45,7 @@ logger = logging.getLogger(__name__)
 SEND_WHOLE: Final = "kvcore.send_whole"
 """In the scope: a function of our server that sends an `Answer` with more header fields."""
 WAITS: Final = "kvcore.waits"
-"""In the scope: the answer is `Waiting`."""
+"""In the scope: True if a `Waiting` answer may take long. The server may then close its connection."""
 SENT_METHOD: Final = "kvcore.sent_method"
 """In the scope of a HEAD or OPTIONS request, whose `method` is replaced."""
 _CLIENT_CLOSED: Final = 499
@@ -73,7 +73,6 @@ class Waiting(ABC):
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Run `answer` while the client is connected."""
-        scope[WAITS] = True
 
         async def cancel_on_disconnect() -> None:
             while (await receive())["type"] != "http.disconnect":

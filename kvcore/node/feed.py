@@ -37,6 +37,8 @@ _POLL_S: Final = 0.025
 _PAUSE_S: Final = 0.01
 _READS: Final = 3
 """Reads in one round. Further watchers that are behind take turns, so they cannot take all connections to the store."""
+_PAGE_BYTES: Final = 2 << 20
+"""Less than for a listing, because each watcher needs a copy of the page at the same moment."""
 _TRIM_S: Final = 60.0
 
 
@@ -78,7 +80,7 @@ class Feed:
         store = store.with_own_breaker("the change log")  # polls that work must not hide writes that fail
         self._log = Log(store)
         self._get = store.patient("get", DEADLINE_S, complete(store.backend.get, may_end_early=True))
-        self._page_bytes = settings.limits.page_bytes
+        self.page_bytes = min(settings.limits.page_bytes, _PAGE_BYTES)
         # Without its tombstone, a key in the log could show an older version than before.
         self._retention_s = min(settings.store.change_retention_s, settings.store.tombstone_retention_s / 2)
         self._metrics = metrics.changes
@@ -132,7 +134,7 @@ class Feed:
         size_bytes = 0
         for count, (key, entry) in enumerate(zip(keys, entries, strict=False)):
             size_bytes += len(key) + (len(entry.value or b"") if entry else 0)
-            if count and size_bytes > self._page_bytes:
+            if count and size_bytes > self.page_bytes:
                 return entries[:count]
         return entries
 

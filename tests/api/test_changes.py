@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ from tests.api.calls import JSON, client_of, metric
 from tests.api.test_auth import entry
 
 STREAM = {"Accept": "text/event-stream"}
+RAW_STREAM = b"GET /changes?after=beginning&values=true HTTP/%s\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
 
 
 @contextmanager
@@ -93,6 +95,44 @@ def test_watchers_leave_a_stopping_node_and_resume_after_a_restart(tmp_path: Pat
         client.put("/kv/late", content="1").raise_for_status()
     with running_node(settings) as node, client_of(node) as client, stream(client, after=heartbeat["id"]) as events:
         assert next(events)["key"] == "late"
+
+
+def test_plain_sockets_can_watch() -> None:
+    """A client that half-closes gets its page. A stream in HTTP/1.0, as proxies ask for it, has no chunks."""
+    with running_node({"profile": "memory"}) as node:
+        with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
+            connection.sendall(b"GET /changes HTTP/1.0\r\n\r\n")
+            connection.shutdown(socket.SHUT_WR)
+            assert b'"cursor"' in connection.recv(4096)
+        with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
+            connection.sendall(RAW_STREAM % b"1.0")
+            head, _, body = connection.recv(4096).partition(b"\r\n\r\n")
+            node.signal(signal.SIGTERM)
+            body += b"".join(iter(lambda: connection.recv(4096), b""))
+    assert b"chunked" not in head
+    assert b"\r" not in body
+    assert body.endswith(b"}\n\n")
+
+
+def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
+    """One sends without end, and another one does not read."""
+    settings = {"profile": "memory", "limits.buffered_bytes": "8000000", "http.shutdown_s": "60"}
+    with running_node(settings) as node, client_of(node) as client:
+
+        def until_buffered(size: int) -> None:
+            wait_until(lambda: metric(client, "kvcore_http_buffered_bytes") > size, within_s=20, what="bytes are held")
+
+        with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
+            connection.sendall(RAW_STREAM[:-2] % b"1.1" + b"Content-Length: 7900000\r\n\r\n" + bytes(7_900_000))
+            until_buffered(7_900_000)
+            for n in range(12):
+                client.put(f"/kv/{n}?ack=stored", content=bytes(1_000_000)).raise_for_status()
+        with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
+            connection.sendall(RAW_STREAM % b"1.1")
+            until_buffered(100_000)
+            node.signal(signal.SIGTERM)
+            assert node.wait(15) == 0
+    assert "ERROR" not in node.log_tail()
 
 
 @pytest.mark.slow

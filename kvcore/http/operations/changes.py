@@ -16,10 +16,10 @@ from kvcore.http.admission.gate import Gate, grant_of
 from kvcore.http.admission.limiting import Limiter
 from kvcore.http.answers import NO_STORE, Answer, answer_with, asgi_headers
 from kvcore.http.events import STREAM_FIELDS, accepts_events, event, for_event_source, last_event_id, retry_line
-from kvcore.http.middleware import SENT_METHOD, Waiting
+from kvcore.http.middleware import SENT_METHOD, WAITS, Waiting
 from kvcore.http.openapi import described
 from kvcore.http.operations.entries import moment
-from kvcore.http.operations.keys import cursor_at, place_of
+from kvcore.http.operations.keys import cursor_at, place_of, within
 from kvcore.http.problems import problem, problem_of
 from kvcore.http.reading.requests import AnyRequest, read_query
 from kvcore.model import JSON, Entry
@@ -87,6 +87,7 @@ class _Watch(Waiting):
         self._node, self._feed, self._gate, self._limiter = node, feed, gate, limiter
         self._scope, self._query = scope, query
         self._is_stream = accepts_events(scope) and scope.get(SENT_METHOD) != "HEAD"
+        scope[WAITS] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
         self._has_started = False
         self._checked_s = asyncio.get_running_loop().time()
@@ -162,6 +163,7 @@ class _Watch(Waiting):
         start = f"{self._position}{_LISTING}"
         async with self._feed.listings:
             scanned = await self._node.service.scan(prefix, after=self._listed, limit=self._limit)
+            scanned = within(scanned, self._feed.page_bytes, with_values=True)
             keys = [listed.key for listed in scanned.listed]
             entries = await self._feed.entries(keys)
         self._listed = scanned.after if len(entries) == len(keys) else keys[len(entries) - 1]

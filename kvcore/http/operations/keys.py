@@ -27,7 +27,7 @@ from kvcore.node.service import KeyValueService, Write
 from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery
 from kvcore.wire.kv import embedded
 
-__all__ = ("cursor_at", "listing_handlers", "place_of")
+__all__ = ("cursor_at", "listing_handlers", "place_of", "within")
 
 _DIGEST_BYTES: Final = 6
 _WRONG_CURSOR: Final = "the cursor does not belong to this prefix: send it unchanged, or start again without it"
@@ -52,7 +52,7 @@ def listing_handlers(service: KeyValueService, limits: LimitSettings) -> list[HT
         query = read_query(request.scope["query_string"], ListQuery)
         read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant_of(request.scope).check("read", query.prefix)
-        scanned = _within(await scan(query), limits.page_bytes, with_values=query.values)
+        scanned = within(await scan(query), limits.page_bytes, with_values=query.values)
         if query.values:
             lines = await _full_lines(service, [listed.key for listed in scanned.listed])
         else:
@@ -99,7 +99,7 @@ def _cursor(query: ListQuery | DeletePageQuery, scanned: Scanned) -> str | None:
     return None if scanned.after is None else cursor_at(query.prefix, scanned.after)
 
 
-def _within(scanned: Scanned, most_bytes: int, *, with_values: bool) -> Scanned:
+def within(scanned: Scanned, most_bytes: int, *, with_values: bool) -> Scanned:
     """Return the first keys that have at most `most_bytes` together, but at least one. This includes the values, if wanted."""
     total = 0
     for count, listed in enumerate(scanned.listed):

@@ -33,6 +33,7 @@ _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
 """Of a path. Only paths of keys are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
+_WATCHER_BYTES: Final = 16 << 10
 _LARGE_HEAD: Final = problem(
     "header-too-large", f"a request has at most {MAX_HEAD_BYTES} bytes of header fields, and {_MAX_FIELDS} fields"
 )
@@ -305,6 +306,8 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         """
         request = self._unanswered[0]
         has_body = request.response_started and request.scope["method"] != "HEAD"  # not started: this is "100 Continue"
+        if request.chunked_encoding and request.scope["http_version"] == "1.0":
+            data = _unchunked(data)
         if not has_body:
             self.transport.write(data)
         elif self._answer_head is None:
@@ -347,15 +350,22 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         complete = [request for request in self._unanswered if not request.more_body]
         if self._is_ending or not complete:
             return False
-        if type(complete[0]) is not PlainRequest and WAITS in complete[0].scope:
+        if self._is_watching():
             return False  # a watcher has left: free its place now, not when a write fails
         complete[-1].keep_alive = False
         return True
 
+    def _is_watching(self) -> bool:
+        """Return True if the current answer waits for events."""
+        request = self._unanswered[0] if self._unanswered else None
+        return isinstance(request, RequestResponseCycle) and bool(request.scope.get(WAITS))
+
     def shutdown(self) -> None:
         """Close after the answers to the requests that are here. uvicorn calls this when the server stops."""
         self._hand_over_upload()
-        if self._unanswered:
+        if self._is_watching() and self.flow.write_paused:
+            self.transport.abort()  # it can resume on another node
+        elif self._unanswered:
             self._unanswered[-1].keep_alive = False
         else:
             self.transport.close()
@@ -390,6 +400,10 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self._hand_over_upload()
         super().check(now)
 
+    def may_give_way(self, now: float) -> bool:
+        """Include a watcher that has sent much, because its bytes count for as long as it watches."""
+        return super().may_give_way(now) or (self.received > _WATCHER_BYTES and self._is_watching())
+
     def _limit_received(self, size: int) -> None:
         """Refuse a head without end, and what there is no room for."""
         self._unparsed += size
@@ -417,6 +431,14 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         if self._unanswered:
             return None
         return "head" if self._arriving else "request"
+
+
+def _unchunked(data: bytes) -> bytes:
+    """Return a head or a chunk for HTTP/1.0, where a stream ends with the connection. uvicorn always uses chunks."""
+    if data.startswith(b"HTTP/"):
+        return data.replace(b"transfer-encoding: chunked\r\n", b"")
+    size, _, rest = data.partition(b"\r\n")
+    return rest[: int(size or b"0", 16)]
 
 
 def _explained(data: bytes, error: HttpParserError) -> str:
