@@ -148,7 +148,7 @@ def _run(command: str, change: Change, position: _Position) -> None:
     if code:
         raise KvcoreError(
             f"the command failed with exit code {code} for the key {change.key!r}."
-            f" To try again, use --after {shlex.quote(position.cursor)}"
+            f" To try again, use the same --cursor-file, or --after {shlex.quote(position.cursor)}"
         )
 
 

@@ -18,6 +18,7 @@ REFUSED_FOR_A_REASON = {
     400: (
         # Versions and cursors that were made up.
         "min_version",
+        "after must be now, beginning, or a cursor",
         "the cursor does not belong to this prefix",
         # Parameters that exclude or need each other.
         "a write can have either If-Match or If-None-Match",
@@ -32,6 +33,13 @@ REFUSED_FOR_A_REASON = {
     ),
 }
 """The beginnings of the details of such refusals, by status."""
+
+
+@schemathesis.hook
+def before_call(context: schemathesis.HookContext, case: schemathesis.Case[Any], kwargs: dict[str, Any]) -> None:
+    """Keep a valid long poll from waiting."""
+    if case.path == "/changes" and "wait" in case.query and str(case.query["wait"]) in map(str, range(61)):
+        case.query["wait"] = 0
 
 
 @schemathesis.hook
