@@ -14,7 +14,7 @@ from typing import Any
 
 from kvcore.backends import Cache, Install, Queue, Refresh, Reserve, Store
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
-from kvcore.model import Mutation, Outcome, Version
+from kvcore.model import Mutation, Outcome, Verdict, Version, is_final
 from kvcore.node.applying import LeasedMutation, Lifetimes, WriteReport, answer_to
 from kvcore.node.batching import Batcher
 from kvcore.node.direct import DirectWrites
@@ -126,7 +126,12 @@ class WritePath:
             repeated = error.outcome == "unknown"  # the queue may have taken it
             answers[position] = outcome
             if isinstance(outcome, Outcome):
-                answers[position] = answer_to(writes[position].mutation, outcome, repeated=repeated)
+                mutation = writes[position].mutation
+                # The queue may have the expected version and an earlier try of this request, which can still succeed.
+                is_open = (
+                    mutation.request_id and outcome.verdict is Verdict.CONFLICT and not is_final(mutation, outcome)
+                )
+                answers[position] = error if is_open else answer_to(mutation, outcome, repeated=repeated)
             elif repeated and isinstance(outcome, UnavailableError):
                 outcome.outcome = "unknown"
         return answers

@@ -299,3 +299,16 @@ def test_the_service_keeps_its_promises_whatever_fails(examples: int) -> None:
     """No acknowledged write is lost, no refused write is visible, and conditions hold."""
     size = settings(max_examples=examples, stateful_step_count=40, deadline=None)
     run_state_machine_as_test(ServiceMachine, settings=size)
+
+
+def test_a_condition_does_not_fail_while_its_queued_copy_can_succeed() -> None:
+    """No worker runs, so the write goes past the queue, to a store that does not have the expected version yet."""
+    machine = ServiceMachine()
+    machine.start(with_queue=True)
+    for condition in ("", "seen"):
+        machine.write(node=0, key="a", count=1, ack="accepted", delete=False, condition=condition, patience_s=None)
+        machine.evict(key="a")
+    machine.fail(tier="queue", fault="before", seconds=0)
+    machine.repeat(node=0, patience_s=None)
+    machine.teardown()
+    assert machine.attempts[-1].fate == "unknown"
