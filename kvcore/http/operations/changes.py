@@ -16,7 +16,7 @@ from kvcore.http.admission.gate import Gate, grant_of
 from kvcore.http.admission.limiting import Limiter
 from kvcore.http.answers import NO_STORE, Answer, answer_with, asgi_headers
 from kvcore.http.events import STREAM_FIELDS, accepts_events, event, for_event_source, last_event_id, retry_line
-from kvcore.http.middleware import SENT_METHOD, WAITS, Waiting
+from kvcore.http.middleware import SENT_METHOD, WAITS, Waiting, internal_error
 from kvcore.http.openapi import described
 from kvcore.http.operations.entries import moment
 from kvcore.http.operations.keys import cursor_at, place_of, within
@@ -112,6 +112,8 @@ class _Watch(Waiting):
                     answer = _json(await self._next(self._query.wait))
         except KvcoreError as error:
             answer = problem_of(error)
+        except Exception as error:  # noqa: BLE001 - it is logged
+            answer = internal_error("", error)
         if self._has_started:
             await self._send(send, event(answer.body, name=b"problem"), more=False)
         else:

@@ -307,6 +307,14 @@ async def test_an_incomplete_log_is_not_served(served: Served) -> None:
     assert "update the nodes" in answer.text
 
 
+async def test_the_feed_survives_a_bug_in_the_store(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The watcher gets a problem document, and the next one is served."""
+    with monkeypatch.context() as patch:
+        patch.setattr(served.store, "_epoch", None)
+        assert (await served.page())["type"] == "/problems/internal"
+    assert await served.now()
+
+
 async def test_a_store_without_the_ability_answers_501(monkeypatch: pytest.MonkeyPatch) -> None:
     """The answer names the store."""
     monkeypatch.setattr(MemoryStore, "abilities", frozenset({Ability.LISTING}))
