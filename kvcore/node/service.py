@@ -526,6 +526,8 @@ class KeyValueService:
             # The other node's clock may be ahead, and its write older. The second try has a higher version, so it only
             # loses to a concurrent write, and counts as overwritten by it.
             return not (overtaken or (mutation.expected is None and self._clock.stamped(outcome.version)))
+        if outcome.verdict is Verdict.UNKNOWN:
+            return bool(mutation.request_id)  # the store applies such a request at most once
         # The cache shows that the expected version was accepted, and the store does not have it yet.
         return outcome.verdict is Verdict.CONFLICT and mutation.expected == seen and outcome.version < (seen or ZERO)
 

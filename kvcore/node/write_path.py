@@ -126,12 +126,7 @@ class WritePath:
             repeated = error.outcome == "unknown"  # the queue may have taken it
             answers[position] = outcome
             if isinstance(outcome, Outcome):
-                mutation = writes[position].mutation
-                # The queue may have the expected version and an earlier try of this request, which can still succeed.
-                is_open = (
-                    mutation.request_id and outcome.verdict is Verdict.CONFLICT and not is_final(mutation, outcome)
-                )
-                answers[position] = error if is_open else answer_to(mutation, outcome, repeated=repeated)
+                answers[position] = _past_queue(writes[position].mutation, outcome, repeated=repeated)
             elif repeated and isinstance(outcome, UnavailableError):
                 outcome.outcome = "unknown"
         return answers
@@ -150,6 +145,14 @@ class WritePath:
         await self._install.many(
             [Install(one.mutation.key, one.mutation.entry, one.token, lifetime_ms()) for one in writes]
         )
+
+
+def _past_queue(mutation: Mutation, outcome: Outcome, *, repeated: bool) -> Outcome:
+    """Return the outcome for the writer of a mutation that went past the queue."""
+    if mutation.request_id and outcome.verdict is Verdict.CONFLICT and not is_final(mutation, outcome):
+        # The queue may have the expected version and an earlier try of this request, which can still succeed.
+        return Outcome(Verdict.UNKNOWN, outcome.version, outcome.exists)
+    return answer_to(mutation, outcome, repeated=repeated)
 
 
 def _size_of(mutation: Mutation) -> int:
