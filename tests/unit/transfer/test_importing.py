@@ -15,7 +15,7 @@ import msgspec
 import pytest
 
 from kvcore.client import Limits
-from kvcore.errors import RequestError, SettingsError
+from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
 from kvcore.transfer.checking import Checker
 from kvcore.transfer.entries import Item
@@ -223,8 +223,17 @@ def test_an_interrupted_import_can_be_resumed(node: MemoryNode, run: Import, err
     """What was written is not sent again, and counts and failed lines are those of both runs together."""
     data = lines(4500).splitlines(keepends=True)
     data[10] = data[4000] = b"no\n"
-    with node.failing(error, after=2):
+    early = {json.loads(data[number])["key"] for number in (0, 1000)}
+
+    def fail_after_two_batches(request: httpx.Request) -> None:
+        # Batches are sent at the same time, so a later one can arrive first.
+        if json.loads(request.content)["operations"][0]["key"] not in early:
+            raise error
+
+    node.before = fail_after_two_batches
+    with pytest.raises(UnavailableError if isinstance(error, httpx.HTTPError) else KeyboardInterrupt):
         run(b"".join(data))
+    node.before = lambda request: None
     first = set(node.held)
     assert 0 < len(first) < 2500
     with run.failed.open("ab") as file:
