@@ -24,7 +24,7 @@ from kvcore.http.app import build_app, build_worker_app
 from kvcore.http.bulk import BulkPath
 from kvcore.http.server.connections import Connections
 from kvcore.http.server.protocol import HttpProtocol
-from kvcore.http.server.system import bound, notify_ready
+from kvcore.http.server.system import bound, ignore_new_connections, notify_ready
 from kvcore.logs import announce, name_node
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
 
@@ -182,6 +182,8 @@ class NodeServer(InstanceServer):
 
     async def _close_port(self, listener: socket.socket) -> None:
         """Close the port right after accepting all connections that wait. The kernel resets the others, with their requests."""
+        ignore_new_connections(listener)
+        await asyncio.sleep(0.01)  # handshakes that have begun can finish
         accepted = []
         with suppress(BlockingIOError):
             while True:
