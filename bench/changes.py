@@ -137,7 +137,7 @@ def _crowd(node: Kvcore, prefixes: Sequence[str], rate: int, seconds: int) -> Sa
         began_s, before_s = time.perf_counter(), cpu_s([node.server])
         errors = drive(node.port, (send(node.put(key)) for key in keys), connections=4, rate=rate).errors
         events.wait_for(expected)
-        time.sleep(max(0, began_s + seconds - time.perf_counter()))
+        time.sleep(max(0, began_s + seconds - time.perf_counter()))  # measure for the whole period
         elapsed_s, used_s = time.perf_counter() - began_s, cpu_s([node.server]) - before_s
         figures = {"events_per_s": events.count / elapsed_s, "cpu_percent": 100 * used_s / elapsed_s}
         return Sample(figures | {"memory_mb": memory_mb(node)}, errors)

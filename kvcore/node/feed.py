@@ -88,13 +88,13 @@ class Feed:
         self._woken = asyncio.Event()
         self._ends = LogEnds(epoch=0, numbers=())
         self._head = Position((), 0)
-        self._followed: Position | None = None  # where the watchers are that keep up
+        self._followed: Position | None = None  # the position of the watchers that keep up
         self.is_draining = False
         self.listings = asyncio.Semaphore(_READS)
         """Watchers that start from the beginning take turns too."""
 
     async def read(self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, wait_s: float = 0) -> Page:
-        """Return up to `limit` changes of keys with a prefix, and wait for one up to `wait_s`. None: start now.
+        """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one. If `after` is None, start now.
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
@@ -145,7 +145,7 @@ class Feed:
                 self._metrics.records.set(await self._log.trim(int((time.time() - self._retention_s) * 1e6)))
             except UnavailableError as error:
                 logger.warning("could not trim the change log: %s", error)
-            await asyncio.sleep(min(_TRIM_S, self._retention_s / 2))
+            await asyncio.sleep(min(_TRIM_S, self._retention_s / 2))  # a short retention needs frequent trims
 
     async def poll(self) -> None:
         """Serve watchers, until cancelled."""

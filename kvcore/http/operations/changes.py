@@ -158,9 +158,8 @@ class _Watch(Waiting):
     async def _next_listed(self) -> _Page:
         """Return existing keys. The position is from before the listing, so the log has everything that the listing misses."""
         prefix = self._query.prefix
-        page = await self._feed.read(
-            self._position, prefix, limit=1
-        )  # gets a position, or checks that it has not expired
+        # Get a position, or check that ours has not expired.
+        page = await self._feed.read(self._position, prefix, limit=1)
         self._position = self._position or page.position
         start = f"{self._position}{_LISTING}"
         async with self._feed.listings:

@@ -401,7 +401,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         super().check(now)
 
     def may_give_way(self, now: float) -> bool:
-        """Include a watcher that has sent much, because its bytes count for as long as it watches."""
+        """Include a watcher that has sent a lot of data, because its bytes count for as long as it watches."""
         return super().may_give_way(now) or (self.received > _WATCHER_BYTES and self._is_watching())
 
     def _limit_received(self, size: int) -> None:

@@ -37,7 +37,7 @@ def main() -> int:
         began_s = time.monotonic()
         try:
             asyncio.run(checker.run(_faults(topology, checker.totals, Random(arguments.seed), arguments.minutes)))
-        except Exception:
+        except Exception:  # show the logs, then raise it again
             for process in (*database.processes, *topology.service.processes):
                 print(f"log of {process.name}:\n{process.log_tail()}", file=sys.stderr)
             raise

@@ -116,7 +116,7 @@ class Checker:
                 assert time.monotonic() < changed_s + _STUCK_S, f"stuck: {[(one.name, one.cursor) for one in behind]}"
             else:
                 break
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(0.5)  # each comparison reads the store
         for watcher in watchers:
             watcher.compare(stored, prefixes, self.totals)
 

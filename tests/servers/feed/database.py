@@ -78,9 +78,9 @@ class Sql:
                         await connection.execute("SELECT txid_current()")  # takes an id, as a write does
                     counts["long transactions"] += 1
                     for _ in range(random.randint(5, 120)):
-                        await connection.execute("SELECT pg_sleep(1)")
+                        await connection.execute("SELECT pg_sleep(1)")  # keeps the transaction open
             except psycopg.OperationalError:
-                await asyncio.sleep(0.5)
+                await asyncio.sleep(0.5)  # the database is down
 
     async def write_slowly(self, key: str, random: Random, counts: Counter[str]) -> None:
         """Insert a key, and commit or roll back up to three seconds later."""
@@ -88,11 +88,11 @@ class Sql:
             async with await self._connect() as connection:
                 await connection.execute(_INSERT, [key, f"{now_ms():012x}{0:012x}"])
                 counts["long transactions on kv"] += 1
-                await asyncio.sleep(random.uniform(0.5, 3))
+                await asyncio.sleep(random.uniform(0.5, 3))  # lets other commits overtake this one
                 if random.random() < 0.3:
                     await connection.rollback()
         except psycopg.OperationalError:
-            await asyncio.sleep(0.5)
+            await asyncio.sleep(0.5)  # the database is down
 
     async def _connect(self) -> psycopg.AsyncConnection[TupleRow]:
         node = self.server.nodes[0]

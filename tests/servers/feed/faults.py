@@ -42,7 +42,7 @@ async def inject(topology: Topology, make: Callable[[Topology], Fault], totals: 
     try:
         await asyncio.to_thread(fault.strike)
         totals.faults[make.__name__] += 1
-        await asyncio.sleep(lasts_s)
+        await asyncio.sleep(lasts_s)  # the duration of the fault
         if fault.fails_over:
             await asyncio.to_thread(wait_until, fault.is_over, within_s=120, what=f"failover: {make.__name__}")
         await asyncio.to_thread(fault.repair)

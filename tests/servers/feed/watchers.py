@@ -95,7 +95,7 @@ class Watcher:
                 if not stays or self.hop_after:
                     url = next(nodes)
                     self.totals.counts["moves to another node"] += 1
-                await asyncio.sleep(self.pause_s)
+                await asyncio.sleep(self.pause_s)  # sets the pace of this watcher
 
     def compare(self, stored: Mapping[str, State], prefixes: tuple[str, ...], totals: Totals) -> None:
         """Add to `totals` how the copy differs from `stored`, which has all keys with these prefixes."""

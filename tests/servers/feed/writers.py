@@ -45,7 +45,7 @@ async def write(
                 counts.update(writes=await _batch(connection, keys, ack, value=unique))
             elif (read := await client.get(random.choice([hot, once]))).found is not None:
                 await client.put(read.key, expected=read.found.version)
-            await asyncio.sleep(random.uniform(0, 0.2))
+            await asyncio.sleep(random.uniform(0, 0.2))  # limits the load
     counts["writes"] += sum(done.fate is Fate.ACKNOWLEDGED for done in history.writes)
 
 

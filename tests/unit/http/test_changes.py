@@ -42,12 +42,12 @@ class LaneStore(MemoryStore):
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Count the call."""
         self.reads += 1
-        return await asyncio.sleep(self.random.random() / 100, await super().get(keys))
+        return await asyncio.sleep(self.random.random() / 100, await super().get(keys))  # virtual time
 
     async def log_ends(self) -> LogEnds:
         """Return the ends."""
         ends = LogEnds(epoch=self._epoch, numbers=tuple(self.ends), incomplete=self.incomplete)
-        return await asyncio.sleep(self.random.random() / 100, ends)
+        return await asyncio.sleep(self.random.random() / 100, ends)  # virtual time
 
     async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
         """Return heads."""
