@@ -19,7 +19,7 @@ that everything else is refused.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterable, AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from enum import StrEnum
 from pkgutil import resolve_name
@@ -36,6 +36,7 @@ __all__ = (
     "READ_BYTES",
     "Ability",
     "Cache",
+    "CachePage",
     "CacheStats",
     "ChangeLog",
     "Channel",
@@ -45,6 +46,7 @@ __all__ = (
     "Delivery",
     "Diagnosis",
     "Factory",
+    "Fences",
     "Finding",
     "Install",
     "Kind",
@@ -55,7 +57,6 @@ __all__ = (
     "Message",
     "PoolStats",
     "Pooled",
-    "Prefetching",
     "Purged",
     "Queue",
     "QueueStats",
@@ -93,10 +94,10 @@ class Ability(StrEnum):
     """Several nodes with the same settings see the same data."""
     DEAD_LETTERS = "dead-letters"
     """A queue keeps mutations that the store refused: see `DeadLetters`."""
-    PREFETCHING = "prefetching"
-    """Consumers of a queue receive messages in advance, and can stop prefetching: see `Prefetching`."""
     LISTING = "listing"
     """A store lists keys by prefix: see `Listing`."""
+    FENCES = "fences"
+    """A store keeps queued writes out of a deleted prefix: see `Fences`."""
     IDEMPOTENCY = "idempotency"
     """A store remembers the outcome of a request: see `Store.apply`."""
     CHANGES = "changes"
@@ -118,12 +119,13 @@ class Reserve(msgspec.Struct, frozen=True, gc=False):
 
 
 class Install(msgspec.Struct, frozen=True, gc=False):
-    """An entry for a key, with the token of a lease."""
+    """An entry for a key, with the token of a lease. `accepted`: it comes from a write that is still queued."""
 
     key: str
     entry: Entry
     token: str
     lifetime_ms: int
+    accepted: bool = False
 
 
 class Refresh(msgspec.Struct, frozen=True, gc=False):
@@ -134,6 +136,13 @@ class Refresh(msgspec.Struct, frozen=True, gc=False):
     entry: Entry | None
     lifetime_ms: int
     token: str = ""
+
+
+class CachePage(msgspec.Struct, frozen=True):
+    """The versions of some cached entries, by key. `cursor` is the argument for the next page. None: this is the last one."""
+
+    versions: Mapping[str, Version]
+    cursor: str | None
 
 
 class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -153,6 +162,9 @@ class Cache(Protocol):
 
     Each operation is atomic per key. A cache may lose any slot at any time. It must never bring back a slot that it has lost
     or replaced, as a restart from an old snapshot or a failover to an old replica would.
+
+    A full cache is not unavailable. It behaves as if it had evicted each new slot at once, and still drops old entries and
+    saves the checkpoint.
     """
 
     abilities: ClassVar[frozenset[Ability]]
@@ -168,16 +180,46 @@ class Cache(Protocol):
         """Take leases, as `slots.reserve` does."""
         ...
 
-    async def install(self, installs: Sequence[Install]) -> None:
-        """Fill slots, as `slots.install` does. If an entry is too large for the cache, empty the slot."""
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+        """Fill slots, as `slots.install` does. If an entry does not fit into the cache, empty the slot.
+
+        Return for each whether the slot now has this version or a newer one (`slots.shows`).
+        """
         ...
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> None:
-        """Update slots, as `slots.refresh` does. Return when all are done."""
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+        """Update slots, as `slots.refresh` does. Return for each whether it had an older entry (`slots.is_stale`)."""
+        ...
+
+    async def fence(self, version: Version) -> None:
+        """From now on, let `install` skip `accepted` entries below this version. The highest fence counts.
+
+        A deletion by prefix calls this before `scan`, so that no older write appears behind the scan. A cache may forget
+        the fence after a minute, or lose it like a slot.
+        """
+        ...
+
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        """Return a page of the entries whose keys begin with `prefix`, including tombstones, in any order. Start with None.
+
+        The pages have every key that had an entry during the whole scan, at least once. A page may be empty. A call takes a
+        part of a second at most.
+        """
+        ...
+
+    async def checkpoint(self) -> str:
+        """Return the saved checkpoint, or an empty text. It says how far the cache has followed the store's change log.
+
+        A cache may lose its checkpoint, but should not evict it: the core then clears the cache.
+        """
+        ...
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        """Replace the checkpoint atomically if it is still `previous`. Return whether it was. Both are ASCII, below 1 KiB."""
         ...
 
     async def clear(self) -> None:
-        """Empty all slots."""
+        """Empty all slots, including leases. Keep the checkpoint."""
         ...
 
     async def stats(self) -> CacheStats:
@@ -214,8 +256,8 @@ class Delivery(Protocol):
     async def settle(self, outcomes: Sequence[Outcome]) -> None:
         """Acknowledge the messages, with an outcome for each.
 
-        In this order: rejected mutations become dead letters, if the queue has these; callers of `submit` get their
-        outcomes; the messages are acknowledged. If this raises, messages may be delivered again.
+        In this order: rejected mutations become dead letters, if the queue has these; calls of `probe`
+        return; the messages are acknowledged. If this raises, messages may be delivered again.
         """
         ...
 
@@ -235,7 +277,7 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class Queue(Protocol):
     """Two channels of mutations, delivered at least once and roughly in order.
 
-    "writes" has mutations for the store. "refreshes" has keys and versions that a cache missed while it was down.
+    "writes" has accepted writes for the store. "refreshes" has keys and versions that a worker could not send to the cache.
     """
 
     abilities: ClassVar[frozenset[Ability]]
@@ -249,15 +291,12 @@ class Queue(Protocol):
         """
         ...
 
-    async def submit(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        """Put mutations on "writes", and return the outcomes from the worker.
-
-        Cancelling the call does not withdraw the mutations.
+    async def probe(self, mutation: Mutation) -> None:
+        """Put a mutation on "writes", and return when a worker has settled it. The core measures the queue's lag with this.
 
         Raises:
-            OverloadedError: the queue is full. It has taken none of them.
-            UnavailableError: with outcome "unknown" unless the queue has certainly taken none of them. Also if the queue is
-                closed before the outcomes arrive.
+            OverloadedError: the queue is full.
+            UnavailableError: the server does not answer, or the queue was closed meanwhile.
         """
         ...
 
@@ -283,22 +322,6 @@ class Queue(Protocol):
         ...
 
 
-class Prefetching(AsyncIterable[Delivery], Protocol):
-    """The ability PREFETCHING of a queue: the iterators of `consume` have this method.
-
-    A worker that stops calls it, and handles what it has received. Otherwise the queue would deliver these messages to another
-    worker, marked as redelivered, and clients could get the outcome "unknown".
-    """
-
-    async def stop(self) -> None:
-        """Receive nothing more. The iteration ends after the messages that were received.
-
-        Raises:
-            UnavailableError: the server does not answer.
-        """
-        ...
-
-
 class DeadLetter(msgspec.Struct, frozen=True, gc=False):
     """A mutation that the store refused, with its reason. `id` is unique within the queue."""
 
@@ -315,7 +338,7 @@ class DeadLetters(Protocol):
         ...
 
     async def replay(self, ids: Sequence[str]) -> int:
-        """Put dead letters back on "writes". Return how many."""
+        """Put dead letters back on "writes", with `restored` set. Return how many."""
         ...
 
     async def discard(self, ids: Sequence[str]) -> int:
@@ -351,7 +374,7 @@ class StoreStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Purged(msgspec.Struct, frozen=True, gc=False):
-    """The number of removed rows, and whether there may be `more`."""
+    """The number of freed values and removed rows, and whether there may be `more`."""
 
     removed: int
     more: bool
@@ -398,9 +421,13 @@ class Store(Protocol):
         ...
 
     async def purge(self, before: Version, limit: int) -> Purged:
-        """Remove up to `limit` tombstones, expired entries and remembered outcomes that are older than a version.
+        """Free expired values, then remove old rows: up to `limit` of both together.
 
-        A call takes a part of a second at most. The next call continues from there.
+        An entry that has expired becomes a tombstone with the same version. Tombstones, remembered outcomes and fences are
+        removed if they are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has expired.
+
+        Every node calls this every second. So its cost must depend on what it finds, not on the size of the store. A call takes
+        a part of a second at most. `more` is True only if it stopped early.
         """
         ...
 
@@ -429,13 +456,31 @@ class Listing(Protocol):
         ...
 
 
-Record = Mapping[str, Version | None]
-"""The keys that one transaction has changed, at least one. A deleted key has its last version, the others have None."""
+class Fences(Protocol):
+    """The ability FENCES of a store. A node with a queue needs it to delete by prefix.
+
+    A listing misses the keys whose writes are still queued. A fence keeps these writes from creating their keys later.
+    """
+
+    async def fence(self, prefix: str, version: Version) -> None:
+        """Durably add a fence for the keys that begin with `prefix`. It changes no entry. Adding it again does nothing.
+
+        `Store.apply` passes the fences of each key to `kvcore.model.judge`. When this returns, every concurrent `apply` has
+        either committed or will see the fence. No two fences have the same version.
+
+        Raises:
+            ClockSkewError: the version is far ahead of the server's clock, so the fence would stop future writes.
+        """
+        ...
+
+
+Record = Mapping[str, Version]
+"""The keys that one transaction has changed, at least one, with their new versions."""
 
 
 def record_of(written: Iterable[Mutation]) -> Record:
     """Return the record for mutations that a store has written."""
-    return {one.key: one.entry.version if one.entry.value is None else None for one in written}
+    return {mutation.key: mutation.entry.version for mutation in written}
 
 
 class RecordId(NamedTuple):
@@ -456,21 +501,20 @@ class LogEnds(msgspec.Struct, frozen=True, kw_only=True):
     """Where a change log ends.
 
     Attributes:
-        epoch: Identifies the log. Change it when the store is restored or has lost its data: all cursors then expire.
+        epoch: Identifies the log. Change it when the store may have lost writes, as in a restore or a failover. All cursors
+            then expire, and the cache is cleared.
         numbers: The number of the last record in each lane, or 0. A store has a fixed number of lanes, from 1 to 64.
-        incomplete: Empty, or why some writes may not be logged yet and what to do. Watchers get this text with 503.
     """
 
     epoch: int
     numbers: tuple[int, ...]
-    incomplete: str = ""
 
 
 class ChangeLog(Protocol):
-    """The ability CHANGES of a store. The core builds cursors and the change feed on it. A full copy also needs LISTING.
+    """The ability CHANGES of a store. The change feed and the invalidator of the cache read it. A full copy also needs LISTING.
 
     `Store.apply` adds a `Record` of the keys that it changes, in the same transaction. So does `Store.purge` for the expired
-    entries that it removes, but not for tombstones.
+    entries that it turns into tombstones, but not for the rows that it removes.
 
     The log has lanes. In each lane, records are numbered 1, 2, 3 without gaps, **in the order of their commits**. So a writer
     must lock its lane from taking a number until it commits. A sequence is not enough: a lower number could commit after a

@@ -22,6 +22,7 @@
         ├── RateLimitedError        this client sends too many requests
         ├── CircuitOpenError        the backend failed a moment ago
         ├── ReadOnlyError           the backend can read, but not write
+        │   └── DiskFullError       the store can read and delete
         ├── BackendError            a bug in a backend
         ├── VersionNotReachedError  `min_version` did not arrive in time
         └── ClockSkewError          the clock of the node is wrong
@@ -31,8 +32,9 @@ A backend raises `UnavailableError` and, while it opens, `SettingsError`. It nev
 
 from __future__ import annotations
 
+import copy
 from types import TracebackType
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, Self
 
 __all__ = (
     "AccessError",
@@ -42,6 +44,7 @@ __all__ = (
     "ClockSkewError",
     "ConditionFailedError",
     "CursorExpiredError",
+    "DiskFullError",
     "ForbiddenError",
     "InvalidKeyError",
     "KeyTooLongError",
@@ -154,6 +157,17 @@ class UnavailableError(KvcoreError):
         self.outcome: Fate = outcome or self.default_outcome
         self.retry_after_s = retry_after_s
 
+    def after(self, *, may_have_applied: bool) -> Self:
+        """Return the error of a whole request, given whether another attempt or part of it may have been applied.
+
+        "not-applied" is final, so it must hold for every attempt and every part. Otherwise the outcome is "unknown".
+        """
+        if not may_have_applied or self.outcome == "unknown":
+            return self
+        error = copy.copy(self)
+        error.outcome = "unknown"
+        return error
+
 
 class OverloadedError(UnavailableError):
     """Too many requests are waiting. Nothing was done."""
@@ -174,7 +188,13 @@ class CircuitOpenError(UnavailableError):
 
 
 class ReadOnlyError(UnavailableError):
-    """A backend cannot write now, for example because its disk is full. It can still read."""
+    """A backend cannot write now, for example because its file was removed. It can still read."""
+
+
+class DiskFullError(ReadOnlyError):
+    """A store has no room for new values. It can still read, and apply a call that has only deletes."""
+
+    default_outcome = "not-applied"
 
 
 class BackendError(UnavailableError):

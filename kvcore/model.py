@@ -5,16 +5,20 @@ They are encoded as arrays in the queue and the cache, so new fields must be app
 
 from __future__ import annotations
 
+import re
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final, Literal, NewType
 
 import msgspec
 
 __all__ = (
+    "FENCED",
     "JSON",
     "MAX_TTL_S",
     "NEVER",
     "PRESENT",
+    "VERSION_PATTERN",
     "ZERO",
     "Ack",
     "Entry",
@@ -26,12 +30,21 @@ __all__ = (
     "is_final",
     "is_version",
     "judge",
+    "successor",
     "version_at",
+    "version_base",
     "version_ms",
+    "version_stamp",
 )
 
 Version = NewType("Version", str)
-"""24 lowercase hex digits that sort as text: 48 bits of Unix milliseconds, 16 bits of counter, 32 bits of node tag."""
+"""One or two timestamps in lowercase hex. The versions of a key sort as text.
+
+A timestamp has 24 digits: 48 bits of Unix milliseconds, 16 bits of counter, 32 bits of node tag. A plain write has one. A
+conditional write has two: see `successor`. Its last digit is 1 if its condition was `PRESENT`, and 0 otherwise.
+"""
+
+VERSION_PATTERN: Final = "[0-9a-f]{24}(?:[0-9a-f]{24})?"
 
 ZERO: Final = Version("0" * 24)
 """The version of a key that was never written. As `expected`: the key must not exist."""
@@ -42,6 +55,9 @@ PRESENT: Final = Version("*")
 NEVER: Final = Version(f"{1:024x}")
 """As `expected`: a condition that never holds."""
 
+FENCED: Final = "fenced"
+"""The `reason` of a mutation that a fence has superseded."""
+
 JSON: Final = "application/json"
 
 MAX_TTL_S: Final = 100 * 366 * 86_400
@@ -50,17 +66,36 @@ MAX_TTL_S: Final = 100 * 366 * 86_400
 Ack = Literal["accepted", "stored"]
 """When a write is answered: as soon as a durable queue has it, or when the store has it."""
 
-_HEX: Final = frozenset("0123456789abcdef")
+_VERSION: Final = re.compile(VERSION_PATTERN)
 
 
 def is_version(text: str) -> bool:
-    """Return True if a text has 24 lowercase hex digits."""
-    return len(text) == 24 and _HEX.issuperset(text)
+    """Return True if a text has the form of a version."""
+    return _VERSION.fullmatch(text) is not None
+
+
+def version_base(version: Version) -> Version:
+    """Return the first timestamp of a version. It orders the write among plain writes."""
+    return Version(version[:24])
+
+
+def version_stamp(version: Version) -> Version:
+    """Return the last timestamp of a version. It says when the write was made."""
+    return Version(version[-24:])
+
+
+def successor(replaced: Version, stamp: Version) -> Version:
+    """Return the version of a conditional write. `stamp` must be above the last timestamp of `replaced`.
+
+    No plain write sorts between the two versions, so a plain write that is still on its way is not lost. These are the
+    "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying Consensus and Shared Registers" (NSDI 2020).
+    """
+    return Version(version_base(replaced) + stamp)
 
 
 def version_ms(version: Version) -> int:
-    """Return the time of a version in Unix milliseconds."""
-    return int(version[:12], 16)
+    """Return the time of a write in Unix milliseconds."""
+    return int(version[-24:-12], 16)
 
 
 def version_at(ms: int) -> Version:
@@ -102,7 +137,8 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         request_id: A digest of 32 bytes that identifies a conditional request which may be sent again, or nothing. Several
             mutations may belong to one request: see `is_final`.
         traceparent: The trace of the write, or nothing. See `kvcore.tracing`.
-        restored: The entry has an old version, from an export for example.
+        restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
+            written later, even if that has a lower base.
     """
 
     key: str
@@ -121,6 +157,18 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def is_probe(self) -> bool:
         """Return True if this is a test of the queue or the store, and not a client's write."""
         return self.expected == NEVER and not self.request_id
+
+    @property
+    def is_plain(self) -> bool:
+        """Return True if only its version decides. Conditional and restored writes may have old bases on purpose."""
+        return self.expected is None and not self.restored
+
+    @property
+    def fenced_above(self) -> Version | None:
+        """Fences above this version concern the mutation. None: it is restored, or cannot create its key."""
+        if self.restored or self.expected not in (None, ZERO):
+            return None
+        return self.entry.version if self.expected is None else version_stamp(self.entry.version)
 
     @property
     def size_bytes(self) -> int:
@@ -147,7 +195,7 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a mutation.
 
     `version` is the version in the store now (`ZERO`: nothing). `exists` says whether the key exists. A repeated request gets
-    the outcome of the first time.
+    the outcome of the first time. A mutation that a fence has stopped gets the version of the fence.
     """
 
     verdict: Verdict
@@ -156,10 +204,11 @@ class Outcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
     reason: str = ""
 
 
-def judge(mutation: Mutation, held: Entry | None, now_ms: int) -> Outcome:
+def judge(mutation: Mutation, held: Entry | None, now_ms: int, fences: Iterable[Version] = ()) -> Outcome:
     """Decide what a store that has the entry `held` does with a mutation.
 
-    If the verdict is APPLIED, the store writes `mutation.entry`. Otherwise it does not change the key.
+    If the verdict is APPLIED, the store writes `mutation.entry`. Otherwise it does not change the key. `fences` are the
+    versions of the fences whose prefix the key has: see `kvcore.backends.Fences`.
     """
     stored = ZERO if held is None else held.version
     exists = held is not None and held.is_live(now_ms)
@@ -170,8 +219,15 @@ def judge(mutation: Mutation, held: Entry | None, now_ms: int) -> Outcome:
         holds = exists if expected == PRESENT else not exists if expected == ZERO else exists and stored == expected
         if not holds:
             return Outcome(Verdict.CONFLICT, stored, exists)
+    elif mutation.restored and version_stamp(stored) > version_stamp(mutation.version):
+        return Outcome(Verdict.SUPERSEDED, stored, exists)
     if stored > mutation.version:
         return Outcome(Verdict.SUPERSEDED, stored, exists)
+    if (bound := mutation.fenced_above) and (later := [fence for fence in fences if fence > bound]):
+        # The deletion finds a key that has existed since before it began, so such a key needs no fence.
+        awaits_deletion = exists and version_stamp(stored) < min(later)
+        if not awaits_deletion:
+            return Outcome(Verdict.SUPERSEDED, max(later), exists, FENCED)
     return Outcome(Verdict.APPLIED, mutation.version, mutation.entry.is_live(now_ms))
 
 
@@ -183,5 +239,5 @@ def is_final(mutation: Mutation, outcome: Outcome) -> bool:
     """
     if outcome.verdict is Verdict.CONFLICT:
         expected = mutation.expected
-        return expected is None or expected in (ZERO, PRESENT) or outcome.version >= expected
+        return expected is None or expected in (ZERO, PRESENT, NEVER) or outcome.version >= expected
     return outcome.verdict is Verdict.APPLIED

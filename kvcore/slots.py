@@ -11,6 +11,7 @@ first case. So there are these rules:
 * A lease allows one fill, with its token. If a worker applies a newer version meanwhile, it drops the lease.
 * A refresh compares with the version in the *store*, not with that of the message, since messages may be reordered.
 * A worker acknowledges a message after the refresh, so a crash repeats both.
+* The invalidator repeats the refresh for every write in the change log, in case its writer could not.
 
 A cache backend does each transition atomically. If a transition changes nothing, it returns the same object, and the slot
 keeps its lifetime. Otherwise the slot gets the lifetime of the operation.
@@ -22,7 +23,7 @@ import msgspec
 
 from kvcore.model import Entry, Version
 
-__all__ = ("Lease", "Reservation", "Slot", "install", "read", "refresh", "reserve")
+__all__ = ("Lease", "Reservation", "Slot", "install", "is_stale", "read", "refresh", "reserve", "shows")
 
 
 class Lease(msgspec.Struct, frozen=True, gc=False):
@@ -47,6 +48,16 @@ TAKEN = Reservation(granted=False)
 def read(slot: Slot) -> Entry | None:
     """Return the entry. None: the slot is empty or a lease."""
     return slot if isinstance(slot, Entry) else None
+
+
+def shows(slot: Slot, version: Version) -> bool:
+    """Return True if a reader of the slot gets this version or a newer one."""
+    return isinstance(slot, Entry) and slot.version >= version
+
+
+def is_stale(slot: Slot, stored: Version) -> bool:
+    """Return True if a reader of the slot gets an older version than the store has."""
+    return isinstance(slot, Entry) and slot.version < stored
 
 
 def reserve(slot: Slot, token: str, *, reader: bool) -> tuple[Slot, Reservation]:

@@ -12,9 +12,9 @@ import msgspec
 import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
+from deploy.servers.process import wait_until
 from kvcore.backends import Factory, Store
 from kvcore.client import Client
-from kvcore.errors import RejectedError
 from kvcore.hookspecs import hookimpl
 from kvcore.model import Mutation, Outcome, Verdict
 from kvcore_store_memory import MemoryStore
@@ -36,11 +36,16 @@ class PickyNode(NamedTuple):
         return self.process.url
 
     def bury(self, key: str, value: object, reason: str) -> None:
-        """Have a write refused, so that it becomes a dead letter."""
+        """Have an accepted write refused, so that it becomes a dead letter."""
         self.reason.write_text(reason, encoding="utf-8")
         try:
-            with Client(self.url) as client, pytest.raises(RejectedError):
-                client.put(key, value)
+            with Client(self.url) as client:
+                version = client.put(key, value, ack="accepted").version
+                wait_until(
+                    lambda: any(letter.version == version for letter in client.admin.dead_letters(1000)),
+                    within_s=60,
+                    what="the write is a dead letter",
+                )
         finally:
             self.reason.unlink()
 

@@ -13,14 +13,12 @@ from deploy.nginx.proxy import Proxy
 from deploy.servers import Database, NginxProxy, RabbitCluster, RedisServers, ServerProcess, Service
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.production import connection_settings, migrate
-from deploy.servers.service import SettingValue
+from deploy.servers.service import Flags, SettingValue
 from kvcore.backends import Queue
 from kvcore.config import resolve
 from kvcore.config.plugins import load_plugins
 
-__all__ = ("QUEUE_PREFIX", "Topology")
-
-QUEUE_PREFIX: Final = "topology"
+__all__ = ("Topology",)
 
 _SETTINGS: Final[dict[str, SettingValue]] = {
     "http.trusted_proxies": [HOST],
@@ -38,18 +36,28 @@ class Topology:
     """Enter it to start nodes, workers and NGINX; the servers below must run.
 
     Attributes:
+        name: The Redis namespace and the prefix of the queues.
         service: The nodes and workers.
         proxy: NGINX in front of the nodes.
         database_name: The database of the nodes, which no other test uses.
     """
 
-    def __init__(self, redis: RedisServers, rabbit: RabbitCluster, database: Database) -> None:
+    def __init__(
+        self,
+        redis: RedisServers,
+        rabbit: RabbitCluster,
+        database: Database,
+        *,
+        name: str = "topology",
+        flags: Flags = lambda _: (),
+    ) -> None:
+        self.name = name
         self.redis = redis
         self.rabbit = rabbit
         self.database = database
         self.database_name = database.create_database()
-        settings = connection_settings(redis, rabbit, database, name=QUEUE_PREFIX, database_name=self.database_name)
-        self.service = Service(settings | _SETTINGS, nodes=2, workers=2)
+        settings = connection_settings(redis, rabbit, database, name=name, database_name=self.database_name)
+        self.service = Service(settings | _SETTINGS, nodes=2, workers=2, flags=flags)
         port = free_port()
         proxy = Proxy(
             nodes=tuple(node.address for node in self.service.nodes),

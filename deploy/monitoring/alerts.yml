@@ -56,6 +56,13 @@ groups:
           summary: "{{ $labels.instance }} started {{ $value }} times within half an hour"
           runbook_url: docs/operations.md#kvcorerestarting
 
+      - alert: KvcoreTaskCrashed
+        expr: increase(kvcore_task_crashes_total[15m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: The background task {{ $labels.task }} of {{ $labels.instance }} has crashed
+          runbook_url: docs/operations.md#kvcoretaskcrashed
+
       - alert: KvcoreBuildsDiffer
         expr: count(count by (version) (kvcore_build_info)) > 1
         for: 1h
@@ -199,6 +206,32 @@ groups:
           summary: "Processes that cannot reach the cache: {{ $value }}. Reads come from the store"
           runbook_url: docs/operations.md#kvcorecachedown
 
+      - alert: KvcoreInvalidationLag
+        # Above cache.max_staleness_s, 5 s by default, a node reads every key from the store.
+        expr: kvcore_cache_invalidation_lag_seconds > 4
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} last confirmed {{ $value | humanizeDuration }} ago that the cache is up to date"
+          runbook_url: docs/operations.md#kvcoreinvalidationlag
+
+      - alert: KvcoreCacheRepairs
+        # A single crash causes a burst of repairs, which needs no attention.
+        expr: sum(rate(kvcore_cache_repairs_total[5m])) > 0.1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $value | printf "%.2f" }} stale cache entries per second need a repair'
+          runbook_url: docs/operations.md#kvcorecacherepairs
+
+      - alert: KvcoreCacheCleared
+        # After a restart of the cache, each process may clear it once.
+        expr: max(increase(kvcore_cache_clears_total[30m])) > 3
+        labels: {severity: warning}
+        annotations:
+          summary: 'A process has cleared the cache about {{ $value | printf "%.0f" }} times within half an hour'
+          runbook_url: docs/operations.md#kvcorecachecleared
+
       - alert: KvcoreQueueDown
         expr: count by (tier) (kvcore_breaker_open{tier="queue"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0) > 0
         for: 2m
@@ -302,16 +335,8 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value | printf "%.2f" }} writes per second bypass the queue, because the queue or the workers do not answer'
+          summary: '{{ $value | printf "%.2f" }} writes per second bypass the queue, because it does not answer'
           runbook_url: docs/operations.md#kvcorewritespastqueue
-
-      - alert: KvcoreWritesUnsettled
-        expr: sum by (job, instance) (kvcore_writes_unsettled) > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: "{{ $labels.instance }} does not know yet whether {{ $value }} writes were applied"
-          runbook_url: docs/operations.md#kvcorewritesunsettled
 
       - alert: KvcoreRefreshesPutOff
         expr: sum(increase(kvcore_refreshes_put_off_total[10m])) > 0

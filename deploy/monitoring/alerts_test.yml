@@ -628,23 +628,68 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "1.00 writes per second bypass the queue, because the queue or the workers do not answer"
+              summary: "1.00 writes per second bypass the queue, because it does not answer"
               runbook_url: docs/operations.md#kvcorewritespastqueue
 
   - interval: 1m
     input_series:
-      - series: 'kvcore_writes_unsettled{job="kvcore-node", instance="node-1:8000"}'
-        values: '0x5 3 0 3x10'
+      - series: 'kvcore_task_crashes_total{job="kvcore-node", instance="node-1:8000", task="connections"}'
+        values: '0x5 1x30'
     alert_rule_test:
-      - {eval_time: 6m, alertname: KvcoreWritesUnsettled, exp_alerts: []}
-      - {eval_time: 9m, alertname: KvcoreWritesUnsettled, exp_alerts: []}
+      - {eval_time: 5m, alertname: KvcoreTaskCrashed, exp_alerts: []}
+      - {eval_time: 25m, alertname: KvcoreTaskCrashed, exp_alerts: []}
+      - eval_time: 7m
+        alertname: KvcoreTaskCrashed
+        exp_alerts:
+          - exp_labels: {instance: "node-1:8000", job: kvcore-node, task: connections, severity: warning}
+            exp_annotations:
+              summary: The background task connections of node-1:8000 has crashed
+              runbook_url: docs/operations.md#kvcoretaskcrashed
+
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_cache_invalidation_lag_seconds{job="kvcore-node", instance="node-1:8000"}'
+        values: '0.4x5 9 0.4 30x10'
+    alert_rule_test:
+      - {eval_time: 6m, alertname: KvcoreInvalidationLag, exp_alerts: []}
+      - {eval_time: 9m, alertname: KvcoreInvalidationLag, exp_alerts: []}
       - eval_time: 10m
-        alertname: KvcoreWritesUnsettled
+        alertname: KvcoreInvalidationLag
         exp_alerts:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
-              summary: node-1:8000 does not know yet whether 3 writes were applied
-              runbook_url: docs/operations.md#kvcorewritesunsettled
+              summary: node-1:8000 last confirmed 30s ago that the cache is up to date
+              runbook_url: docs/operations.md#kvcoreinvalidationlag
+
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_cache_repairs_total{job="kvcore-node", instance="node-1:8000"}'
+        values: '0x2 900x20 960+60x30'
+    alert_rule_test:
+      - {eval_time: 5m, alertname: KvcoreCacheRepairs, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvcoreCacheRepairs, exp_alerts: []}
+      - eval_time: 45m
+        alertname: KvcoreCacheRepairs
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: 1.00 stale cache entries per second need a repair
+              runbook_url: docs/operations.md#kvcorecacherepairs
+
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_cache_clears_total{job="kvcore-node", instance="node-1:8000"}'
+        values: '0x5 1x34 2+1x4 6x10'
+    alert_rule_test:
+      - {eval_time: 10m, alertname: KvcoreCacheCleared, exp_alerts: []}
+      - {eval_time: 40m, alertname: KvcoreCacheCleared, exp_alerts: []}
+      - eval_time: 50m
+        alertname: KvcoreCacheCleared
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations:
+              summary: A process has cleared the cache about 5 times within half an hour
+              runbook_url: docs/operations.md#kvcorecachecleared
 
   - interval: 1m
     input_series:

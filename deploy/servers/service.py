@@ -5,7 +5,7 @@ from __future__ import annotations
 import http.client
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from http import HTTPStatus
 from pathlib import Path
 from typing import Final, Literal
@@ -15,10 +15,13 @@ from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, wait_until
 from kvcore import __version__
 
-__all__ = ("Service", "ServiceProcess", "SettingValue")
+__all__ = ("Flags", "Service", "ServiceProcess", "SettingValue")
 
 SettingValue = str | bool | int | float | Sequence[str]
 """A TOML setting value. Strings are never parsed as other types."""
+
+Flags = Callable[[str], Sequence[str]]
+"""Returns more command-line arguments for the process with a given name."""
 
 _ANSWERS_WITHIN_S: Final = 2.0
 _WELL_WITHIN_S: Final = 30.0
@@ -31,13 +34,13 @@ class ServiceProcess(ServerProcess):
     The process is ready when /health/ready succeeds. On SIGTERM, it drains and exits.
     """
 
-    def __init__(self, kind: Literal["node", "worker"], number: int, *, config: Path) -> None:
+    def __init__(self, kind: Literal["node", "worker"], number: int, *, config: Path, flags: Flags) -> None:
         name, port = f"{kind}-{number}", free_port()
         # -P keeps the working folder out of the module search path.
         command = [sys.executable, "-P", "-m", "kvcore.cli", _COMMANDS[kind], f"--config={config}", f"--port={port}"]
         super().__init__(
             name,
-            command,
+            [*command, *flags(name)],
             folder=config.parent / name,
             port=port,
             is_ready=lambda: _get(port, "/health/ready").status == HTTPStatus.OK,
@@ -60,6 +63,7 @@ class Service(ServerGroup):
         nodes: Number of API nodes.
         workers: Number of workers. Workers need a shared queue, cache and store.
         folder: See `ServerGroup`.
+        flags: For settings that differ between the processes.
 
     Attributes:
         nodes: The API nodes.
@@ -70,14 +74,24 @@ class Service(ServerGroup):
     kind = "kvcore"
 
     def __init__(
-        self, settings: Mapping[str, SettingValue], *, nodes: int = 1, workers: int = 0, folder: Path | None = None
+        self,
+        settings: Mapping[str, SettingValue],
+        *,
+        nodes: int = 1,
+        workers: int = 0,
+        folder: Path | None = None,
+        flags: Flags = lambda _: (),
     ) -> None:
         super().__init__(folder)
         self.config = self.folder / "kvcore.toml"
         self.config.touch(mode=0o600)
         self.config.write_text(_toml({"http.host": HOST, "worker.host": HOST, **settings}), encoding="utf-8")
-        self.nodes = tuple(ServiceProcess("node", number, config=self.config) for number in range(1, nodes + 1))
-        self.workers = tuple(ServiceProcess("worker", number, config=self.config) for number in range(1, workers + 1))
+        self.nodes = tuple(
+            ServiceProcess("node", number, config=self.config, flags=flags) for number in range(1, nodes + 1)
+        )
+        self.workers = tuple(
+            ServiceProcess("worker", number, config=self.config, flags=flags) for number in range(1, workers + 1)
+        )
         self.processes = (*self.workers, *self.nodes)
 
     @property

@@ -57,12 +57,12 @@ def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
 
 
 def purge(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
-    """Remove what the store remembers of keys that were deleted or expired long ago.
+    """Remove expired values and old tombstones from the store.
 
-    Nodes also do this every store.purge_interval_s. Deletes that are younger than store.tombstone_retention_s are kept. The
-    token needs the scope admin.
+    Nodes also do this every store.purge_interval_s. A deleted or expired key leaves a tombstone, which is kept for
+    store.tombstone_retention_s. The token needs the scope admin.
     """
-    with connected(url, token_file) as client, progress("keys removed") as at:
+    with connected(url, token_file) as client, progress("values and tombstones removed") as at:
         removed = client.admin.purge(at)
     show({"removed": removed}, f"removed {removed}", as_json=as_json)
 
@@ -107,7 +107,7 @@ def clear_cache(url: Url = LOCAL_URL, token_file: TokenFile = None, yes: Yes = F
 def queue_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Show the messages in the queue, the workers, the dead letters and the lag.
 
-    The lag is the time that a write takes from the node to the store. If it cannot be measured within 5 seconds, the exit
+    The lag is the time that an accepted write takes from the node to the store. If it cannot be measured within 5 seconds, the exit
     code is 1: no worker is running, or the store is down. The token needs the scope admin.
     """
     lag_s, failure = None, ""
@@ -117,7 +117,7 @@ def queue_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJ
             lag_s = client.admin.lag()
         except UnavailableError as error:
             failure = explained(error)
-    rows = [("CHANNEL", "WAITING", "UNSETTLED", "WORKERS")]
+    rows = [("CHANNEL", "WAITING", "UNSETTLED", "CONSUMERS")]
     rows += [
         (name, _number(channel.waiting), _number(channel.unsettled), _number(channel.consumers))
         for name, channel in found.channels.items()
@@ -230,9 +230,12 @@ def _settle(
     count = 0
     parts: Iterable[Sequence[str]] = [ids] if ids else _all_ids(client)
     with progress(f"dead letters {done}") as at:
-        for part in parts:
-            count += act(part)
-            at(count)
+        try:
+            for part in parts:
+                count += act(part)
+                at(count)
+        except UnavailableError as error:
+            raise error.after(may_have_applied=count > 0) from None
     show({done: count}, f"{done} {count}", as_json=as_json)
     if ids and (missing := len(set(ids)) - count) > 0:
         note(f"{missing} of these do not exist; they may have been replayed or discarded before")

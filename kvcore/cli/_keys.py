@@ -42,7 +42,7 @@ def _version(text: str | None) -> str | None:
     from kvcore.model import is_version
 
     if text is not None and not is_version(text):
-        raise typer.BadParameter(f"{text!r} is not a version: use the 24 hex digits that a write has printed")
+        raise typer.BadParameter(f"{text!r} is not a version: use one that a write has printed")
     return text
 
 

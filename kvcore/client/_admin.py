@@ -117,14 +117,14 @@ class AdminOperations:
         return self._settle("discard", ids)
 
     def purge(self, progress: Callable[[int], object] | None = None) -> Steps[int]:
-        """Remove old deletes and expired keys from the store, and return how many rows were removed.
+        """Remove expired values and old tombstones from the store, and return their number.
 
-        The client sends requests until nothing is left, and calls `progress` with the number of removed rows after each.
+        The client sends requests until nothing is left, and calls `progress` with the number so far after each.
         """
         removed = 0
         while True:
             call = _post("/purge", {}, reading(Data[wire.Purged]))
-            purged = (yield from self._retrying.result(call)).data
+            purged = (yield from self._retrying.part(call, may_have_applied=removed > 0)).data
             removed += purged.removed
             if progress:
                 progress(removed)
@@ -159,16 +159,17 @@ class AdminOperations:
             results = [_restored(line, answer) for line in lines]
             for result in results:
                 if isinstance(result, UnavailableError):
-                    raise result
+                    raise result.after(may_have_applied=any(map(_may_be_restored, results)))
             return results
 
         return self._retrying.result(_post("/restore", wire.KeptEntries(entries=sent), read))
 
     def _settle(self, action: str, ids: Iterable[str]) -> Steps[int]:
-        count, remaining = 0, iter(ids)
+        count, has_sent, remaining = 0, False, iter(ids)
         while some := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
             call = _post(f"/dead-letters/{action}", {"ids": some}, reading(Data[dict[str, int]]))
-            count += sum((yield from self._retrying.result(call)).data.values())
+            count += sum((yield from self._retrying.part(call, may_have_applied=has_sent)).data.values())
+            has_sent = True
         return count
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
@@ -238,3 +239,7 @@ def _restored(line: wire.RestoreResult, answer: httpx.Response) -> Restored | Kv
     if not line.detail or not line.version:
         raise foreign(answer)
     return Restored(line.key, line.version, line.detail)
+
+
+def _may_be_restored(result: Restored | KvcoreError) -> bool:
+    return result.outcome == "unknown" if isinstance(result, UnavailableError) else isinstance(result, Restored)

@@ -13,6 +13,7 @@ import httpx
 import msgspec
 
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
+from kvcore.model import VERSION_PATTERN
 from kvcore.wire.problems import Problem, error_of
 
 __all__ = (
@@ -30,7 +31,7 @@ __all__ = (
 
 T = TypeVar("T")
 
-_ETAG: Final = re.compile(r'(?:W/)?"([0-9a-f]{24})"')
+_ETAG: Final = re.compile(f'(?:W/)?"({VERSION_PATTERN})"')
 
 
 class Memory:

@@ -13,6 +13,7 @@ from kvcore.client._answers import Memory, foreign, parsed, refuse
 from kvcore.client._arguments import body_of, check_type, embedded_value, query_of
 from kvcore.client._retrying import Call, Retrying, Steps
 from kvcore.errors import (
+    AccessError,
     AnswerTooLargeError,
     ConditionFailedError,
     KvcoreError,
@@ -122,15 +123,18 @@ class Batches:
     def _chunk_results(self, chunk: Chunk) -> Steps[list[Result]]:
         call = self._call(chunk)
         attempts = self._retrying.begin(call)
-        results = yield from self._retrying.result(call)
+        results = yield from self._send(chunk, call)
         while failed := [at for at, result in enumerate(results) if _must_repeat(chunk[at][0], result)]:
+            again = [chunk[at] for at in failed]
             try:
                 yield attempts.pause_after(UnavailableError("some operations failed", outcome="not-applied"))
-                repeated = yield from self._retrying.result(self._call([chunk[at] for at in failed]))
-            except KvcoreError:
-                break  # the operations keep the errors that they have
+                repeated = yield from self._send(again, self._call(again))
+            except KvcoreError as error:
+                for at in failed:
+                    results[at] = _after(chunk[at][0], results[at], may_have_applied=not _is_refusal(error))
+                break
             for at, result in zip(failed, repeated, strict=True):
-                results[at] = _combined(results[at], result)
+                results[at] = _after(chunk[at][0], result, may_have_applied=not _is_refusal(results[at]))
         for at, (operation, _) in enumerate(chunk):
             if isinstance(operation, Get) and self._must_read_alone(operation.key, results[at]):
                 try:
@@ -141,6 +145,15 @@ class Batches:
             if isinstance(result, Written | Value | ConditionFailedError) and result.version:
                 self._memory.note(operation.key, result.version)
         return results
+
+    def _send(self, chunk: Chunk, call: Call[list[Result]]) -> Steps[list[Result]]:
+        """Return the results in the first response that arrives. They also cover the attempts without a response."""
+        attempts = self._retrying.begin(call)
+        results = yield from self._retrying.result(call, attempts)
+        return [
+            _after(operation, result, may_have_applied=attempts.may_have_applied)
+            for (operation, _), result in zip(chunk, results, strict=True)
+        ]
 
     def _call(self, chunk: Chunk) -> Call[list[Result]]:
         operations = [operation for operation, _ in chunk]
@@ -243,8 +256,13 @@ def _must_repeat(operation: Operation, result: Result) -> bool:
     return isinstance(result, UnavailableError) and (result.outcome == "not-applied" or _is_repeatable(operation))
 
 
-def _combined(before: Result, now: Result) -> Result:
-    """Return the result of two attempts. If the first may have been applied, the second cannot undo that."""
-    if isinstance(now, UnavailableError) and isinstance(before, UnavailableError) and before.outcome == "unknown":
-        now.outcome = "unknown"
-    return now
+def _is_refusal(result: Result) -> bool:
+    """Return True if an attempt has certainly changed nothing. A `RequestError` can stand for an unreadable response."""
+    return result.outcome == "not-applied" if isinstance(result, UnavailableError) else isinstance(result, AccessError)
+
+
+def _after(operation: Operation, result: Result, *, may_have_applied: bool) -> Result:
+    """Return the result of an operation, given whether another attempt may have been applied."""
+    if isinstance(result, UnavailableError) and not isinstance(operation, Get):
+        return result.after(may_have_applied=may_have_applied)
+    return result

@@ -223,7 +223,7 @@ class Operations:
         while True:
             query = query_of(prefix=prefix, limit=1000, cursor=cursor, ack=ack)
             call = Call(method="DELETE", target=f"/keys{query}", writes=True, read=reading(DeletedPage))
-            page = yield from self._retrying.result(call)
+            page = yield from self._retrying.part(call, may_have_applied=cursor is not None)
             deleted += page.data.deleted
             if progress:
                 progress(deleted)

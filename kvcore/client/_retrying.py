@@ -10,7 +10,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
 import httpx
 import msgspec
 
-from kvcore.errors import SettingsError, UnavailableError, VersionNotReachedError
+from kvcore.errors import ConditionFailedError, KvcoreError, SettingsError, UnavailableError, VersionNotReachedError
 
 __all__ = ("Attempt", "Attempts", "Call", "Retries", "Retrying", "Steps", "awaitable", "backoff_s", "blocking")
 
@@ -79,7 +79,7 @@ class Attempts:
         self._start_s = clock()
         self._deadline_s = self._start_s + retries.deadline_s + extra_s
         self._failed = 0
-        self._unknown = False
+        self.may_have_applied = False
 
     def elapsed_s(self) -> float:
         """Return the time since the start of the first attempt."""
@@ -96,15 +96,16 @@ class Attempts:
         Raises:
             UnavailableError: there must not be another attempt. `outcome` covers all attempts.
         """
-        # An attempt that was not applied does not undo an earlier one that may have been.
-        self._unknown = self._unknown or (self._call.writes and error.outcome == "unknown")
-        error.outcome = "unknown" if self._unknown else "not-applied"
+        if not self._call.writes:
+            error.outcome = "not-applied"
+        error = error.after(may_have_applied=self.may_have_applied)
+        self.may_have_applied = error.outcome == "unknown"
         self._failed += 1
         pause_s = backoff_s(self._retries, self._failed, error.retry_after_s)
         if (
             self._failed >= self._retries.tries
             or self._call.once
-            or (self._unknown and not self._call.repeatable)
+            or (self.may_have_applied and not self._call.repeatable)
             or isinstance(error, VersionNotReachedError)  # the node has already waited
             or self._clock() + pause_s >= self._deadline_s
         ):
@@ -142,7 +143,19 @@ class Retrying:
                 return call.read((yield Attempt(call, attempts.timeout_s())))
             except UnavailableError as error:
                 pause_s = attempts.pause_after(error)
+            except KvcoreError as error:
+                # A failed condition covers all attempts, which share an idempotency key. Other refusals cover only the last.
+                if attempts.may_have_applied and not isinstance(error, ConditionFailedError):
+                    raise UnavailableError(f"an attempt failed, and its retry was refused: {error}") from error
+                raise
             yield pause_s
+
+    def part(self, call: Call[T], *, may_have_applied: bool) -> Steps[T]:
+        """Return the result of one of several calls. `may_have_applied`: an earlier one may have changed something."""
+        try:
+            return (yield from self.result(call))
+        except UnavailableError as error:
+            raise error.after(may_have_applied=may_have_applied) from None
 
 
 def blocking(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:

@@ -289,6 +289,13 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.1
     failures: Annotated[Count, Meta(description="Failed calls in a row that open the circuit breaker.")] = 1
     ttl_s: Annotated[Seconds, Meta(description="Lifetime of an entry in the cache.")] = 3600.0
+    max_staleness_s: Annotated[
+        Seconds,
+        Meta(
+            description="Maximum time that a node serves a cached value after a newer one was stored. If it cannot confirm the cache"
+            " within this time, it checks each read with the store."
+        ),
+    ] = 5.0
     pending_ttl_s: Annotated[
         Seconds, Meta(description="Lifetime of an accepted entry that the store may not have yet.")
     ] = 86_400.0
@@ -324,8 +331,8 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
         ),
     ] = 86_400.0
     purge_interval_s: Annotated[
-        Seconds, Meta(description="Time between two purges of old deletes and expired keys.")
-    ] = 3600.0
+        Seconds, Meta(description="Time between two purges, which free expired values and remove old deletes.")
+    ] = 1.0
 
 
 class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -62,7 +62,8 @@ class Administration:
         store: Tier[Store] = tiers["store"]
         self._cache_stats = cache.guarded("stats", lambda _: cache.backend.stats())
         self._clear = cache.patient("clear", _SLOW_OPERATION_S, lambda _: cache.backend.clear())
-        self._purge = store.guarded("purge", partial(store.backend.purge, limit=_PURGE_ROWS))
+        store = store.with_own_breaker("the purge")  # it runs every second, and says nothing about requests
+        self._purge = store.patient("purge", _SLOW_OPERATION_S, partial(store.backend.purge, limit=_PURGE_ROWS))
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
         self._probes = _single("the lag probe", self._probe)
         self._listings = _single("the dead letters", self._list)
@@ -87,7 +88,7 @@ class Administration:
         await self._clear(None)
 
     async def purge(self) -> Purged:
-        """Remove some old deletes and expired entries from the store (`store.tombstone_retention_s`).
+        """Free some expired values, and remove some old deletes from the store (`store.tombstone_retention_s`).
 
         Raises:
             UnavailableError: the store does not answer.
@@ -127,10 +128,10 @@ class Administration:
     async def _probe(self, asked: Sequence[None]) -> Sequence[float]:
         """Send a mutation whose condition never holds, so it changes nothing."""
         queue = self._require_queue()
-        submit = queue.guarded("probe", queue.backend.submit, deadline_s=_PROBE_S, slow_is_failure=False)
+        send = queue.guarded("probe", queue.backend.probe, deadline_s=_PROBE_S, slow_is_failure=False)
         probe = Mutation(PROBE_KEY, Entry(self._clock.stamp()), NEVER)
         began = time.perf_counter()
-        await submit([probe])
+        await send(probe)
         return [time.perf_counter() - began] * len(asked)
 
     # --- dead letters -------------------------------------------------------------------------------------------------

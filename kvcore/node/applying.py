@@ -13,7 +13,7 @@ from kvcore.backends import Refresh
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.logs import about
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version
+from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, successor
 from kvcore.node.metrics import WriteMetrics
 from kvcore.tracing import Origin, joined
 
@@ -65,7 +65,7 @@ class Lifetimes:
 async def apply_all(apply: Apply, mutations: Sequence[Mutation]) -> list[Outcome]:
     """Apply mutations that may share keys. Each call to `apply` has each key once.
 
-    Of consecutive plain mutations of a key, only the newest is sent. Conditional mutations keep their place in the order.
+    Of consecutive plain mutations of a key, only the newest is sent. Other mutations keep their place in the order.
     Returns one outcome for each mutation.
 
     Raises:
@@ -82,9 +82,7 @@ async def apply_all(apply: Apply, mutations: Sequence[Mutation]) -> list[Outcome
         try:
             outcomes = await apply(newest)
         except UnavailableError as error:
-            if decided:
-                error.outcome = "unknown"
-            raise
+            raise error.after(may_have_applied=bool(decided)) from error.__cause__
         again: list[Mutation] = []
         for run, sent, outcome in zip(wave, newest, outcomes, strict=True):
             decided[sent.key, sent.version] = outcome
@@ -92,14 +90,14 @@ async def apply_all(apply: Apply, mutations: Sequence[Mutation]) -> list[Outcome
             if outcome.verdict is Verdict.REJECTED:
                 again += others  # the store does not have the newer one, so these count again
             else:
-                beaten = Outcome(Verdict.SUPERSEDED, outcome.version, outcome.exists)
+                beaten = Outcome(Verdict.SUPERSEDED, outcome.version, outcome.exists, outcome.reason)
                 decided |= {(mutation.key, mutation.version): beaten for mutation in others}
         rest = [*again, *rest]
     return [decided[mutation.key, mutation.version] for mutation in mutations]
 
 
 def _first_wave(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation]], list[Mutation]]:
-    """Return the first run of each key, plain mutations or a single conditional one, and the rest."""
+    """Return the first run of each key, plain mutations or a single other one, and the rest."""
     runs: dict[str, list[Mutation]] = {}
     rest: list[Mutation] = []
     later: set[str] = set()
@@ -107,7 +105,7 @@ def _first_wave(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation]], li
         run = runs.get(mutation.key)
         if run is None:
             runs[mutation.key] = [mutation]
-        elif mutation.key not in later and mutation.expected is None and run[-1].expected is None:
+        elif mutation.key not in later and mutation.is_plain and run[-1].is_plain:
             run.append(mutation)
         else:
             later.add(mutation.key)
@@ -139,7 +137,7 @@ def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lif
     for write, outcome in zip(writes, outcomes, strict=True):
         mutation, stored, entry = write.mutation, outcome.version, None
         if outcome.verdict is Verdict.REJECTED:
-            stored = max(stored, _above(mutation.version))
+            stored = max(stored, successor(mutation.version, ZERO))
         elif stored == mutation.entry.version and not mutation.restored:
             # The store may have had the version of a restored entry before, with another value.
             entry = mutation.entry
@@ -147,10 +145,6 @@ def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lif
         if known is None or known.version < stored or (known.version == stored and known.entry is None):
             found[mutation.key] = Refresh(mutation.key, stored, entry, lifetimes.entry_ms(entry), write.token)
     return list(found.values())
-
-
-def _above(version: Version) -> Version:
-    return Version(f"{int(version, 16) + 1:024x}")
 
 
 class WriteReport:

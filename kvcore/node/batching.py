@@ -250,7 +250,7 @@ class Batcher(Generic[Item, Result]):
         while calls:
             some = calls.popleft()
             if failed < _MOST_FAILED:
-                error = await self._try(some)
+                error = await self._try(some, is_repeated=failed > 0)
             if error is None:
                 continue
             failed += 1
@@ -272,7 +272,7 @@ class Batcher(Generic[Item, Result]):
         items = [waiting.item for waiting in taken]
         return list(dict.fromkeys(items)) if self._joined else items
 
-    async def _try(self, taken: list[_Waiting]) -> BackendError | None:
+    async def _try(self, taken: list[_Waiting], *, is_repeated: bool) -> BackendError | None:
         """Make a bulk call and set the results. Return a `BackendError` instead of passing it on."""
         items = self._items(taken)
         if self._observe is not None:
@@ -286,7 +286,7 @@ class Batcher(Generic[Item, Result]):
         except BackendError as error:
             return error
         except BaseException as error:  # the callers get it
-            _fail(taken, error)
+            _fail(taken, error.after(may_have_applied=is_repeated) if isinstance(error, UnavailableError) else error)
             if not isinstance(error, Exception):
                 raise
             return None

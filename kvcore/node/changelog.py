@@ -7,7 +7,7 @@ import heapq
 import re
 import zlib
 from collections.abc import Iterator, Sequence
-from itertools import takewhile
+from itertools import takewhile, zip_longest
 from typing import Final, NamedTuple, cast
 
 from kvcore.backends import READ_BYTES, ChangeLog, LogEnds, Record, RecordHead, RecordId, Store
@@ -44,6 +44,10 @@ class Position(NamedTuple):
         text = f"{self.check:08x}" + ".%x" * len(self.numbers) % self.numbers
         return text if self.partial is None else f"{text}-{self.partial[0]:x}-{self.partial[1]:x}"
 
+    def covers(self, ends: LogEnds) -> bool:
+        """Return True if no lane is behind the ends."""
+        return all(own >= end for own, end in zip_longest(self.numbers, ends.numbers, fillvalue=0))
+
     @classmethod
     def parse(cls, text: str) -> Position:
         """Return the position that a text stands for. Raise RequestError if it is not one."""
@@ -54,10 +58,10 @@ class Position(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """A key in the log, its version if it was deleted, the time of its record, and the position after it."""
+    """A key in the log, its version, the time of its record, and the position after it."""
 
     key: str
-    deletion: Version | None
+    version: Version
     at_us: int
     position: Position
 
@@ -65,12 +69,12 @@ class Logged(NamedTuple):
 class Log:
     """The log of a store with the ability CHANGES. All methods raise UnavailableError if the store does not answer."""
 
-    def __init__(self, store: Tier[Store]) -> None:
+    def __init__(self, store: Tier[Store], deadline_s: float = DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
-        self._ends = store.patient("log_ends", DEADLINE_S, lambda _: log.log_ends())
-        self._heads = store.patient("log_heads", DEADLINE_S, complete(log.log_heads))
-        self._records = store.patient("log_records", DEADLINE_S, complete(log.log_records))
-        self._trim = store.patient("trim_log", DEADLINE_S, log.trim_log)
+        self._ends = store.patient("log_ends", deadline_s, lambda _: log.log_ends())
+        self._heads = store.patient("log_heads", deadline_s, complete(log.log_heads))
+        self._records = store.patient("log_records", deadline_s, complete(log.log_records))
+        self._trim = store.patient("trim_log", deadline_s, log.trim_log)
 
     async def ends(self) -> LogEnds:
         """Return where the log ends now."""
@@ -87,6 +91,38 @@ class Log:
         Raises:
             CursorExpiredError: the log does not continue from this position.
         """
+        numbers, times, records = await self._next_records(after, ends)
+
+        def keys_of(id_: RecordId, at_us: int, record: Record) -> Iterator[Logged]:
+            done = after.partial[1] if after.partial and id_.number == numbers[id_.lane] else 0
+            numbers[id_.lane], times[id_.lane] = id_.number, at_us
+            reached, check = _stripped(numbers), _check(ends, list(times.values()))
+            for count, key in enumerate(sorted(record)[done:], start=done + 1):
+                partial = (id_.lane, count) if count < len(record) else None
+                yield Logged(key, record[key], at_us, Position(reached, check, partial))
+
+        return (logged for record in records for logged in keys_of(*record))
+
+    async def versions(self, after: Position, ends: LogEnds) -> tuple[dict[str, Version], Position]:
+        """Return the highest version of each key in the next records, and the position after them.
+
+        The position may be beyond the ends in some lanes.
+
+        Raises:
+            CursorExpiredError: the log does not continue from this position.
+        """
+        furthest = tuple(map(max, zip_longest(after.numbers[: len(ends.numbers)], ends.numbers, fillvalue=0)))
+        numbers, times, records = await self._next_records(after, LogEnds(epoch=ends.epoch, numbers=furthest))
+        versions: dict[str, Version] = {}
+        for id_, at_us, record in records:
+            numbers[id_.lane], times[id_.lane] = id_.number, at_us
+            versions |= {key: version for key, version in record.items() if version > versions.get(key, "")}
+        return versions, Position(_stripped(numbers), _check(ends, list(times.values())))
+
+    async def _next_records(
+        self, after: Position, ends: LogEnds
+    ) -> tuple[list[int], dict[int, int], list[tuple[RecordId, int, Record]]]:
+        """Return the number and the time that a position has in each lane, and the next records with their times."""
         numbers = [*after.numbers, *[0] * (len(ends.numbers) - len(after.numbers))]
         if len(numbers) > len(ends.numbers) or any(own > end for own, end in zip(numbers, ends.numbers, strict=True)):
             raise CursorExpiredError(_EXPIRED)
@@ -98,20 +134,12 @@ class Log:
         times = {id_.lane: heads[id_].at_us for id_ in _ids(numbers)}
         if _check(ends, list(times.values())) != after.check:
             raise CursorExpiredError(_EXPIRED)
-        begun = {id_: after.partial[1] for id_ in _ids(numbers) if after.partial and after.partial[0] == id_.lane}
+        begun = [id_ for id_ in _ids(numbers) if after.partial and after.partial[0] == id_.lane]
         ids = [*begun, *_oldest(unread, heads, ends)]
         records = [record for record in await self._records(ids) if record is not None]
         if len(records) < len(ids):
             raise CursorExpiredError(_EXPIRED)
-
-        def keys_of(id_: RecordId, record: Record) -> Iterator[Logged]:
-            numbers[id_.lane], times[id_.lane] = id_.number, heads[id_].at_us
-            reached, check, done = _stripped(numbers), _check(ends, list(times.values())), begun.get(id_, 0)
-            for count, key in enumerate(sorted(record)[done:], start=done + 1):
-                partial = (id_.lane, count) if count < len(record) else None
-                yield Logged(key, record[key], times[id_.lane], Position(reached, check, partial))
-
-        return (logged for id_, record in zip(ids, records, strict=True) for logged in keys_of(id_, record))
+        return numbers, times, [(id_, heads[id_].at_us, record) for id_, record in zip(ids, records, strict=True)]
 
     async def trim(self, before_us: int) -> int:
         """Remove the records that are older than a time, and return how many records are left.

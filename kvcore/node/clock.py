@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable
 
 from kvcore.errors import ClockSkewError
-from kvcore.model import Version, version_ms
+from kvcore.model import Version, version_base, version_ms, version_stamp
 
 __all__ = ("HybridClock",)
 
@@ -67,18 +67,18 @@ class HybridClock:
         Raises:
             ClockSkewError: the version is too far ahead of the wall clock, and is ignored.
         """
-        seen = int(version[:16], 16)
+        seen = int(max(version[:16], version[-24:-8]), 16)
         if seen > self._last:
             self._refuse_ahead(seen >> _COUNTER_BITS, self._now_ms())
             self._last = seen
 
     def stamped(self, version: Version) -> bool:
-        """Return True if this clock stamped the version."""
-        return version.endswith(self.tag)
+        """Return True if this clock stamped the base of the version."""
+        return version_base(version).endswith(self.tag)
 
     def is_ahead(self, version: Version) -> bool:
         """Return True if no node with a correct clock can have stamped the version."""
-        return version_ms(version) > self._now_ms() + self._max_ahead_ms
+        return version_ms(max(version_base(version), version_stamp(version))) > self._now_ms() + self._max_ahead_ms
 
     def refuses(self) -> bool:
         """Return True if `stamp` would raise an error, because the wall clock was set back."""

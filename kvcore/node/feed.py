@@ -98,7 +98,7 @@ class Feed:
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
-            UnavailableError: the store does not answer, or its log is not complete yet.
+            UnavailableError: the store does not answer.
         """
         loop = asyncio.get_running_loop()
         watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, loop.create_future())
@@ -170,8 +170,6 @@ class Feed:
             self._followed = None
             return
         ends = await self._log.ends()
-        if ends.incomplete:
-            raise UnavailableError(f"the change feed has not started: {ends.incomplete}", retry_after_s=5)
         if ends != self._ends:
             self._ends, self._head = ends, await self._log.position(ends)
         idle: list[_Watcher] = []
@@ -212,11 +210,10 @@ class Feed:
             self._metrics.delay.observe(max(0.0, time.time() - (wanted or [last])[0].at_us / 1e6))
         newest = {logged.key: logged for logged in wanted}
         changes = [
-            Changed(logged.key, entry, logged.position)
+            # A key without an entry was deleted and purged.
+            Changed(logged.key, entries[logged.key] or Entry(logged.version), logged.position)
             for logged in wanted
             if logged is newest[logged.key]
-            # A key without an entry was purged. This record or a later one has its deletion.
-            and (entry := entries[logged.key] or (Entry(logged.deletion) if logged.deletion else None)) is not None
         ]
         self._hand_out(watchers, changes, position)
         for watcher in watchers:

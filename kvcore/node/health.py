@@ -7,7 +7,7 @@ import logging
 import time
 from typing import Any
 
-from kvcore.errors import UnavailableError
+from kvcore.errors import DiskFullError, UnavailableError
 from kvcore.node.tiers import Tier
 from kvcore.wire.health import ComponentHealth
 
@@ -20,6 +20,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
     """Return the health of a tier."""
     began = time.perf_counter()
     server = detail = ""
+    is_full = False
     try:
         async with asyncio.timeout(tier.settings.deadline_s):
             server = await tier.backend.ping()
@@ -28,11 +29,12 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         detail = f"no answer within {tier.settings.deadline_s:g} s"
     except UnavailableError as error:
         detail = str(error)
+        is_full = isinstance(error, DiskFullError)  # it still serves reads and deletes
     except Exception as error:  # a bug in the backend
         logger.exception("%s raised an unexpected error", tier.name)
         detail = type(error).__name__
     return ComponentHealth(
-        status="down" if detail else "up",
+        status="down" if detail and not is_full else "up",
         backend=tier.settings.backend,
         server=server,
         breaker=tier.breaker.state,

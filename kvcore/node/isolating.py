@@ -16,7 +16,7 @@ from kvcore.errors import BackendError, UnavailableError
 from kvcore.logs import about
 from kvcore.model import NEVER, ZERO, Entry, Mutation, Outcome, Verdict
 from kvcore.node.applying import answer_to
-from kvcore.node.tiers import Tier, complete, nothing_of
+from kvcore.node.tiers import Tier, complete
 
 __all__ = ("PROBE_KEY", "isolated_apply", "isolated_refresh")
 
@@ -68,16 +68,18 @@ def isolated_apply(
 
 def isolated_refresh(
     cache: Tier[Cache], *, deadline_s: float | None = None, insists: bool = False
-) -> Bulk[Refresh, Any]:
+) -> Bulk[Refresh, bool]:
     """Return the cache's `refresh`, guarded. An entry that triggers a bug in the cache is not cached."""
-    refresh = nothing_of(cache.guarded("refresh", cache.backend.refresh, deadline_s=deadline_s, insists=insists))
+    refresh = cache.guarded("refresh", complete(cache.backend.refresh), deadline_s=deadline_s, insists=insists)
 
-    async def refresh_one(one: Refresh) -> None:
+    async def refresh_one(one: Refresh) -> bool:
         await _probe(refresh, Refresh(PROBE_KEY, ZERO, None, 1))
         try:
-            await refresh([Refresh(one.key, one.version, None, one.lifetime_ms)])
+            (was_stale,) = await refresh([Refresh(one.key, one.version, None, one.lifetime_ms)])
         except BackendError as error:
             logger.error("a key may be stale in the cache until it expires there: %s", error, extra=about(key=one.key))  # noqa: TRY400 - the tier has logged the traceback
+            return False
+        return was_stale
 
     return _halving(refresh, refresh_one, doubt=lambda _, result: result)
 
@@ -119,7 +121,6 @@ def _halving(
                 results = [*await isolated(items[:middle]), *await isolated(items[middle:])]
             return list(map(doubt, items, results)) if is_repeated else results
         except UnavailableError as error:
-            error.outcome = "unknown"  # an earlier call may have done a part
-            raise
+            raise error.after(may_have_applied=True) from error.__cause__  # an earlier call may have done a part
 
     return isolated

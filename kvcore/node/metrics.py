@@ -60,8 +60,14 @@ class Metrics:
         ).labels()
         self.purged = families.counter(
             "kvcore_purged_total",
-            "Rows that this process has purged from the store: old deletes, expired entries, and answers to old requests.",
+            "Expired values that this process has freed in the store, and old deletes and responses that it has removed.",
         ).labels()
+        self.task_crashes = families.counter(
+            "kvcore_task_crashes_total",
+            "Crashes of background tasks. Each is a bug. The task is restarted, and the log has the traceback.",
+            task="the name of the task, such as `invalidator`",
+        )
+        self.invalidation = InvalidationMetrics(families)
         self.http = HttpMetrics(families)
         self.reads = ReadMetrics(families)
         self.writes = WriteMetrics(families)
@@ -135,7 +141,7 @@ class HttpMetrics:
 
 # --- reads and writes -------------------------------------------------------------------------------------------------
 
-ReadResult = Literal["hit", "negative", "miss", "stale", "bypass", "error"]
+ReadResult = Literal["hit", "negative", "miss", "stale", "bypass", "error", "unconfirmed"]
 WriteWay = Literal["queue", "store"]
 
 
@@ -146,14 +152,34 @@ class ReadMetrics:
         results = families.counter(
             "kvcore_cache_reads_total",
             "Reads by the answer of the cache. hit: the value; negative: the key does not exist; miss: unknown; stale: older than"
-            " min_version; bypass: not asked, because of the request or an open circuit breaker; error: the cache failed. Only"
-            " hit and negative need no store.",
+            " min_version, or checked with the store because the cache was not confirmed; bypass: not asked, because of the request"
+            " or an open circuit breaker; error: the cache failed; unconfirmed: served without that check, because the store is"
+            " down. Only hit and negative need no store.",
             result=get_args(ReadResult),
         )
         self.results = {result: results.labels(result) for result in get_args(ReadResult)}
         self.leases_refused = families.counter(
             "kvcore_cache_leases_refused_total",
             "Reads that waited for another reader or writer to fill the cache, instead of asking the store.",
+        ).labels()
+
+
+class InvalidationMetrics:
+    """How closely the cache follows the store."""
+
+    def __init__(self, families: Families) -> None:
+        self.lag = families.gauge(
+            "kvcore_cache_invalidation_lag_seconds",
+            "Time since this process last confirmed that the cache has no stale entries. Above cache.max_staleness_s, a node checks"
+            " each read with the store.",
+        ).labels()
+        self.repairs = families.counter(
+            "kvcore_cache_repairs_total",
+            "Stale entries that the invalidator removed from the cache, because their writers had not.",
+        ).labels()
+        self.clears = families.counter(
+            "kvcore_cache_clears_total",
+            "Times that the invalidator cleared the cache: it was new or too far behind, or the store was restored or failed over.",
         ).labels()
 
 
@@ -171,10 +197,9 @@ class WriteMetrics:
             "kvcore_writes_past_queue_total",
             "Writes straight to the store because the queue was down. They are slower.",
         ).labels()
-        self.unsettled = families.gauge(
-            "kvcore_writes_unsettled",
-            "Writes straight to the store that got no answer. The node repeats them until the store answers. At 256 it refuses"
-            " further ones.",
+        self.uncached = families.counter(
+            "kvcore_writes_uncached_total",
+            "Accepted writes that the node also sent to the store, because the cache could not show them. They are slower.",
         ).labels()
         self.retries = families.counter(
             "kvcore_write_retries_total",

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from typing import Any, Final
 
 from kvcore.backends import Cache, Install, Refresh, Reserve, Store
@@ -37,7 +37,6 @@ class ReadPath:
     Results come in steps, so that a caller need not hold many large values at once.
 
     Args:
-        read: Reads from the cache, without entries that are known to be out of date.
         new_token: Returns a token that no lease has had.
     """
 
@@ -46,7 +45,6 @@ class ReadPath:
         cache: Tier[Cache],
         store: Tier[Store],
         *,
-        read: Callable[[Sequence[str]], Awaitable[Sequence[Entry | None]]],
         lifetimes: Lifetimes,
         new_token: Callable[[], str],
         metrics: Metrics,
@@ -60,7 +58,7 @@ class ReadPath:
         self._ask_store = store.guarded("get", complete(store.backend.get, may_end_early=True))
         batches = metrics.tiers.batches
         self._cached = cache.batcher(
-            cache.guarded("read", complete(read, may_end_early=True)),
+            cache.guarded("read", complete(cache.backend.read, may_end_early=True)),
             weigh=len,
             joined=True,
             observe=batches("cache", "read"),
@@ -93,14 +91,14 @@ class ReadPath:
         async for step in self._get.in_steps(keys, until_s, take):
             yield {key: entry or Entry(ZERO) for key, entry in step}
 
-    async def versions(self, keys: Sequence[str]) -> dict[str, Version]:
+    async def versions(self, keys: Sequence[str], until_s: float | None = None) -> dict[str, Version]:
         """Return the versions that the store has.
 
         Raises:
             UnavailableError: the store does not answer.
         """
         versions: dict[str, Version] = {}
-        for key, version in zip(keys, await self._versions.many(keys), strict=True):
+        for key, version in zip(keys, await self._versions.many(keys, until_s), strict=True):
             if isinstance(version, KvcoreError):
                 raise version
             versions[key] = version or ZERO

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple
+
+import msgspec
 
 from kvcore import __version__
 from kvcore.access import Authenticator
@@ -21,10 +22,12 @@ from kvcore.config.settings import NO_QUEUE, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Mutation
 from kvcore.node.administration import Administration
+from kvcore.node.background import BackgroundTasks
 from kvcore.node.batching import Batcher
 from kvcore.node.clock import HybridClock
 from kvcore.node.feed import Feed
 from kvcore.node.health import ping
+from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
 from kvcore.node.service import KeyValueService
 from kvcore.node.tiers import BreakerState, Tier
@@ -38,6 +41,7 @@ logger = logging.getLogger(__name__)
 
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
 """How far the clock may be wrong if no other node uses the store."""
+_FIRST_ROUND_TIMEOUT_S: Final = 2.0
 
 Phase = Literal["starting", "ready", "draining"]
 
@@ -49,6 +53,8 @@ class Parts(NamedTuple):
     metrics: Metrics
     authenticator: Authenticator | None
     tracer: Tracer | None
+    tasks: BackgroundTasks
+    invalidator: Invalidator
 
 
 class Instance:
@@ -61,7 +67,7 @@ class Instance:
         self.resolved = resolved
         self.settings = resolved.settings
         self.tag = tag
-        self.tiers, self.metrics, self.authenticator, self.tracer = parts
+        self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self.invalidator = parts
         self.phase: Phase = "starting"
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.
@@ -80,7 +86,8 @@ class Instance:
         """
         if Ability.SHARED in self.tiers["store"].backend.abilities:
             return ""
-        return (await self.health()).components["store"].detail
+        store = (await self.health()).components["store"]
+        return store.detail if store.status == "down" else ""
 
     def can_work(self, up: Collection[Kind]) -> bool:
         """Return True if the process is of use with these tiers."""
@@ -100,12 +107,16 @@ class Instance:
         pings = await asyncio.gather(*map(ping, self.tiers.values()))
         components: dict[str, ComponentHealth] = dict(zip(self.tiers, pings, strict=True))
         up = {kind for kind, one in zip(self.tiers, pings, strict=True) if one.status == "up"}
-        detail = self.detail
+        if "cache" in up:
+            components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
+        full_disk = components["store"].detail if "store" in up else ""
+        detail = "; ".join(filter(None, (self.detail, full_disk, self.tasks.problem, self.invalidator.problem)))
+        can_work = self.can_work(up) and not self.tasks.is_crash_looping
         is_healthy = not detail and all(
             one.status == "up" and one.breaker == BreakerState.CLOSED for one in components.values()
         )
         health = Health(
-            status="healthy" if is_healthy else "degraded" if self.can_work(up) else "unhealthy",
+            status="healthy" if is_healthy else "degraded" if can_work else "unhealthy",
             components=components,
             version=__version__,
             node=self.tag,
@@ -183,23 +194,31 @@ async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock 
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
     async with AsyncExitStack() as stack:
         parts = await _open_parts(stack, resolved, plugins, clock.tag)
-        tiers, metrics = parts.tiers, parts.metrics
+        tiers, metrics, running = parts.tiers, parts.metrics, parts.tasks.running
         cache, queue, store = tiers["cache"], tiers.get("queue"), tiers["store"]
         feed = Feed(settings, store, metrics) if Ability.CHANGES in store.backend.abilities else None
         if feed is not None:
-            await stack.enter_async_context(_running(feed.poll, "change feed"))
-            await stack.enter_async_context(_running(feed.trim, "change log"))
+            await stack.enter_async_context(running("change feed", feed.poll))
+            await stack.enter_async_context(running("change log", feed.trim))
         applied = _observers(plugins, feed)
         service = KeyValueService(
-            settings, clock=clock, cache=cache, queue=queue, store=store, metrics=metrics, applied=applied
+            settings,
+            clock=clock,
+            cache=cache,
+            queue=queue,
+            store=store,
+            invalidator=parts.invalidator,
+            metrics=metrics,
+            applied=applied,
         )
         stack.push_async_callback(service.aclose)
-        if settings.worker.in_node and queue is not None:
+        if queue is not None:
             worker = Worker(settings, cache=cache, queue=queue, store=store, metrics=metrics, applied=applied)
-            await stack.enter_async_context(_running(worker.run, "worker"))
+            consume = worker.run if settings.worker.in_node else worker.consume_refreshes
+            await stack.enter_async_context(running("worker", consume))
         administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
         purge = partial(_purge, administration, settings.store.purge_interval_s)
-        await stack.enter_async_context(_running(purge, "purge"))
+        await stack.enter_async_context(running("purge", purge))
         yield Node(resolved, parts, clock=clock, service=service, administration=administration, feed=feed)
 
 
@@ -258,7 +277,12 @@ async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugin
         )
         metrics.tiers.watch(opened[kind])
     tiers = {kind: opened[kind] for kind in ("cache", "queue", "store") if kind in opened}
-    return Parts(tiers, metrics, authenticator, tracer)
+    tasks, invalidator = BackgroundTasks(metrics), Invalidator(settings.cache, tiers["cache"], tiers["store"], metrics)
+    await stack.enter_async_context(tasks.running("invalidator", invalidator.run))
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_FIRST_ROUND_TIMEOUT_S):
+            await invalidator.started.wait()  # so that the first requests can use the cache
+    return Parts(tiers, metrics, authenticator, tracer, tasks, invalidator)
 
 
 def _observers(plugins: Plugins, feed: Feed | None = None) -> Callable[[Sequence[Mutation]], None]:
@@ -276,36 +300,17 @@ def _observers(plugins: Plugins, feed: Feed | None = None) -> Callable[[Sequence
     return applied
 
 
-@asynccontextmanager
-async def _running(run: Callable[[], Awaitable[None]], name: str) -> AsyncIterator[None]:
-    """Run a task in the background, and cancel it at the end."""
-
-    async def watched() -> None:
-        try:
-            await run()
-        except Exception:  # a bug; the node goes on without this task
-            logger.critical("the %s task of this node crashed: restart the node", name, exc_info=True)
-
-    task = asyncio.create_task(watched(), name=name)
-    try:
-        yield
-    finally:
-        task.cancel()
-        with suppress(asyncio.CancelledError):
-            await task
-
-
 async def _purge(administration: Administration, interval_s: float) -> None:
     """Purge the store at every interval, in small portions."""
+    loop, is_failing = asyncio.get_running_loop(), False
     while True:
+        began_at, more = loop.time(), False
         try:
-            more = True
-            while more:
-                began = time.monotonic()
-                purged = await administration.purge()
-                more = purged.more
-                # Leave half of the time to requests, and nine tenths while the store only searches.
-                await asyncio.sleep(max(0.01, (time.monotonic() - began) * (1 if purged.removed else 9)))
+            more, is_failing = (await administration.purge()).more, False
         except UnavailableError as error:
-            logger.warning("could not purge the store: %s", error)
-        await asyncio.sleep(interval_s)  # also after a failure: the next purge does the rest
+            if not is_failing:
+                logger.warning("could not purge the store: %s", error)
+            is_failing = True
+        await asyncio.sleep(
+            max(0.01, loop.time() - began_at) if more else interval_s
+        )  # leave half of the time to requests

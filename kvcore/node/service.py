@@ -4,8 +4,8 @@ Every operation takes many keys and returns a result or an error for each. A req
 Concurrent calls are joined into bulk calls to each backend (see `kvcore.node.batching`).
 
 A read asks the cache, then the store, and fills the cache under a lease. A write reserves the key's slot in the cache,
-gets a version, and goes to the queue ("accepted") or through the queue to the store ("stored"). Without a queue, or when
-it is down, the node writes to the store itself. `kvcore.slots` explains why the steps have this order.
+gets a version, and goes to the queue ("accepted") or to the store ("stored"). Conditional writes never use the queue,
+where they could succeed after they were refused. `kvcore.slots` explains why the steps have this order.
 """
 
 from __future__ import annotations
@@ -15,12 +15,13 @@ import hashlib
 import itertools
 import logging
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
-from typing import Final, Literal
+import operator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Final, Literal, TypeVar
 
 import msgspec
 
-from kvcore.backends import Ability, Cache, Listing, Queue, Scanned, Store, require
+from kvcore.backends import Ability, Cache, CachePage, Fences, Listing, Queue, Scanned, Store, require
 from kvcore.config.settings import Settings
 from kvcore.errors import (
     AnswerTooLargeError,
@@ -37,6 +38,7 @@ from kvcore.errors import (
     VersionNotReachedError,
 )
 from kvcore.model import (
+    FENCED,
     JSON,
     MAX_TTL_S,
     NEVER,
@@ -48,14 +50,18 @@ from kvcore.model import (
     Outcome,
     Verdict,
     Version,
+    is_final,
+    successor,
     version_at,
+    version_base,
     version_ms,
+    version_stamp,
 )
 from kvcore.node.applying import LeasedMutation, Lifetimes, WriteReport
 from kvcore.node.bounds import Bounds
 from kvcore.node.clock import HybridClock
+from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
-from kvcore.node.missed import MissedRefreshes
 from kvcore.node.read_path import ReadPath, Take
 from kvcore.node.tiers import Tier
 from kvcore.node.write_path import WritePath
@@ -65,10 +71,19 @@ __all__ = ("MAX_TTL_S", "Ack", "Found", "KeyValueService", "Restored", "Write", 
 
 logger = logging.getLogger(__name__)
 
-CacheUse = Literal["hit", "miss", "stale", "bypass"]
+T = TypeVar("T")
+CacheUse = Literal["hit", "miss", "stale", "bypass", "unconfirmed"]
 
 _FIRST_POLL_S: Final = 0.002
 _LONGEST_POLL_S: Final = 0.2
+_MAX_RETRY_DELAY_S: Final = 0.02
+_STAMP: Final = operator.itemgetter(slice(-24, None))  # `version_stamp` for the hot path
+_BLIND: Final = "1"
+"""The last digit of the version of a conditional write that would have replaced any value. Others have 0."""
+_PREFIX_TIMEOUT_S: Final = 2.0
+"""The timeout of each call that prepares a deletion by prefix."""
+_MAX_SCAN_MS: Final = 30_000
+"""A scan of the cache must end before the cache forgets its fence."""
 _POLLS_PER_S: Final = 2500
 """How often all waiting requests together ask the store for a version."""
 
@@ -115,13 +130,26 @@ Early = Callable[[int, Written], None]
 
 
 class _Pending(msgspec.Struct, gc=False):
-    """A write that is under way. `seen`: the version in the cache before this try. `overtaken`: a try was superseded."""
+    """A write that is under way.
+
+    Attributes:
+        seen: The version in the cache before this attempt.
+        stored: A version that the store is known to have reached.
+        overtaken: An attempt was superseded.
+        too_early: An attempt found an older version in the store than the expected one.
+        refused: The condition has failed, but the store has not remembered that for the idempotency key yet.
+        in_doubt: An attempt may have been applied, or may still be.
+    """
 
     write: Write
     position: int
     result: Written | KvcoreError | None = None
-    seen: Version | None = None
+    seen: Version = ZERO
+    stored: Version = ZERO
     overtaken: bool = False
+    too_early: bool = False
+    refused: bool = False
+    in_doubt: bool = False
 
 
 class KeyValueService:
@@ -139,6 +167,7 @@ class KeyValueService:
         cache: Tier[Cache],
         queue: Tier[Queue] | None,
         store: Tier[Store],
+        invalidator: Invalidator,
         metrics: Metrics,
         applied: Callable[[Sequence[Mutation]], None] = lambda mutations: None,
     ) -> None:
@@ -160,26 +189,29 @@ class KeyValueService:
             "accepted" if queue is not None and Ability.DURABLE in queue.backend.abilities else "stored"
         )
         lifetimes = Lifetimes(settings.cache)
-        self._missed = MissedRefreshes(cache, queue, lifetime_ms=lifetimes.lease_ms)
-        self._read_path = ReadPath(
-            cache, store, read=self._missed.read, lifetimes=lifetimes, new_token=self._new_token, metrics=metrics
-        )
+        self._invalidator = invalidator
+        self._cache_may_lead = self.accepts or Ability.SHARED in cache.backend.abilities
+        self._read_path = ReadPath(cache, store, lifetimes=lifetimes, new_token=self._new_token, metrics=metrics)
         self._write_path = WritePath(
             cache,
             queue,
             store,
-            refresh=self._missed.refresh,
+            invalidator=invalidator,
             lifetimes=lifetimes,
             metrics=metrics,
             report=WriteReport(metrics.writes, applied, logs_mutations=settings.log.requests),
         )
         self._scan = store.guarded("scan", self._scan_store)
+        self._fence_store = store.patient("fence", _PREFIX_TIMEOUT_S, self._add_fence)
+        self._fence_cache = cache.guarded("fence", cache.backend.fence, deadline_s=_PREFIX_TIMEOUT_S, insists=True)
+        self._scan_cache: Callable[[tuple[str, str | None]], Awaitable[CachePage]] = cache.guarded(
+            "scan", lambda page: cache.backend.scan(*page), deadline_s=_PREFIX_TIMEOUT_S, insists=True
+        )
 
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._read_path.aclose()
         await self._write_path.aclose()
-        await self._missed.aclose()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -237,9 +269,14 @@ class KeyValueService:
         if from_store:
             self._reads["bypass"].inc(len(keys))
             rest = dict.fromkeys(keys, "bypass")
-        else:
+        elif self._invalidator.trusts_cache():
             async for step in self._read_path.cached(keys, take):
                 yield self._hits(step, min_version, rest)
+        else:
+            async for step in self._read_path.cached(keys, take):
+                yield await self._revalidated(dict(step), min_version, rest)
+            # Another reader's fill could be stale too, so do not wait for one.
+            rest = {key: "bypass" if use == "miss" else use for key, use in rest.items()}
         if not rest:
             return
         until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
@@ -280,6 +317,32 @@ class KeyValueService:
         self._absorb(versions)
         return found
 
+    async def _revalidated(
+        self, cached: Mapping[str, Entry | KvcoreError | None], min_version: Version, rest: dict[str, CacheUse]
+    ) -> dict[str, Found | KvcoreError]:
+        """Do what `_hits` does for a cache that is not trusted: serve an entry only if the store has no newer one, or is down.
+
+        Reading only the store would miss accepted writes.
+        """
+        entries = {
+            key: entry for key, entry in cached.items() if isinstance(entry, Entry) and entry.version >= min_version
+        }
+        found = self._hits([item for item in cached.items() if item[0] not in entries], min_version, rest)
+        use: CacheUse = "unconfirmed"
+        stored: dict[str, Version] = {}
+        if not self._invalidator.store_is_down:
+            until_s = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+            try:
+                stored, use = await self._read_path.versions(list(entries), until_s), "stale"
+            except OverloadedError as error:
+                return found | dict.fromkeys(entries, error)
+            except UnavailableError as error:
+                logger.debug("serving unconfirmed entries: %s", error)
+        self._reads[use].inc(len(entries))
+        current = {key: entry for key, entry in entries.items() if entry.version >= stored.get(key, ZERO)}
+        rest.update((key, "stale") for key in entries if key not in current)
+        return found | self._found(current, dict.fromkeys(current, use))
+
     def _found(
         self, entries: Mapping[str, Entry | KvcoreError], uses: Mapping[str, CacheUse]
     ) -> dict[str, Found | KvcoreError]:
@@ -298,7 +361,7 @@ class KeyValueService:
 
     def _absorb(self, versions: Iterable[Version]) -> None:
         """Make later writes newer than the versions that were read, except those that are too far in the future."""
-        for version in sorted(versions, reverse=True):
+        for version in sorted(versions, key=_STAMP, reverse=True):
             try:
                 self._clock.absorb(version)
             except ClockSkewError as error:
@@ -352,15 +415,21 @@ class KeyValueService:
         return set(behind)
 
     async def _still_behind(self, wanted: Mapping[str, Version]) -> dict[str, Version]:
-        forgotten = version_at(self._clock.now_ms() - int(self._settings.store.tombstone_retention_s * 1000))
+        horizon = self._horizon()
         with Reading():
             versions = await self._read_path.versions(list(wanted))
         # A key without a version may have been deleted or expired, and purged since.
         return {
             key: wanted[key]
             for key, version in versions.items()
-            if version < wanted[key] and not (version == ZERO and wanted[key] < forgotten)
+            if version < wanted[key] and not (version == ZERO and version_stamp(wanted[key]) < horizon)
         }
+
+    def _horizon(self) -> Version:
+        """Return a version above all that any node has purged, and below all that can still be queued."""
+        retention_s = self._settings.store.tombstone_retention_s
+        margin_s = min(2 * self._settings.clock.max_ahead_s, retention_s / 2)
+        return version_at(self._clock.now_ms() - int((retention_s - margin_s) * 1000))
 
     async def scan(self, prefix: str, *, after: str | None = None, limit: int) -> Scanned:
         """List keys as the store has them (see `kvcore.backends.Listing`), without writes that only the queue has.
@@ -370,11 +439,14 @@ class KeyValueService:
             UnsupportedError: the store cannot list keys.
             UnavailableError: the store does not answer.
         """
+        self._check_prefix(prefix)
+        with Reading():
+            return await self._scan((prefix, after, limit))
+
+    def _check_prefix(self, prefix: str) -> None:
         require(self._store, Ability.LISTING)
         if prefix:
             self.bounds.check_key(prefix)
-        with Reading():
-            return await self._scan((prefix, after, limit))
 
     async def _scan_store(self, asked: tuple[str, str | None, int]) -> Scanned:
         listing: Listing = require(self._store, Ability.LISTING)
@@ -411,7 +483,7 @@ class KeyValueService:
             )
         else:
             await self._write(accepted or awaited, caller, early, accept=bool(accepted))
-        return [one.result if isinstance(one.result, Written) else _failure(one.write, one.result) for one in pending]
+        return [one.result if isinstance(one.result, Written) else _failure(one) for one in pending]
 
     def _check(self, write: Write) -> None:
         self.bounds.check_key(write.key)
@@ -431,11 +503,12 @@ class KeyValueService:
         """Send writes until each has a result or the deadline has passed."""
         loop = asyncio.get_running_loop()
         until_s, pause_s = loop.time() + self._settings.limits.write_deadline_s, _FIRST_POLL_S
+        send = self._write_path.accept if accept else self._write_path.store
         began_ms = self._clock.now_ms()
         while rest and loop.time() < until_s:
-            sent = await self._stamped(rest, caller, began_ms)
+            sent = await self._stamped(rest, caller, began_ms, until_s)
             rest = [one for one in rest if one.result is None]
-            outcomes = await self._write_path.send(sent, accept=accept, until_s=until_s)
+            outcomes = await send(sent, until_s)
             for one, leased, outcome in zip(rest, sent, outcomes, strict=True):
                 if isinstance(outcome, Outcome):
                     one.result = self._decided(one, leased.mutation, outcome)
@@ -448,93 +521,181 @@ class KeyValueService:
                         early(one.position, one.result)
                 self._writes.retries.inc(len(rest))
                 await asyncio.sleep(pause_s)  # other writers need time to finish
-                pause_s = min(2 * pause_s, _LONGEST_POLL_S)
+                pause_s = min(pause_s + _FIRST_POLL_S, _MAX_RETRY_DELAY_S)
 
-    async def _stamped(self, pending: list[_Pending], caller: str, began_ms: int) -> list[LeasedMutation]:
+    async def _stamped(
+        self, writes: list[_Pending], caller: str, began_ms: int, until_s: float
+    ) -> list[LeasedMutation]:
         """Reserve the keys in the cache, and return the mutations to send. Writes that cannot be sent get an error."""
-        tokens = [self._new_token() for _ in pending]
-        versions = await self._write_path.reserve([one.write.key for one in pending], tokens)
-        for one, version in zip(pending, versions, strict=True):
-            one.seen = version
-        if self.accepts:
-            await self._catch_up([one for one in pending if one.write.expected in (ZERO, PRESENT)])
+        tokens = [self._new_token() for _ in writes]
+        reservations = await self._write_path.reserve([pending.write.key for pending in writes], tokens)
+        for pending, reservation in zip(writes, reservations, strict=True):
+            pending.seen = reservation.version or ZERO
+        if conditional := [pending for pending in writes if pending.write.expected is not None and not pending.refused]:
+            await self._prepare_conditions(conditional, until_s)
         traceparent, now_ms = ORIGIN.get().traceparent, self._clock.now_ms()
         sent: list[LeasedMutation] = []
-        for one, token in zip(pending, tokens, strict=True):
-            if one.result is not None:
+        for pending, token, reservation in zip(writes, tokens, reservations, strict=True):
+            if pending.result is not None:
                 continue
-            write, condition = one.write, one.write.expected
-            if _is_past(one.seen, condition):
-                if not write.idempotency_key:
-                    one.result = await self._condition_failed(write.key)
-                    now_ms = self._clock.now_ms()
-                    continue
-                condition = NEVER  # the key may be past it by this very request: only the store remembers
             try:
-                if one.seen is not None:
-                    self._clock.absorb(one.seen)
-                version = self._clock.stamp(now_ms)
+                version = self._new_version(pending, now_ms)
             except ClockSkewError as error:
-                one.result = error
+                pending.result = error
                 continue
+            write = pending.write
             expires_at_ms = None if write.ttl_s is None else began_ms + 1000 * write.ttl_s
             entry = Entry(version, write.value, write.media_type, expires_at_ms)
+            condition = NEVER if pending.refused else write.expected
             mutation = Mutation(
                 write.key, entry, condition, _request_id(write, caller), write.traceparent or traceparent
             )
-            sent.append(LeasedMutation(mutation, token))
+            # A request that timed out may create its lease much later, when the entry is out of date.
+            sent.append(LeasedMutation(mutation, token if reservation.granted else ""))
         return sent
 
-    async def _catch_up(self, pending: list[_Pending]) -> None:
-        """Wait until the store has what the cache shows, for conditions on whether a key exists. Late writes get an error."""
-        wanted = {one.write.key: one.seen for one in pending if one.seen is not None and one.seen != ZERO}
-        if not wanted:
-            return
-        failure = UnavailableError(
-            "whether the key exists is not known: an accepted write to it has not reached the store yet, try again",
-            outcome="not-applied",
-        )
-        try:
-            late = await self._versions_behind(wanted, self._settings.limits.write_deadline_s / 2)
-        except UnavailableError as error:
-            late, failure = set(wanted), error
-        for one in pending:
-            if one.write.key in late:
-                one.result = failure
+    def _new_version(self, pending: _Pending, now_ms: int) -> Version:
+        """Return the version for the next attempt. If its base is too low, the store responds with SUPERSEDED."""
+        if (newest := max(pending.seen, pending.stored)) != ZERO:
+            self._clock.absorb(newest)
+        stamp, expected = self._clock.stamp(now_ms), pending.write.expected
+        if expected is None:
+            return stamp
+        stamp = Version(stamp[:-1] + (_BLIND if expected == PRESENT else "0"))
+        return successor(max(pending.stored, self._horizon()) if expected in (ZERO, PRESENT) else expected, stamp)
 
-    def _decided(self, one: _Pending, mutation: Mutation, outcome: Outcome) -> Written | KvcoreError | None:
+    async def _prepare_conditions(self, writes: list[_Pending], until_s: float) -> None:
+        """Bring the store up to date, so that conditions see accepted writes. If that fails, the writes get an error."""
+        if not self._cache_may_lead:
+            for pending in writes:
+                pending.stored = max(pending.stored, pending.seen)
+            return
+        # If the cache shows the expected version, the store usually has it too. The first attempt finds out.
+        writes = [
+            pending
+            for pending in writes
+            if pending.too_early
+            or pending.write.expected == PRESENT  # it needs the base of the stored version
+            or (pending.seen > pending.stored and pending.seen != pending.write.expected)
+        ]
+        if not writes:
+            return
+        # The expected version may be an accepted write that the cache has lost.
+        maybe_queued = {
+            pending.write.key: expected
+            for pending in writes
+            if self.accepts and pending.too_early and (expected := pending.write.expected or ZERO) > pending.seen
+        }
+        try:
+            stored = await self._store_accepted({pending.write.key: pending.seen for pending in writes}, until_s)
+            await self._versions_behind(maybe_queued, self._settings.limits.write_deadline_s / 4)
+        except UnavailableError as error:
+            for pending in writes:
+                pending.result = error
+        else:
+            for pending in writes:
+                pending.stored = max(pending.stored, stored[pending.write.key])
+
+    async def _store_accepted(self, cached: Mapping[str, Version], until_s: float) -> dict[str, Version]:
+        """Store the cached entries that the workers have not stored yet, given their versions. Return those of the store.
+
+        Raises:
+            UnavailableError: the cache or the store does not respond.
+        """
+        with Reading():  # these writes belong to other requests
+            stored, horizon = await self._read_path.versions(list(cached), until_s), self._horizon()
+            ahead = [
+                key for key, version in cached.items() if version > stored[key] and version_stamp(version) > horizon
+            ]
+            async for step in self._read_path.cached(ahead):
+                entries = [(key, _unwrap(entry)) for key, entry in step if entry is not None]
+                writes = [LeasedMutation(Mutation(key, entry)) for key, entry in entries if entry.version > stored[key]]
+                for write, outcome in zip(writes, await self._write_path.store(writes, until_s), strict=True):
+                    stored[write.mutation.key] = _unwrap(outcome).version
+        return stored
+
+    def _decided(self, pending: _Pending, mutation: Mutation, outcome: Outcome) -> Written | KvcoreError | None:
         """Return the result of a write that the store has answered. None: it must be sent again."""
         if outcome.verdict is Verdict.APPLIED:
             return Written(outcome.version if mutation.request_id else mutation.entry.version, stored=True)
-        if not self._must_repeat(mutation, outcome, one.seen, overtaken=one.overtaken):
-            return _final_result(mutation, outcome, one.write.expected)
-        try:
-            self._clock.absorb(outcome.version)
-        except ClockSkewError as error:
-            return error
-        one.overtaken |= outcome.verdict is Verdict.SUPERSEDED
-        return None
-
-    def _must_repeat(self, mutation: Mutation, outcome: Outcome, seen: Version | None, *, overtaken: bool) -> bool:
-        """Return True if the write must be sent again with a higher version, because of clocks or of lag.
-
-        `seen` is the version that the cache had before the write. `overtaken`: an earlier try was superseded.
-        """
+        pending.stored = outcome.version
         if outcome.verdict is Verdict.SUPERSEDED:
-            if mutation.request_id:  # the store only remembers final outcomes
-                return True
-            # The other node's clock may be ahead, and its write older. The second try has a higher version, so it only
-            # loses to a concurrent write, and counts as overwritten by it.
-            return not (overtaken or (mutation.expected is None and self._clock.stamped(outcome.version)))
-        if outcome.verdict is Verdict.UNKNOWN:
-            return bool(mutation.request_id)  # the store applies such a request at most once
-        # The cache shows that the expected version was accepted, and the store does not have it yet.
-        return outcome.verdict is Verdict.CONFLICT and mutation.expected == seen and outcome.version < (seen or ZERO)
+            must_repeat = outcome.reason == FENCED or not self._is_overwritten(pending, outcome.version)
+            pending.overtaken = True
+        elif outcome.verdict is Verdict.REJECTED or is_final(mutation, outcome):
+            must_repeat = False
+        else:
+            # Until the store remembers a response for the idempotency key, a delayed copy of the request can still succeed.
+            pending.in_doubt = bool(mutation.request_id)
+            may_arrive = outcome.verdict is Verdict.CONFLICT and self._cache_may_lead and not pending.too_early
+            if outcome.verdict is Verdict.CONFLICT:
+                pending.too_early, pending.refused = True, not may_arrive
+            must_repeat = pending.in_doubt or may_arrive
+        return None if must_repeat else _final_result(mutation, outcome, pending.write.expected)
 
-    async def _condition_failed(self, key: str) -> ConditionFailedError:
-        (entry,) = [entry async for step in self._read_path.cached([key]) for _, entry in step]
-        is_live = isinstance(entry, Entry) and entry.is_live(self._clock.now_ms())
-        return _at_another_version(entry.version if isinstance(entry, Entry) and is_live else None)
+    def _is_overwritten(self, pending: _Pending, winner: Version) -> bool:
+        """Return True if a superseded write can count as applied just before a concurrent write that ignored its value.
+
+        At the first attempt, the winner may be an earlier write from a clock that is ahead. The second attempt has a higher
+        version, so it only loses to a concurrent write. Without this rule, writes to a hot key would starve.
+        """
+        write = pending.write
+        if write.expected is None:
+            return pending.overtaken or self._clock.stamped(winner)
+        # A blind winner proves that the key existed just before it. The store could not remember such a result.
+        is_blind = winner != version_base(winner) and winner.endswith(_BLIND)
+        may_yield = write.expected == PRESENT and write.value is not None and not write.idempotency_key
+        return pending.overtaken and is_blind and may_yield
+
+    # --- deleting by prefix -------------------------------------------------------------------------------------------
+
+    async def delete_prefix(
+        self, prefix: str, *, after: str | None = None, limit: int, ack: Ack | None = None
+    ) -> Scanned:
+        """Delete a page of the keys that begin with a prefix, and return that page.
+
+        Together, the pages cover every write that was acknowledged before the first one began.
+
+        Raises:
+            RequestError: the prefix is not a valid beginning of a key.
+            UnsupportedError: the store cannot list keys, or this node has a queue and the store has no fences.
+            UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
+        """
+        self._check_prefix(prefix)
+        has_begun = self.accepts and after is None
+        if has_begun:
+            await self._fence(prefix)
+        try:
+            page = await self.scan(prefix, after=after, limit=limit)
+            self._absorb(listed.version for listed in page.listed)
+            results = await self.write([Write(listed.key) for listed in page.listed], ack=ack)
+            has_begun |= any(
+                not isinstance(result, UnavailableError) or result.outcome == "unknown" for result in results
+            )
+            for result in results:
+                _unwrap(result)
+        except UnavailableError as error:
+            raise error.after(may_have_applied=has_begun) from error.__cause__
+        return page
+
+    async def _fence(self, prefix: str) -> None:
+        """Store the accepted writes under a prefix, so that a listing finds them. Fence off those that the cache has lost."""
+        require(self._store, Ability.FENCES)
+        version, cursor, began_ms = self._clock.stamp(), None, self._clock.now_ms()
+        with Reading():
+            await self._fence_cache(version)
+            while True:
+                page = await self._scan_cache((prefix, cursor))
+                await self._store_accepted(page.versions, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
+                if self._clock.now_ms() - began_ms > _MAX_SCAN_MS:
+                    raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
+                if (cursor := page.cursor) is None:
+                    break
+        await self._fence_store((prefix, version))
+
+    async def _add_fence(self, fence: tuple[str, Version]) -> None:
+        fences: Fences = require(self._store, Ability.FENCES)
+        await fences.fence(*fence)
 
     # --- restoring ----------------------------------------------------------------------------------------------------
 
@@ -547,7 +708,7 @@ class KeyValueService:
         it may have been restored).
         """
         results: dict[str, Restored | KvcoreError] = {}
-        sent: list[LeasedMutation] = []
+        sent: list[Mutation] = []
         for key, entry in entries.items():
             try:
                 self.bounds.check_key(key)
@@ -557,22 +718,20 @@ class KeyValueService:
                 results[key] = error
                 continue
             if entry.is_live(self._clock.now_ms()):
-                mutation = Mutation(key, entry, traceparent=ORIGIN.get().traceparent, restored=True)
-                sent.append(LeasedMutation(mutation))
+                sent.append(Mutation(key, entry, traceparent=ORIGIN.get().traceparent, restored=True))
             else:
                 results[key] = Restored(entry.version, "expired")
         until_s = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
-        outcomes = await self._write_path.send(sent, accept=False, until_s=until_s)
-        for leased, outcome in zip(sent, outcomes, strict=True):
-            mutation = leased.mutation
-            if outcome is None or (isinstance(outcome, Outcome) and outcome.verdict is Verdict.APPLIED):
-                results[mutation.key] = Restored(mutation.version, "restored")
-            elif isinstance(outcome, KvcoreError):
+        outcomes = await self._write_path.store(list(map(LeasedMutation, sent)), until_s)
+        for mutation, outcome in zip(sent, outcomes, strict=True):
+            if isinstance(outcome, KvcoreError):
                 results[mutation.key] = outcome
             elif outcome.verdict is Verdict.REJECTED:
                 results[mutation.key] = RejectedError(f"the store refuses this entry: {outcome.reason}")
             else:
-                results[mutation.key] = Restored(outcome.version, "newer")
+                results[mutation.key] = Restored(
+                    outcome.version, "restored" if outcome.verdict is Verdict.APPLIED else "newer"
+                )
         return [results[key] for key in entries]
 
     def _check_restored(self, entry: Entry) -> None:
@@ -580,7 +739,7 @@ class KeyValueService:
             raise RequestError("a restored entry must have a value and a version")
         self.bounds.check_value(entry.value)
         now_ms = self._clock.now_ms()
-        if version_ms(entry.version) > now_ms:
+        if max(version_ms(entry.version), version_ms(version_base(entry.version))) > now_ms:
             # Other nodes would not know of it, and their next writes would get lower versions.
             raise RequestError(f"version {entry.version} is in the future: check the clocks, or restore it later")
         if entry.expires_at_ms is not None and entry.expires_at_ms > now_ms + 1000 * MAX_TTL_S:
@@ -612,9 +771,11 @@ async def _joined(steps: AsyncIterator[dict[str, Entry | KvcoreError]]) -> dict[
     return {key: entry async for step in steps for key, entry in step.items()}
 
 
-def _is_past(seen: Version | None, expected: Version | None) -> bool:
-    """Return True if the cache has a newer version than the expected one."""
-    return seen is not None and expected is not None and expected not in (ZERO, PRESENT) and seen > expected
+def _unwrap(result: T | KvcoreError) -> T:
+    """Return a result, or raise it if it is an error."""
+    if isinstance(result, KvcoreError):
+        raise result
+    return result
 
 
 def _request_id(write: Write, caller: str) -> bytes:
@@ -644,11 +805,15 @@ def _at_another_version(version: Version | None) -> ConditionFailedError:
     return ConditionFailedError(f"the condition does not hold: {now}", version=version)
 
 
-def _failure(write: Write, error: KvcoreError | None) -> KvcoreError:
-    """Return the error of a write, with advice if it may have happened. None: the deadline has passed."""
-    error = error or UnavailableError("the write got no answer in time")
-    if isinstance(error, UnavailableError) and error.outcome == "unknown":
-        error.args = (f"{error}; {_advice(write)}",)
+def _failure(pending: _Pending) -> KvcoreError:
+    """Return the error of a write, with advice if it may have happened."""
+    error = pending.result
+    if not isinstance(error, KvcoreError):  # the deadline has passed between two attempts
+        error = UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
+    if isinstance(error, UnavailableError):
+        error = error.after(may_have_applied=pending.in_doubt)
+        if error.outcome == "unknown":
+            error.args = (f"{error}; {_advice(pending.write)}",)
     return error
 
 

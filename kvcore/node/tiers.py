@@ -153,6 +153,7 @@ class Tier(Generic[B]):
             self.name, failures=settings.failures, recovery_s=settings.recovery_s, clock=clock, entered=entered
         )
         self.tracer = tracer
+        self._clock = clock
         self._ended = ended
         self._refused = refused
 
@@ -225,7 +226,9 @@ class Tier(Generic[B]):
     def with_own_breaker(self, name: str) -> Tier[B]:
         """Return the tier with another circuit breaker, for calls that say nothing about the others."""
         tier = copy.copy(self)
-        tier.breaker = Breaker(name, failures=self.settings.failures, recovery_s=self.settings.recovery_s)
+        tier.breaker = Breaker(
+            name, failures=self.settings.failures, recovery_s=self.settings.recovery_s, clock=self._clock
+        )
         return tier
 
     def patient(

@@ -1,8 +1,8 @@
 """The worker: takes writes from the queue, applies them to the store, and refreshes the cache.
 
 It acknowledges a write after both steps, so a crash leads to a redelivery, which is safe. While the store is down, the
-worker keeps what it has received and tries again. While the cache is down, the refreshes that it misses go to the durable
-channel "refreshes". Any number of workers can run at once.
+worker keeps what it has received and tries again. If it cannot reach the cache, it leaves the refreshes to other processes: to
+their invalidators, or through the durable channel "refreshes". Any number of workers can run at once.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar, cast
+from typing import Final, TypeVar
 
-from kvcore.backends import Ability, Cache, Channel, Delivery, Prefetching, Queue, Refresh, Store
+from kvcore.backends import Cache, Channel, Delivery, Queue, Refresh, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
-from kvcore.model import Entry, Mutation, Outcome, Verdict
+from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, successor
 from kvcore.node.applying import (
     LeasedMutation,
     Lifetimes,
     WriteReport,
     about_mutation,
-    answer_to,
     apply_all,
     origin_of,
     refreshes,
 )
 from kvcore.node.counting import Count
-from kvcore.node.isolating import isolated_apply, isolated_refresh
+from kvcore.node.invalidator import follows_log
+from kvcore.node.isolating import PROBE_KEY, isolated_apply, isolated_refresh
 from kvcore.node.metrics import Metrics, Retried
 from kvcore.node.tiers import Tier
 from kvcore.tracing import ORIGIN, span_of
@@ -39,6 +39,8 @@ __all__ = ("Worker",)
 logger = logging.getLogger(__name__)
 
 _STATS_INTERVAL_S: Final = 5.0
+_CACHE_TIMEOUT_S: Final = 1.0
+"""Short, because other processes may be able to reach the cache."""
 
 T = TypeVar("T")
 Handle = Callable[[Delivery], Awaitable[None]]
@@ -72,7 +74,7 @@ class _Retrying:
 
 
 class Worker:
-    """Consumes both channels until it is cancelled. Then it finishes what it has received, within `worker.shutdown_s`."""
+    """Consumes both channels until it is cancelled. Then it finishes its current deliveries, within `worker.shutdown_s`."""
 
     def __init__(
         self,
@@ -99,10 +101,12 @@ class Worker:
         self._publish_write = queue.guarded("publish", partial(queue.backend.publish, "writes"), deadline_s=deadline_s)
         self._apply = isolated_apply(store, deadline_s=deadline_s, put_off=self._put_off)
         self._last_put_off = ""
-        self._refresh = isolated_refresh(cache, deadline_s=deadline_s)
-        self._refresh_late = isolated_refresh(cache, deadline_s=deadline_s, insists=True)
+        cache_timeout_s = max(_CACHE_TIMEOUT_S, settings.cache.deadline_s)
+        self._refresh = isolated_refresh(cache, deadline_s=cache_timeout_s)
+        self._refresh_late = isolated_refresh(cache, deadline_s=cache_timeout_s, insists=True)
+        self._fence = cache.guarded("fence", cache.backend.fence, deadline_s=cache_timeout_s)
+        self._follows_log = follows_log(cache.backend, store.backend)
         self._hurried = asyncio.Event()
-        self._ends_s: float | None = None
         self._tracer = queue.tracer
 
     def hurry(self) -> None:
@@ -113,8 +117,12 @@ class Worker:
         """Consume both channels."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._consume("writes", self._handle_writes))
-            group.create_task(self._consume("refreshes", self._handle_refreshes))
+            group.create_task(self.consume_refreshes())
             group.create_task(self._watch())
+
+    async def consume_refreshes(self) -> None:
+        """Consume "refreshes" only. Nodes do this too, in case no worker can reach the cache."""
+        await self._consume("refreshes", self._handle_refreshes)
 
     async def _watch(self) -> None:
         """Update the metrics of the queue."""
@@ -131,17 +139,13 @@ class Worker:
         while True:
             try:
                 async with self._queue.consume(channel, self._settings.batch) as deliveries:
-                    try:
-                        async for delivery in deliveries:
-                            retrying.worked()
-                            await self._finish(self._traced(channel, handle, delivery))
-                    except asyncio.CancelledError:
-                        if Ability.PREFETCHING in self._queue.abilities:
-                            prefetching = cast("Prefetching", deliveries)
-                            await self._for_a_while(asyncio.ensure_future(self._empty(channel, handle, prefetching)))
-                        raise
+                    async for delivery in deliveries:
+                        await self._finish(self._traced(channel, handle, delivery))
+                        retrying.worked()
             except UnavailableError as error:
                 await retrying.pause(error)
+                if channel == "refreshes":
+                    await self._wait_for_cache()
             except Exception as error:  # a bug in the queue's backend must not stop the worker
                 logger.exception("the queue raised an unexpected error")
                 await retrying.pause(error)
@@ -166,19 +170,10 @@ class Worker:
             await self._for_a_while(task)
             raise
 
-    async def _empty(self, channel: Channel, handle: Handle, deliveries: Prefetching) -> None:
-        """Handle what was received before this worker was cancelled."""
-        await deliveries.stop()
-        async for delivery in deliveries:
-            await self._traced(channel, handle, delivery)
-
     async def _for_a_while(self, task: asyncio.Task[None]) -> None:
         """Wait for a task of a cancelled worker, until `worker.shutdown_s` is over or `hurry` is called."""
-        now_s = asyncio.get_running_loop().time()
-        if self._ends_s is None:
-            self._ends_s = now_s + self._settings.shutdown_s
         hurried = asyncio.ensure_future(self._hurried.wait())
-        await asyncio.wait([task, hurried], timeout=max(0.0, self._ends_s - now_s), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait([task, hurried], timeout=self._settings.shutdown_s, return_when=asyncio.FIRST_COMPLETED)
         hurried.cancel()
         if not task.done():
             logger.warning("stopped before a delivery was finished: the queue will deliver it again")
@@ -204,33 +199,21 @@ class Worker:
         mutations = [message.mutation for message in messages]
         stamped = [mutation.version for mutation in mutations if not mutation.restored]
         self._metrics.in_hand(min(stamped, default=None))
-        uncertain = False
-
-        async def apply() -> Sequence[Outcome]:
-            nonlocal uncertain
-            try:
-                return await apply_all(self._apply, mutations)
-            except UnavailableError as error:
-                uncertain = uncertain or error.outcome == "unknown"
-                raise
-
+        apply = partial(apply_all, self._apply, mutations)
         try:
             outcomes = await self._until_available(apply, "writing to the store", "apply")
         finally:
             self._metrics.in_hand(None)
         self._metrics.applied(stamped, self._now_ms())
-        missed = refreshes([LeasedMutation(mutation) for mutation in mutations], outcomes, self._lifetimes)
-        await self._until_available(lambda: self._refresh_or_put_off(missed), "refreshing the cache", "refresh")
+        await self._until_available(
+            lambda: self._refresh_or_put_off(mutations, outcomes), "refreshing the cache", "refresh"
+        )
         self._metrics.redelivered.inc(sum(message.redelivered for message in messages))
         for mutation, outcome in zip(mutations, outcomes, strict=True):
             if outcome.verdict is Verdict.REJECTED:
                 logger.error("the store refused a write: %s", outcome.reason, extra=about_mutation(mutation))
         self._report.add(mutations, outcomes)
-        answers = [
-            answer_to(message.mutation, outcome, repeated=uncertain or message.redelivered)
-            for message, outcome in zip(messages, outcomes, strict=True)
-        ]
-        await self._settle(delivery, answers)
+        await self._settle(delivery, outcomes)
 
     async def _put_off(self, mutation: Mutation) -> None:
         """Send a mutation to the end of the queue, so that others do not wait until the store can take it."""
@@ -241,11 +224,21 @@ class Worker:
         await asyncio.sleep(self._settings.backoff_s)  # a queue with only this mutation would bring it back at once
         await self._publish_write([mutation])
 
-    async def _refresh_or_put_off(self, missed: Sequence[Refresh]) -> None:
+    async def _refresh_or_put_off(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome]) -> None:
         """Refresh the cache or, if it is down, publish the refreshes. Each try starts with the cache, since the queue may be full."""
+        missed = refreshes([LeasedMutation(mutation) for mutation in mutations], outcomes, self._lifetimes)
+        pairs = list(zip(mutations, outcomes, strict=True))
         try:
+            if rejected := [mutation.version for mutation, outcome in pairs if outcome.verdict is Verdict.REJECTED]:
+                await self._fence(successor(max(rejected), ZERO))  # their nodes may not have installed them yet
             await self._refresh(missed)
         except UnavailableError as error:
+            if self._follows_log:
+                # The cache may show a superseded or rejected write, and the change log has no record of these.
+                unlogged = {mutation.key for mutation, outcome in pairs if outcome.verdict is not Verdict.APPLIED}
+                missed = [refresh for refresh in missed if refresh.key in unlogged]
+            if not missed:
+                return
             await self._publish_refresh([Mutation(refresh.key, Entry(refresh.version)) for refresh in missed])
             self._metrics.put_off.inc(len(missed))
             logger.warning("the cache is down and will get %d refreshes later: %s", len(missed), error)
@@ -258,8 +251,13 @@ class Worker:
             Refresh(message.mutation.key, message.mutation.version, None, self._lifetimes.lease_ms)
             for message in delivery.messages
         ]
-        await self._until_available(lambda: self._refresh_late(missed), "refreshing the cache", "late-refresh")
+        await self._refresh_late(missed)  # if this fails, the queue gives them to another consumer
         await self._settle(delivery, [Outcome(Verdict.APPLIED, refresh.version) for refresh in missed])
+
+    async def _wait_for_cache(self) -> None:
+        """Wait without holding refreshes, which another process may be able to deliver."""
+        probe = partial(self._refresh_late, [Refresh(PROBE_KEY, ZERO, None, 1)])
+        await self._until_available(probe, "refreshing the cache", "late-refresh")
 
     async def _settle(self, delivery: Delivery, outcomes: Sequence[Outcome]) -> None:
         """Acknowledge a delivery. After the deadline, the queue delivers it again."""

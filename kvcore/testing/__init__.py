@@ -52,7 +52,7 @@ def __getattr__(name: str) -> object:
     import pytest  # noqa: PLC0415 - only the suites need pytest
 
     # Else a failing assertion in an installed package would say nothing but "AssertionError".
-    parts = ("changes", "expiry", "idempotency", "listing", "model", "opening")
+    parts = ("changes", "expiry", "fences", "idempotency", "listing", "model", "opening")
     suites = ("access", "backend", "cache", "cache_model", "queue", "store", *(f"store_{part}" for part in parts))
     pytest.register_assert_rewrite(*(f"{__name__}.{module}" for module in suites))
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

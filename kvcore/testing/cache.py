@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import Ability, Cache, CacheStats, Factory, Install, Refresh, Reserve
-from kvcore.model import ZERO, Entry
+from kvcore.model import ZERO, Entry, Version, successor
 from kvcore.slots import Lease, Reservation, Slot
 from kvcore.testing.backend import BackendConformance
 from kvcore.testing.cache_model import LONG_MS, Request, below, histories, perform, transition
@@ -30,6 +30,8 @@ SLOTS: Final[dict[str, Slot]] = {
     "older-tombstone": Entry(version(3)),
     "never-written": Entry(ZERO),
     "same-version": Entry(version(5), b"five"),
+    "older-conditional": Entry(successor(version(3), version(9)), b"older"),
+    "newer-conditional": Entry(successor(version(5), version(6)), b"newer"),
     "newer-entry": Entry(version(7), b"newer"),
 }
 
@@ -98,8 +100,8 @@ class CacheConformance(BackendConformance):
         """An empty call returns an empty result."""
         assert list(await cache.read([])) == []
         assert list(await cache.reserve([])) == []
-        await cache.install([])
-        await cache.refresh([])
+        assert list(await cache.install([])) == []
+        assert list(await cache.refresh([])) == []
 
     async def test_answers_in_the_order_of_the_question(self, cache: Cache, prefix: str) -> None:
         """Results are in the order of the request, including misses and repeated keys."""
@@ -137,8 +139,8 @@ class CacheConformance(BackendConformance):
         """An entry that is too large may be left out, even in place of an older one; it is never cut, and nothing older stays."""
         large = Entry(version(2), bytes(range(256)) * 8192)
         await _fill(cache, {prefix: Entry(version(1), b"small")})
-        await cache.install([Install(prefix, large, "", LONG_MS)])
-        assert (await cache.read([prefix]))[0] in (large, None)
+        (shown,) = await cache.install([Install(prefix, large, "", LONG_MS)])
+        assert list(await cache.read([prefix])) == [large if shown else None]
 
     @pytest.mark.parametrize("media_type", MEDIA_TYPES, ids=lambda media_type: media_type[:20])
     async def test_returns_the_media_type(self, cache: Cache, prefix: str, media_type: str) -> None:
@@ -177,6 +179,87 @@ class CacheConformance(BackendConformance):
         await cache.install([Install(prefix, Entry(low, b"low"), "", LONG_MS)])
         await cache.refresh([Refresh(prefix, low, Entry(low, b"low"), LONG_MS)])
         assert list(await cache.read([prefix])) == [Entry(high, b"high")]
+
+    async def test_compares_conditional_versions_in_all_their_digits(self, cache: Cache, prefix: str) -> None:
+        """Versions that differ in the last of 48 digits are told apart, and returned whole."""
+        low, middle, high = (Entry(successor(version(1), version(n)), b"value") for n in (2, 3, 4))
+        await _fill(cache, {prefix: low})
+        await cache.install([Install(prefix, middle, "", LONG_MS), Install(prefix, low, "", LONG_MS)])
+        assert list(await cache.reserve([Reserve(prefix, "mine", False, LONG_MS)])) == [
+            Reservation(False, middle.version)
+        ]
+        refreshes = [Refresh(prefix, entry.version, None, LONG_MS) for entry in (low, middle, high)]
+        assert list(await cache.refresh(refreshes)) == [False, False, True]
+
+    # --- scanning ---
+
+    async def test_scans_entries_but_not_leases(self, cache: Cache, prefix: str) -> None:
+        """A scan finds the version of every kind of entry, and neither leases nor slots whose lifetime has ended."""
+        for name, slot in SLOTS.items():
+            await _bring_about(cache, prefix + name, slot)
+        await self._let_pass(cache, prefix)
+        expected = {prefix + name: slot.version for name, slot in SLOTS.items() if isinstance(slot, Entry)}
+        assert await _scan(cache, prefix) == expected
+        assert (await _scan(cache, "")).items() >= expected.items()
+
+    async def test_scans_a_prefix_literally(self, cache: Cache, prefix: str) -> None:
+        """No character of a prefix has a special meaning, and a prefix may be as long as a key."""
+        keys = odd_keys(prefix)
+        await _fill(cache, dict.fromkeys(keys, FIVE))
+        for start in keys:
+            assert set(await _scan(cache, start)) == {key for key in keys if key.startswith(start)}
+
+    async def test_a_scan_misses_no_entry_while_others_change(self, cache: Cache, prefix: str) -> None:
+        """Reads, removals and new entries between the pages hide no entry that was there throughout."""
+        keys = [f"{prefix}{n}" for n in range(7000)]
+        await _fill(cache, dict.fromkeys(keys, FIVE))
+        page = await cache.scan(prefix, None)
+        await read_all(cache.read, keys[::-7])
+        await cache.refresh([Refresh(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
+        await _fill(cache, {f"{prefix}new {n}": FIVE for n in range(100)})
+        rest = {} if page.cursor is None else await _scan(cache, prefix, page.cursor)
+        assert set(keys) - set(page.versions) - set(rest) == set()
+        await cache.clear()
+
+    # --- the checkpoint ---
+
+    async def test_a_fence_stops_older_accepted_entries(self, cache: Cache, prefix: str) -> None:
+        """Newer ones and fills from the store pass, and a lower fence changes nothing."""
+        cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
+        await cache.reserve([Reserve(key, "token", False, LONG_MS) for key in cases])
+        for number in (5, 3):
+            await cache.fence(version(number))
+        installs = [
+            Install(key, Entry(version(number), b""), "token", LONG_MS, accepted)
+            for key, (number, accepted) in cases.items()
+        ]
+        assert list(await cache.install(installs)) == [False, True, True]
+        assert [entry is not None for entry in await cache.read(list(cases))] == [False, True, True]
+
+    async def test_replaces_only_the_expected_checkpoint(self, cache: Cache, prefix: str) -> None:
+        """Exactly one of many concurrent callers replaces a checkpoint, and an empty text does not match a saved one."""
+        previous = await cache.checkpoint()
+        candidates = [f"{prefix}{n}".ljust(1023, ".") for n in range(20)]
+        saved = await asyncio.gather(*(cache.save_checkpoint(previous, candidate) for candidate in candidates))
+        assert saved.count(True) == 1
+        winner = candidates[saved.index(True)]
+        assert not await cache.save_checkpoint("", prefix)
+        assert await cache.checkpoint() == winner
+        assert await cache.save_checkpoint(winner, winner)
+
+    async def test_clear_keeps_the_checkpoint(self, cache: Cache, prefix: str) -> None:
+        """The checkpoint is not a slot: it is neither cleared nor scanned."""
+        assert await cache.save_checkpoint(await cache.checkpoint(), prefix)
+        await cache.clear()
+        assert await cache.checkpoint() == prefix
+        assert await _scan(cache, "") == {}
+
+    async def test_shares_the_checkpoint_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
+        """Nodes have the same checkpoint exactly if they have the same slots."""
+        async with self.opened_twice(settings) as (first, second):
+            assert await first.save_checkpoint(await first.checkpoint(), prefix)
+            if second is not None:
+                assert await second.checkpoint() == (prefix if Ability.SHARED in self.factory.abilities else "")
 
     # --- lifetimes ---
 
@@ -338,6 +421,16 @@ async def _fill(cache: Cache, entries: Mapping[str, Entry], *, lifetime_ms: int 
     """Install entries into absent slots, by leases."""
     await cache.reserve([Reserve(key, "seed", False, LONG_MS) for key in entries])
     await cache.install([Install(key, entry, "seed", lifetime_ms) for key, entry in entries.items()])
+
+
+async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[str, Version]:
+    """Return all pages from a cursor on."""
+    found: dict[str, Version] = {}
+    while True:
+        page = await cache.scan(prefix, cursor)
+        found.update(page.versions)
+        if (cursor := page.cursor) is None:
+            return found
 
 
 async def _bring_about(cache: Cache, key: str, slot: Slot) -> None:

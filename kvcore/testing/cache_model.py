@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvcore import slots
 from kvcore.backends import Cache, Install, Refresh, Reserve
-from kvcore.model import Entry
+from kvcore.model import Entry, successor
 from kvcore.slots import Reservation, Slot
 from kvcore.testing.samples import version
 
@@ -23,29 +23,28 @@ KEYS = ("a", "b", "c")
 TOKENS = ("red", "green")
 
 
-def transition(slot: Slot, request: Request) -> tuple[Slot, Reservation | None]:
+def transition(slot: Slot, request: Request) -> tuple[Slot, Reservation | bool]:
     """Return the slot after a request, and the answer to it."""
     match request:
         case Reserve(token=token, reader=reader):
             return slots.reserve(slot, token, reader=reader)
         case Install(entry=entry, token=token):
-            return slots.install(slot, entry, token), None
+            after = slots.install(slot, entry, token)
+            return after, slots.shows(after, entry.version)
         case Refresh(version=stored, entry=fresh, token=token):
-            return slots.refresh(slot, stored, fresh, token), None
+            return slots.refresh(slot, stored, fresh, token), slots.is_stale(slot, stored)
 
 
-async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reservation | None]:
-    """Send requests that are all of one sort in one call, and return the answers: None each, where there are none."""
+async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reservation | bool]:
+    """Send requests that are all of one sort in one call, and return the answers."""
     reserves = [request for request in requests if isinstance(request, Reserve)]
     installs = [request for request in requests if isinstance(request, Install)]
     refreshes = [request for request in requests if isinstance(request, Refresh)]
     if reserves:
         return await cache.reserve(reserves)
     if installs:
-        await cache.install(installs)
-    if refreshes:
-        await cache.refresh(refreshes)
-    return [None] * len(requests)
+        return await cache.install(installs)
+    return await cache.refresh(refreshes)
 
 
 def below(prefix: str, request: Request) -> Request:
@@ -56,7 +55,8 @@ def below(prefix: str, request: Request) -> Request:
 def histories() -> st.SearchStrategy[list[list[Request]]]:
     """Generate calls with requests of one type each. Keys, tokens and versions are few, so that they collide."""
     keys, tokens, long = st.sampled_from(KEYS), st.sampled_from(TOKENS), st.just(LONG_MS)
-    versions = st.integers(0, 5).map(version)
+    plain = st.integers(0, 3).map(version)
+    versions = plain | st.builds(successor, plain, st.integers(4, 5).map(version))
     entries = st.builds(Entry, versions, st.sampled_from((None, b"", b"x")))
     reserves = st.builds(Reserve, keys, tokens, st.booleans(), long)
     installs = st.builds(Install, keys, entries, tokens, long)

@@ -6,7 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from contextlib import asynccontextmanager
-from typing import Any, ClassVar, TypeVar, cast, get_args
+from typing import Any, ClassVar, TypeVar, get_args
 
 import msgspec
 import pytest
@@ -19,13 +19,12 @@ from kvcore.backends import (
     Delivery,
     Factory,
     Message,
-    Prefetching,
     Queue,
     QueueStats,
     require,
 )
 from kvcore.errors import UnavailableError, UnsupportedError
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict
+from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, successor
 from kvcore.testing.backend import BackendConformance
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, odd_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually
@@ -52,7 +51,7 @@ class QueueConformance(BackendConformance):
     async def test_takes_empty_calls(self, queue: Queue) -> None:
         """An empty call does nothing, and needs no consumer."""
         await queue.publish("writes", [])
-        assert list(await self._soon(queue.submit([]))) == []
+        await self._assert_empty(queue)
 
     async def test_delivers_mutations_as_they_were_published(self, queue: Queue, prefix: str) -> None:
         """Keys of every kind, any bytes, tombstones, conditions, media types, expiries and request ids arrive unchanged, once."""
@@ -197,70 +196,50 @@ class QueueConformance(BackendConformance):
             await asyncio.gather(*consumers, return_exceptions=True)
         assert seen == {f"{prefix}{n}": 1 for n in range(count)}
 
-    # --- submit ---
+    # --- probes ---
 
-    async def test_submit_answers_with_the_outcomes_of_the_worker(self, queue: Queue, prefix: str) -> None:
-        """Each mutation gets its complete outcome, in the order of the request."""
-        outcomes = {
-            f"{prefix}{n}": Outcome(verdict, version(n), n % 2 == 0, f"reason {n} é😀")
-            for n, verdict in enumerate(verdict for verdict in (*Verdict, *Verdict) if verdict is not Verdict.REJECTED)
-        }
-        async with self._worker(queue, outcomes):
-            submitted = [_mutation(key, n + 1) for n, key in enumerate(outcomes)]
-            assert list(await self._soon(queue.submit(submitted))) == list(outcomes.values())
+    async def test_a_probe_waits_until_it_is_settled(self, queue: Queue, prefix: str) -> None:
+        """Each of several probes returns when its own mutation is settled."""
+        keys = [f"{prefix}{n}" for n in range(5)]
+        probes = {key: asyncio.ensure_future(queue.probe(_mutation(key, 1))) for key in keys}
+        async with queue.consume("writes", 1) as deliveries:
+            while probes:
+                delivery = await self._next(deliveries)
+                assert not any(probe.done() for probe in probes.values())
+                await delivery.settle([Outcome(Verdict.CONFLICT)])
+                await self._soon(probes.pop(delivery.messages[0].mutation.key))
 
-    async def test_submit_answers_each_of_many_callers(self, queue: Queue, prefix: str) -> None:
-        """Concurrent callers each get their own outcomes, even with other messages in between."""
-        outcomes = {f"{prefix}{n}": Outcome(Verdict.APPLIED, version(n), True) for n in range(300)}
-        async with self._worker(queue, outcomes):
-            calls = []
-            for n in range(0, 300, 3):
-                keys = [f"{prefix}{n + i}" for i in range(3)]
-                calls.append(queue.submit([_mutation(key, n + 1) for key in keys]))
-                await queue.publish("writes", [_mutation(keys[0], 1)])
-            answers = await self._soon(asyncio.gather(*calls))
-        assert [outcome for answer in answers for outcome in answer] == list(outcomes.values())
-
-    async def test_submit_waits_until_the_delivery_is_settled(self, queue: Queue, prefix: str) -> None:
-        """No outcome is answered before the worker has given it."""
-        submitted = asyncio.ensure_future(queue.submit([_mutation(prefix, 1)]))
-        async with queue.consume("writes", 10) as deliveries:
-            delivery = await self._next(deliveries)
-            assert not submitted.done()
-            await delivery.settle([Outcome(Verdict.CONFLICT, version(9), True)])
-            assert list(await self._soon(submitted)) == [Outcome(Verdict.CONFLICT, version(9), True)]
-
-    async def test_submit_is_answered_by_the_worker_who_settles(self, queue: Queue, prefix: str) -> None:
-        """When the first worker goes away, the outcome of the next one is the answer."""
-        submitted = asyncio.ensure_future(queue.submit([_mutation(prefix, 1)]))
+    async def test_a_probe_waits_for_the_next_worker(self, queue: Queue, prefix: str) -> None:
+        """If the first worker leaves, a probe returns when the next one has settled it."""
+        probe = asyncio.ensure_future(queue.probe(_mutation(prefix, 1)))
         async with queue.consume("writes", 10) as deliveries:
             await self._next(deliveries)
-        assert not submitted.done()
-        async with self._worker(queue, {prefix: Outcome(Verdict.APPLIED, version(1), True)}):
-            assert list(await self._soon(submitted)) == [Outcome(Verdict.APPLIED, version(1), True)]
+        assert not probe.done()
+        await self._drain(queue, 1)
+        await self._soon(probe)
 
-    async def test_who_stops_waiting_takes_nothing_back(self, queue: Queue, prefix: str) -> None:
-        """A submitted mutation is processed even if its caller stops waiting."""
-        submitted = asyncio.ensure_future(queue.submit([_mutation(f"{prefix}left", 1)]))
+    async def test_a_cancelled_probe_can_be_settled(self, queue: Queue, prefix: str) -> None:
+        """A caller that stops waiting disturbs neither the worker nor the next probe."""
+        probe = asyncio.ensure_future(queue.probe(_mutation(f"{prefix}left", 1)))
         async with queue.consume("writes", 10) as deliveries:
             delivery = await self._next(deliveries)
-            await _forget(submitted)
+            await _forget(probe)
             await delivery.settle(_applied(delivery))
-        assert [message.mutation.key for message in delivery.messages] == [f"{prefix}left"]
-        async with self._worker(queue, {f"{prefix}next": Outcome(Verdict.APPLIED, version(2), True)}):
-            assert len(await self._soon(queue.submit([_mutation(f"{prefix}next", 2)]))) == 1
+        async with self._worker(queue, {}) as seen:
+            await self._soon(queue.probe(_mutation(f"{prefix}next", 2)))
+        assert seen == [f"{prefix}next"]
 
     # --- cancellation ---
 
     async def test_stays_usable_when_publishers_are_cancelled(self, queue: Queue, prefix: str) -> None:
         """A cancelled publish may have happened or not; those that were confirmed arrive, and answers do not cross."""
         await cancel_midway(queue.publish("writes", [_mutation(f"{prefix}perhaps {n}", 1)]) for n in range(50))
-        await cancel_midway(queue.submit([_mutation(f"{prefix}perhaps {n}", 1)]) for n in range(50))
+        await cancel_midway(queue.probe(_mutation(f"{prefix}perhaps {n}", 1)) for n in range(50))
         confirmed = [_mutation(f"{prefix}{n}", n + 1) for n in range(50)]
         await asyncio.gather(*(queue.publish("writes", [mutation]) for mutation in confirmed))
-        outcomes = {f"{prefix}last": Outcome(Verdict.SUPERSEDED, version(99), True)}
-        async with self._worker(queue, outcomes) as seen:
-            assert list(await self._soon(queue.submit([_mutation(f"{prefix}last", 98)]))) == list(outcomes.values())
+        async with self._worker(queue, {}) as seen:
+            await self._soon(queue.probe(_mutation(f"{prefix}last", 98)))
+            assert f"{prefix}last" in seen
 
             async def all_seen() -> bool:
                 return {mutation.key for mutation in confirmed} <= set(seen)
@@ -307,21 +286,21 @@ class QueueConformance(BackendConformance):
     # --- dead letters ---
 
     async def test_keeps_what_was_rejected_if_declared(self, queue: Queue, prefix: str) -> None:
-        """Only rejected mutations become dead letters. They are listed with their reason before the caller gets the outcome."""
+        """Only rejected mutations become dead letters. They are listed with their reason before their probes return."""
         rejected = [mutation for mutation in _odd_mutations(prefix) if len(mutation.key) < 1000][:40]
         outcomes = {
             mutation.key: Outcome(Verdict.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
         }
         fine = _mutation(f"{prefix}fine", 1)
         async with self._worker(queue, outcomes):
-            assert {outcome.verdict for outcome in await self._soon(queue.submit(rejected))} == {Verdict.REJECTED}
+            await self._soon(asyncio.gather(*map(queue.probe, rejected)))
             if (letters := await self._letters(queue)) is not None:
                 assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
                 assert {letter.mutation.key: letter.reason for letter in letters} == {
                     key: outcome.reason for key, outcome in outcomes.items()
                 }
                 assert len({letter.id for letter in letters}) == len(rejected)
-            await self._soon(queue.submit([fine]))
+            await self._soon(queue.probe(fine))
             if (letters := await self._letters(queue)) is not None:
                 assert fine.key not in {letter.mutation.key for letter in letters}
         await self._assert_empty(queue)
@@ -341,7 +320,7 @@ class QueueConformance(BackendConformance):
         assert [letter.mutation.key for letter in await dead.dead_letters(99)] == [f"{prefix}{n}" for n in range(5)]
 
     async def test_replays_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
-        """Replayed dead letters move back to the channel "writes". Unknown ids are ignored."""
+        """Replayed dead letters move back to the channel "writes", as restored mutations. Unknown ids are ignored."""
         dead = await self._dead_letters(queue)
         if dead is None:
             return
@@ -349,7 +328,9 @@ class QueueConformance(BackendConformance):
         letters = await dead.dead_letters(10)
         assert await dead.replay([letters[0].id, letters[2].id, "no-such-letter"]) == 2
         received = await self._drain(queue, 2)
-        assert _sorted(message.mutation for message in received) == _sorted([letters[0].mutation, letters[2].mutation])
+        assert _sorted(message.mutation for message in received) == _sorted(
+            msgspec.structs.replace(letters[n].mutation, restored=True) for n in (0, 2)
+        )
         assert [letter.id for letter in await dead.dead_letters(10)] == [letters[1].id]
         assert await dead.replay([letters[0].id]) == 0
         assert await dead.replay([]) == 0
@@ -367,31 +348,6 @@ class QueueConformance(BackendConformance):
         assert await dead.discard([]) == 0
         await self._assert_empty(queue)
 
-    # --- prefetching ---
-
-    async def test_who_stops_is_given_what_was_sent_ahead_if_declared(self, queue: Queue, prefix: str) -> None:
-        """A stopped consumer still gets its prefetched messages. Later messages go to another one as first deliveries."""
-        early = [_mutation(f"{prefix}early {n}", n) for n in range(1, 11)]
-        late = [_mutation(f"{prefix}late {n}", n) for n in range(11, 21)]
-        received: list[Message] = []
-        async with queue.consume("writes", 3) as deliveries:
-            prefetching = self._prefetching(deliveries)
-            if prefetching is None:
-                return
-            # In one call, which may be sent as a whole: that is more than a delivery has.
-            await queue.publish("writes", early)
-            delivery: Delivery | None = await self._next(deliveries)
-            await self._soon(prefetching.stop())
-            await queue.publish("writes", late)
-            while delivery is not None:
-                received += delivery.messages
-                await delivery.settle(_applied(delivery))
-                delivery = await self._soon(anext(deliveries, None))
-        assert {message.mutation.key for message in received} <= {mutation.key for mutation in early}
-        received += await self._drain(queue, len(early) + len(late) - len(received))
-        assert _sorted(message.mutation for message in received) == early + late
-        assert not any(message.redelivered for message in received)
-
     # --- abilities ---
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
@@ -408,26 +364,25 @@ class QueueConformance(BackendConformance):
                 await self._assert_empty(queue)
 
     async def test_shares_messages_between_nodes_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
-        """Nodes that share a queue publish, submit and work for each other; those that do not share see nothing of it."""
+        """Nodes that share a queue publish, probe and work for each other; those that do not share see nothing of it."""
         async with self.opened_twice(settings) as (first, second):
             await first.publish("writes", [_mutation(f"{prefix}published", 1)])
             if Ability.SHARED in self.factory.abilities:
                 (message,) = await self._drain(second, 1)
                 assert message.mutation.key == f"{prefix}published"
-                outcome = Outcome(Verdict.APPLIED, version(2), True)
-                async with self._worker(second, {f"{prefix}submitted": outcome}):
-                    answer = await self._soon(first.submit([_mutation(f"{prefix}submitted", 2)]))
-                assert list(answer) == [outcome]
+                async with self._worker(second, {}) as seen:
+                    await self._soon(first.probe(_mutation(f"{prefix}probe", 2)))
+                assert seen == [f"{prefix}probe"]
             elif second is not None:
                 await self._assert_empty(second)
 
     async def test_ends_the_waiting_of_everyone_when_it_is_closed(self, settings: msgspec.Struct, prefix: str) -> None:
         """Closing the queue fails waiting calls with the outcome "unknown"."""
         async with self.factory.open(settings) as queue:
-            submitted = asyncio.ensure_future(queue.submit([_mutation(prefix, 1)]))
+            probe = asyncio.ensure_future(queue.probe(_mutation(prefix, 1)))
             await self._until(queue, "waiting", 1)
         with pytest.raises(UnavailableError) as caught:
-            await self._soon(submitted)
+            await self._soon(probe)
         assert caught.value.outcome == "unknown"
 
     # --- steps ---
@@ -495,10 +450,6 @@ class QueueConformance(BackendConformance):
         finally:
             await _forget(task)
 
-    def _prefetching(self, deliveries: AsyncIterator[Delivery]) -> Prefetching | None:
-        """Return the deliveries if they can be stopped."""
-        return cast("Prefetching", deliveries) if Ability.PREFETCHING in self.factory.abilities else None
-
     async def _dead_letters(self, queue: Queue) -> DeadLetters | None:
         """Return the dead letters; None where they are not declared, after asserting that they are refused."""
         if Ability.DEAD_LETTERS in self.factory.abilities:
@@ -517,7 +468,7 @@ class QueueConformance(BackendConformance):
         outcome = Outcome(Verdict.REJECTED, reason="for a test")
         async with self._worker(queue, dict.fromkeys(keys, outcome)):
             for n, key in enumerate(keys):
-                await self._soon(queue.submit([_mutation(key, n + 1)]))
+                await self._soon(queue.probe(_mutation(key, n + 1)))
 
 
 def _mutation(key: str, number: int) -> Mutation:
@@ -529,7 +480,8 @@ def _odd_mutations(prefix: str) -> Iterable[Mutation]:
         media_type, expected = MEDIA_TYPES[n % len(MEDIA_TYPES)], (None, ZERO, PRESENT, version(7))[n % 4]
         value = None if n % 11 == 0 else VALUES[n % len(VALUES)]
         request_id = bytes((n + i) % 256 for i in range(32)) if expected is not None else b""
-        entry = Entry(version(n + 1), value, media_type, n * 2**40 or None)
+        written = version(n + 1) if expected is None else successor(version(7), version(n + 8))
+        entry = Entry(written, value, media_type, n * 2**40 or None)
         traceparent = f"00-{n + 1:032x}-{n + 1:016x}-01" if n % 3 else ""
         yield Mutation(key, entry, expected, request_id, traceparent, restored=n % 5 == 0)
 

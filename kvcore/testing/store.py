@@ -11,10 +11,11 @@ import msgspec
 import pytest
 
 from kvcore.backends import MAX_KEY_BYTES, Ability, Store, StoreStats
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, version_at
+from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, successor, version_at
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, key_of_bytes, odd_keys, version
 from kvcore.testing.store_changes import ChangeLogTests
 from kvcore.testing.store_expiry import ExpiryTests
+from kvcore.testing.store_fences import FenceTests
 from kvcore.testing.store_idempotency import IdempotencyTests
 from kvcore.testing.store_listing import ListingTests
 from kvcore.testing.store_model import CONDITIONS, FUTURE_MS, HELD, NOW_MS, PAST_MS, StoreModel, below, histories
@@ -34,8 +35,8 @@ WRITES: Final[dict[str, Entry]] = {
 }
 
 
-class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTests):
-    """Tests for every store. It may contain other keys; the suite purges entries that ended before 2001."""
+class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, ChangeLogTests):
+    """Tests for every store. It may contain other keys; the suite frees expired values, and purges rows from before 2001."""
 
     # --- the guarded apply ---
 
@@ -56,6 +57,14 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTes
         assert list(await store.apply([mutation])) == [outcome]
         after = mutation.entry if outcome.verdict is Verdict.APPLIED else held
         assert list(await store.get([prefix])) == [after]
+
+    async def test_a_restored_entry_does_not_replace_a_later_write(self, store: Store, prefix: str) -> None:
+        """This holds even if the later write has a lower base."""
+        later = Entry(successor(version(1), version(5)), b"later")
+        await store.apply([Mutation(prefix, later)])
+        for number, verdict in ((4, Verdict.SUPERSEDED), (6, Verdict.APPLIED)):
+            (outcome,) = await store.apply([Mutation(prefix, Entry(version(number), b"restored"), restored=True)])
+            assert outcome.verdict is verdict
 
     async def test_agrees_with_the_pure_function_on_any_history(self, store: Store, prefix: str) -> None:
         """Any sequence of mutations gives the same outcomes and entries as the model."""
@@ -86,6 +95,23 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTes
         await store.apply([Mutation(prefix, high)])
         assert list(await store.apply([Mutation(prefix, low)])) == [Outcome(Verdict.SUPERSEDED, high.version, True)]
         assert list(await store.get([prefix])) == [high]
+
+    async def test_sorts_a_conditional_write_directly_after_its_base(self, store: Store, prefix: str) -> None:
+        """Versions of two parts are kept and compared whole, and a plain write with a higher base replaces them."""
+        base = version(4)
+        first, second, third = (successor(base, version(stamp)) for stamp in (7, 8, 9))
+        for new, expected, verdict, stored in (
+            (base, None, Verdict.APPLIED, base),
+            (first, base, Verdict.APPLIED, first),
+            (base, None, Verdict.SUPERSEDED, first),
+            (second, base, Verdict.CONFLICT, first),
+            (second, first, Verdict.APPLIED, second),
+            (third, first, Verdict.CONFLICT, second),
+            (version(5), None, Verdict.APPLIED, version(5)),
+        ):
+            outcomes = await store.apply([Mutation(prefix, Entry(new, b"x"), expected)])
+            assert list(outcomes) == [Outcome(verdict, stored, True)]
+            assert list(await store.versions([prefix])) == [stored]
 
     async def test_rejects_what_is_too_large_and_applies_the_rest(self, store: Store, prefix: str) -> None:
         """A key or value above the limit is rejected with a reason, alone."""
@@ -217,15 +243,14 @@ class StoreConformance(ExpiryTests, ListingTests, IdempotencyTests, ChangeLogTes
     # --- purging ---
 
     async def test_purges_what_ended_before_and_nothing_else(self, store: Store, prefix: str) -> None:
-        """A purge removes only tombstones and expired entries that are older than the bound."""
+        """A purge removes only tombstones that are older than the bound, by the last part of their version."""
         bound, early, late = version_at(PAST_MS), version_at(PAST_MS - 1), version_at(PAST_MS + 1)
         await purge_all(store, bound)
-        gone = {"deleted": Entry(early), "expired": Entry(early, b"x", expires_at_ms=PAST_MS - 1)}
+        gone = {"deleted": Entry(early), "deleted on a condition": Entry(successor(version(2), early))}
         kept = {
             "live": Entry(early, b"x"),
             "live until later": Entry(early, b"x", expires_at_ms=FUTURE_MS),
-            "expired at the bound": Entry(early, b"x", expires_at_ms=PAST_MS),
-            "expired later": Entry(early, b"x", expires_at_ms=PAST_MS + 1),
+            "deleted later on a condition": Entry(successor(early, late)),
             "deleted at the bound": Entry(bound),
             "deleted later": Entry(late),
         }

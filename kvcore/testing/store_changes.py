@@ -10,7 +10,7 @@ import pytest
 
 from kvcore.backends import Ability, ChangeLog, LogEnds, RecordId, Store, require
 from kvcore.errors import UnsupportedError
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Version, version_at
+from kvcore.model import PRESENT, ZERO, Entry, Mutation, Version, successor, version_at
 from kvcore.testing.samples import odd_keys, version
 from kvcore.testing.store_model import PAST_MS
 from kvcore.testing.store_opening import StoreOpening, purge_all
@@ -23,16 +23,24 @@ class ChangeLogTests(StoreOpening):
     """The log has every change, from the moment of its commit, and no gaps."""
 
     async def test_logs_every_kind_of_write(self, store: Store, prefix: str) -> None:
-        """Puts and deletes are logged, with any condition or request id. A delete has its version."""
+        """Puts and deletes are logged, with any condition or request id. Each has its whole version."""
         if (reader := await self.reader(store)) is None:
             return
-        steps = [(ZERO, b"a"), (PRESENT, b""), (version(2), None), (ZERO, b"b"), (None, None), (None, b"c")]
+        steps = [
+            (ZERO, b"a"),
+            (PRESENT, b""),
+            (successor(version(2), version(9)), None),
+            (ZERO, b"b"),
+            (None, None),
+            (None, b"c"),
+        ]
         for id_bytes in (0, 32) if Ability.IDEMPOTENCY in store.abilities else (0,):
             key = f"{prefix}{id_bytes}"
             for number, (expected, value) in enumerate(steps, start=1):
                 request_id = secrets.token_bytes(id_bytes if expected else 0)
-                await store.apply([Mutation(key, Entry(version(number), value), expected, request_id)])
-                assert await reader.new() == {key: version(number) if value is None else None}
+                new = successor(version(number), version(9)) if expected else version(number)
+                await store.apply([Mutation(key, Entry(new, value), expected, request_id)])
+                assert await reader.new() == {key: new}
 
     async def test_logs_every_key_of_a_batch(self, store: Store, prefix: str) -> None:
         """A batch can have new and existing keys of every kind, and both puts and deletes."""
@@ -41,7 +49,7 @@ class ChangeLogTests(StoreOpening):
         if (reader := await self.reader(store)) is None:
             return
         await self.keep(store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)})
-        assert await reader.new() == {key: None if n % 2 else version(n + 2) for n, key in enumerate(keys)}
+        assert await reader.new() == {key: version(n + 2) for n, key in enumerate(keys)}
 
     async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
         """A repeated write, an older one and a failed condition are not changes."""
@@ -53,14 +61,16 @@ class ChangeLogTests(StoreOpening):
         assert await reader.new() == {}
 
     async def test_logs_the_purge_of_an_expired_key(self, store: Store, prefix: str) -> None:
-        """The key is logged as deleted. A tombstone was logged when it was written, and is not logged again."""
+        """The key is logged when it becomes a tombstone, and not again when the tombstone is removed."""
         await purge_all(store, version_at(PAST_MS))
         expired = dict.fromkeys(odd_keys(prefix, 255)[:40], Entry(version(1), b"x", expires_at_ms=PAST_MS - 1))
         await self.keep(store, expired | {f"{prefix}deleted": Entry(version(2))})
         if (reader := await self.reader(store)) is None:
             return
-        await purge_all(store, version_at(PAST_MS))
+        await purge_all(store, ZERO)
         assert await reader.new() == dict.fromkeys(expired, version(1))
+        await purge_all(store, version_at(PAST_MS))
+        assert await reader.new() == {}
 
     async def test_a_reader_misses_no_concurrent_write(self, settings: msgspec.Struct, prefix: str) -> None:
         """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
@@ -116,7 +126,7 @@ class ChangeLogTests(StoreOpening):
         assert [record is None for record in await log.log_records([old[-1], last])] == [True, False]
         assert [*await log.log_heads([]), *await log.log_records([])] == []
         await self.keep(store, {f"{prefix}later": Entry(version(1), b"x")})
-        assert await reader.new() == {f"{prefix}later": None}
+        assert await reader.new() == {f"{prefix}later": version(1)}
 
     async def test_the_log_survives_reopening_or_gets_a_new_epoch(self, settings: msgspec.Struct, prefix: str) -> None:
         """A store that keeps its entries keeps its log. If it loses them, old cursors must expire."""
@@ -129,7 +139,7 @@ class ChangeLogTests(StoreOpening):
             if list(await store.versions([prefix])) == [None]:
                 assert (await reader.log.log_ends()).epoch != reader.ends.epoch
             else:
-                assert await reader.new() == {prefix: None}
+                assert await reader.new() == {prefix: version(1)}
 
     async def reader(self, store: Store) -> _Reader | None:
         """Return a reader at the end of the log, or None if the store does not have the ability."""
@@ -139,7 +149,6 @@ class ChangeLogTests(StoreOpening):
             return None
         log: ChangeLog = require(store, Ability.CHANGES)
         ends = await log.log_ends()
-        assert not ends.incomplete
         assert 1 <= len(ends.numbers) <= 64
         return _Reader(log, ends)
 
@@ -148,7 +157,7 @@ class _Reader(msgspec.Struct):
     log: ChangeLog
     ends: LogEnds
 
-    async def new(self) -> dict[str, Version | None]:
+    async def new(self) -> dict[str, Version]:
         """Return the keys of all records since the last call."""
         before, self.ends = self.ends, await self.log.log_ends()
         assert self.ends.epoch == before.epoch
@@ -156,7 +165,7 @@ class _Reader(msgspec.Struct):
         for lane, (read, end) in enumerate(zip(before.numbers, self.ends.numbers, strict=True)):
             assert end >= read
             ids += [RecordId(lane, number + 1) for number in range(read, end)]
-        keys: dict[str, Version | None] = {}
+        keys: dict[str, Version] = {}
         for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
             assert record, f"{id_} is missing or empty, although its lane ends at {self.ends.numbers[id_.lane]}"
             keys |= record

@@ -5,11 +5,11 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from kvcore.backends import Ability, Store
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version
+from kvcore.backends import Ability, Purged, Store
+from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store_model import FUTURE_MS, PAST_MS
-from kvcore.testing.store_opening import StoreOpening
+from kvcore.testing.store_opening import StoreOpening, purge_all, purge_up_to
 from kvcore.testing.waiting import eventually, now_ms
 
 __all__ = ("ExpiryTests",)
@@ -58,6 +58,35 @@ class ExpiryTests(StoreOpening):
         assert list(await store.get([prefix])) == [entry]
         again = Mutation(prefix, Entry(version(6), b"again"), ZERO)
         assert list(await store.apply([again])) == [Outcome(Verdict.APPLIED, version(6), True)]
+
+    async def test_a_purge_turns_an_expired_entry_into_a_tombstone(self, store: Store, prefix: str) -> None:
+        """The value goes at once, and the version stops older writes until the expiry is older than the bound."""
+        await self.keep(store, {prefix: Entry(version(5), bytes(1000), expires_at_ms=PAST_MS - 1)})
+        for bound in (ZERO, version_at(PAST_MS - 1)):
+            await purge_all(store, bound)
+            (found,) = await store.get([prefix])
+            assert found is not None
+            assert (found.version, found.value) == (version(5), None)
+            outcomes = await store.apply([Mutation(prefix, Entry(version(4), b"older"))])
+            assert list(outcomes) == [Outcome(Verdict.SUPERSEDED, version(5), False)]
+        await purge_all(store, version_at(PAST_MS))
+        assert list(await store.get([prefix])) == [None]
+
+    async def test_a_purge_frees_expired_values_up_to_a_limit(self, store: Store, prefix: str) -> None:
+        """Each value counts once, and a call that finds nothing reports that there is no more."""
+        await purge_all(store, ZERO)
+        await self.keep(store, {f"{prefix}{n}": Entry(version(5), b"x", expires_at_ms=PAST_MS) for n in range(5)})
+        assert [(await purge_up_to(store, ZERO, 2)).removed for _ in range(3)] == [2, 2, 1]
+        assert await store.purge(ZERO, 2) == Purged(0, more=False)
+
+    async def test_a_purge_spares_a_key_that_was_written_again(self, store: Store, prefix: str) -> None:
+        """Neither an earlier expiry nor an earlier tombstone removes the new value."""
+        ended = {f"{prefix}a": Entry(version(5), b"x", expires_at_ms=PAST_MS - 1), f"{prefix}b": Entry(version(5))}
+        again = Entry(version(6), b"again")
+        await self.keep(store, ended)
+        await self.keep(store, dict.fromkeys(ended, again))
+        await purge_all(store, version_at(PAST_MS))
+        assert list(await store.get(list(ended))) == [again, again]
 
     async def test_expiries_survive_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """In a durable store an entry expires when it should, also if the store was closed in between."""

@@ -15,7 +15,19 @@ import msgspec
 import pytest
 
 from kvcore.backends import Ability, Store
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge, version_at
+from kvcore.model import (
+    PRESENT,
+    ZERO,
+    Entry,
+    Mutation,
+    Outcome,
+    Verdict,
+    Version,
+    is_final,
+    judge,
+    successor,
+    version_at,
+)
 from kvcore.testing.samples import version
 from kvcore.testing.store_model import CONDITIONS, FUTURE_MS, HELD, NOW_MS, PAST_MS, StoreModel, below, histories
 from kvcore.testing.store_opening import StoreOpening, purge_all, purge_up_to
@@ -173,7 +185,7 @@ class IdempotencyTests(StoreOpening):
             return
         bound, early, late = version_at(PAST_MS), version_at(PAST_MS - 1), version_at(PAST_MS + 1)
         await purge_all(store, bound)
-        stamps = {"early": early, "at the bound": bound, "late": late}
+        stamps = {"early": early, "at the bound": bound, "late": successor(early, late)}
         first = [_stamped(f"{prefix}{name}", stamp, ZERO) for name, stamp in stamps.items()]
         first.append(_stamped(f"{prefix}conflict", early, PRESENT))
         answers = list(await store.apply(first))

@@ -10,7 +10,7 @@ import msgspec
 from hypothesis import strategies as st
 
 from kvcore.backends import Listed
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge
+from kvcore.model import NEVER, PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge, successor
 from kvcore.testing.samples import version
 
 __all__ = ("CONDITIONS", "FUTURE_MS", "HELD", "NOW_MS", "PAST_MS", "StoreModel", "below", "histories")
@@ -35,6 +35,7 @@ CONDITIONS: Final[dict[str, Version | None]] = {
     "if-present": PRESENT,
     "if-this-version": version(5),
     "if-another-version": version(4),
+    "never": NEVER,
 }
 
 KEYS = ("a", "ab", "b", "\uffff", "\U00010000")
@@ -82,10 +83,9 @@ def histories(*, requests: bool = False) -> st.SearchStrategy[list[list[Mutation
     """
     expiries = {1: None, 2: PAST_MS, 3: FUTURE_MS, 4: None, 5: None, 6: FUTURE_MS}
     values = {1: b"one", 2: b"two", 3: b"", 4: None, 5: b"five", 6: b"six"}
-    entries = st.sampled_from(
-        [Entry(version(n), values[n], expires_at_ms=expiries[n]) for n in values],
-    )
-    expected = st.one_of(st.none(), st.sampled_from((ZERO, PRESENT)), st.integers(1, 6).map(version))
+    versions = {n: version(n) for n in values} | {n: successor(version(2), version(n + 4)) for n in (3, 5)}
+    entries = st.sampled_from([Entry(versions[n], values[n], expires_at_ms=expiries[n]) for n in values])
+    expected = st.one_of(st.none(), st.sampled_from((ZERO, PRESENT)), st.sampled_from(list(versions.values())))
     mutations = st.builds(Mutation, st.sampled_from(KEYS), entries, expected)
     if requests:
         mutations = st.one_of(mutations, mutations.filter(lambda mutation: mutation.expected is not None).map(_request))

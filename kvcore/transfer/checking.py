@@ -11,7 +11,7 @@ from kvcore.client import Limits
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError, RequestError
 from kvcore.http.operations.entries import value_of
-from kvcore.model import NEVER, Version, is_version, version_ms
+from kvcore.model import NEVER, Version, is_version, version_base, version_ms
 from kvcore.node.bounds import Bounds
 from kvcore.node.service import MAX_TTL_S
 from kvcore.transfer.entries import Item
@@ -58,5 +58,5 @@ class Checker:
 def _check_version(version: str, now_s: float) -> None:
     if not is_version(version) or version <= NEVER:
         raise RequestError(f"{version!r} is not a version")
-    if version_ms(Version(version)) > now_s * 1000:
+    if max(version_ms(Version(version)), version_ms(version_base(Version(version)))) > now_s * 1000:
         raise RequestError(f"version {version} is in the future")

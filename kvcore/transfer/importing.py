@@ -198,6 +198,8 @@ class Importer:
                 sent.append((batch, keys, pool.submit(write, items)))
             while sent:
                 finish_oldest()
+        except UnavailableError as error:
+            raise error.after(may_have_applied=True) from None  # the error is that of one entry or batch among many
         finally:
             pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, do not wait for a node that is down
         if self._progress_path:

@@ -8,9 +8,9 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, field
 
-from kvcore.model import JSON
+from kvcore.model import JSON, NEVER, VERSION_PATTERN, ZERO
 from kvcore.wire.batch import BatchKey
-from kvcore.wire.kv import EXAMPLE_VERSION, EmbeddedValue, KeyVersion, MediaType, Moment, Value
+from kvcore.wire.kv import EXAMPLE_VERSION, GIVEN_VERSION, EmbeddedValue, KeyVersion, MediaType, Moment, Value
 from kvcore.wire.problems import EncodedProblem
 
 __all__ = (
@@ -96,7 +96,7 @@ class Cleared(msgspec.Struct, frozen=True):
 
 
 class Purged(msgspec.Struct, frozen=True):
-    """How many rows were removed, and whether there may be more."""
+    """How many expired values and old rows were removed, and whether there may be more."""
 
     removed: int
     more: bool
@@ -106,7 +106,7 @@ class Purged(msgspec.Struct, frozen=True):
 
 
 class Channel(msgspec.Struct, frozen=True):
-    """Messages that wait, messages that workers have but did not confirm, and the number of workers. Null: unknown."""
+    """Messages that wait, messages that are delivered but not acknowledged, and the number of consumers. Null: unknown."""
 
     waiting: int | None = None
     unsettled: int | None = None
@@ -196,10 +196,9 @@ class KeptEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
     version: Annotated[
         str,
         Meta(
-            description="The version that the key had. No other key has ever had it.",
-            pattern="^0*([1-9a-f][0-9a-f]+|[2-9a-f])$",  # 0 and 1 have a special meaning
-            min_length=24,
-            max_length=24,
+            description="The version that the key had.",
+            pattern=rf"^(?!{ZERO}|{NEVER}){VERSION_PATTERN}\Z",
+            extra_json_schema={"pattern": f"^{GIVEN_VERSION}$"},
             examples=[EXAMPLE_VERSION],
         ),
     ]

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
-from kvcore.model import JSON, MAX_TTL_S, Ack
+from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 
 __all__ = (
     "EXAMPLE_VERSION",
@@ -44,8 +44,8 @@ T = TypeVar("T")
 # --- members ----------------------------------------------------------------------------------------------------------
 
 EXAMPLE_VERSION: Final = "019ab3f2c4d80000a1b2c3d4"
-GIVEN_VERSION: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}"
-"""The pattern of the versions that nodes create. They begin with the time, and 00 would be before 2005."""
+GIVEN_VERSION: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}([0-9a-f]{24})?"
+"""The pattern of the versions that nodes create. They begin with a time, and 00 would be before 2005."""
 
 Key = Annotated[
     str,
@@ -57,7 +57,10 @@ Key = Annotated[
 ]
 KeyVersion = Annotated[
     str,
-    Meta(description="The version of the key. A newer version sorts after an older one.", examples=[EXAMPLE_VERSION]),
+    Meta(
+        description="Opaque text. A newer version of a key sorts after an older one of the same key.",
+        examples=[EXAMPLE_VERSION],
+    ),
 ]
 Ttl = Annotated[
     Annotated[int, Meta(ge=1, le=MAX_TTL_S)] | None,
@@ -166,7 +169,9 @@ class ReadQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """How recent the value must be."""
 
     min_version: Annotated[
-        Annotated[str, Meta(pattern="^[0-9a-f]{24}$", max_length=24)] | None,
+        # Python's $ would allow a final newline, and JSON Schema has no \Z.
+        Annotated[str, Meta(pattern=rf"^{VERSION_PATTERN}\Z", extra_json_schema={"pattern": f"^{VERSION_PATTERN}$"})]
+        | None,
         Meta(description="The oldest version to return, for example the version of your last write."),
     ] = None
     wait: Annotated[int, Meta(ge=0, le=10_000, description="How long to wait for `min_version`, in milliseconds.")] = (

@@ -186,7 +186,8 @@ _TYPES: Final = (
         503,
         "Unavailable",
         "The cache, queue or store that this needs is not available. Send the request again after `Retry-After`. `outcome`"
-        " is `not-applied` if nothing was written, and `unknown` if the write may have happened. In that case, read the key"
+        " is `not-applied` if the write will never happen, and `unknown` if it may have happened or may still happen."
+        " In that case, read the key"
         " before you repeat a conditional write without `Idempotency-Key`. Everything else is safe to repeat.",
         UnavailableError,
     ),
@@ -194,7 +195,7 @@ _TYPES: Final = (
         "overloaded",
         503,
         "Overloaded",
-        "The node has too many requests. This one was not started. Send it again after `Retry-After`.",
+        "The node has too many requests. Send this one again after `Retry-After`. `outcome` is as for `unavailable`.",
         OverloadedError,
     ),
     ProblemType(

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.client import AsyncClient, Client, Delete, Get, Operation, Put, Value
+from kvcore.client import AsyncClient, Client, Delete, Get, Operation, Put, Restore, Restored, Value
 from kvcore.errors import ConditionFailedError, InvalidKeyError, RequestError
 from tests.api.calls import Endpoint, is_nginx
 from tests.picky_node import PickyNode
@@ -66,6 +66,31 @@ def test_a_value_comes_back_with_what_is_known_of_it(node: Endpoint, key: str) -
         assert told is not None
         assert (told.version, told.size_bytes, told.expires_at) == (found.version, len(data), found.expires_at)
         assert client.get(key, if_none_match=found) is found
+
+
+def test_the_version_of_a_conditional_write_works_everywhere(node: Endpoint, key: str) -> None:
+    """It is longer than others, and is accepted as an ETag, as `min_version`, in a batch and for a restore."""
+    with Client(node.url) as client:
+        plain = client.put(key, 1).version
+        version = client.put(key, 2, if_match=plain).version
+        assert (len(version), version > plain) == (48, True)
+        found = client.get(key, min_version=version)
+        assert found is not None
+        assert found.version == version
+        assert client.get(key, if_none_match=found) is found
+        assert client.get(key, if_none_match=plain) == found
+        with pytest.raises(ConditionFailedError) as raised:
+            client.delete(key, if_match=plain)
+        assert raised.value.version == version
+        newer = client.put(key, 3, if_match=version).version
+        assert not isinstance(client.batch([Delete(key, if_match=newer)])[0], Exception)
+        copy = f"{key}/copy"
+        assert client.admin.restore([Restore(copy, b"2", "text/plain", version)]) == [
+            Restored(copy, version, "restored")
+        ]
+        for wrong in (version[:-1], plain + "\n", "0" * 48):
+            with pytest.raises(RequestError):
+                client.admin.restore([Restore(copy, b"2", "text/plain", wrong)])
 
 
 def test_a_large_batch_is_done_in_order(node: Endpoint, key: str) -> None:

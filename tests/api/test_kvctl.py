@@ -70,7 +70,7 @@ def test_the_cache_is_cleared_only_with_consent(queued: PickyNode) -> None:
 @pytest.mark.slow
 def test_old_deletes_are_purged(tmp_path: Path) -> None:
     """All of them are removed, in several portions, and nothing that exists."""
-    settings = {"store.sqlite.path": str(tmp_path / "kv.db")}
+    settings = {"store.sqlite.path": str(tmp_path / "kv.db"), "store.purge_interval_s": "3600"}
     settings |= {"store.tombstone_retention_s": "0.001", "cache.pending_ttl_s": "0.001"}
     with running_node(settings) as node, Client(node.url) as client:
         client.batch(Delete(f"old/{number}") for number in range(1200))

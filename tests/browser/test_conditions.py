@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from playwright.sync_api import expect
+from playwright.sync_api import Route, expect
 
-from kvcore.client import Client
+from kvcore.client import Client, Restore
 from tests.browser.console import Console, text_of
 
 pytestmark = pytest.mark.slow
@@ -68,3 +68,31 @@ def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str
     console.press("Delete anyway")
     expect(console.result).to_contain_text("Deleted")
     assert client.get(key) is None
+
+
+def test_a_save_that_the_browser_repeats_is_not_a_conflict(console: Console, client: Client, key: str) -> None:
+    """Browsers send a request again if its connection is lost."""
+
+    def twice(route: Route) -> None:
+        if route.request.method == "PUT":
+            assert route.fetch(post_data=b'"mine"').ok
+        route.continue_()
+
+    client.put(key, "first")
+    console.read(key, '"first"')
+    console.value.fill('"mine"')
+    console.page.route("**/kv/*", twice)
+    with console.page.expect_response(lambda response: response.request.method == "PUT") as repeated:
+        console.press("Save")
+    assert repeated.value.status == 200
+
+
+def test_a_long_version_has_the_time_of_its_write_and_fits_a_phone(console: Console, client: Client, key: str) -> None:
+    """The version of a conditional write begins with that of an older write, here from 2024."""
+    version = "0190b0a3c4d80000a1b2c3d4" + "0198f3a7c2d10000a1b2c3d4"
+    client.admin.restore([Restore(key, b"1", "application/json", version)])
+    console.page.set_viewport_size({"width": 320, "height": 640})
+    console.read(key, "1")
+    expect(console.fact("Modified")).to_contain_text("2025")
+    expect(console.fact("Version")).to_contain_text(version)
+    assert console.page.evaluate("document.documentElement.scrollWidth") <= 320

@@ -1,12 +1,13 @@
 """Explores every interleaving of what can happen to one key, using the product's own functions.
 
-The actors are writers (through the queue, straight to the store, or both when a confirm is lost), readers, workers, an
-evictor, an outage of the cache, and crashes of nodes and workers, whose messages are delivered again. `kvcore.slots`
+The actors are writers (through the queue, straight to the store, or both when a confirm is lost), readers, workers,
+invalidators, an evictor, an outage of the cache, and crashes of nodes and workers, whose messages are delivered again. `kvcore.slots`
 decides about the slot, `kvcore.model.judge` about the store, and `kvcore.node.applying.refreshes` what the cache is told.
 Versions are assigned beforehand, so clocks need not agree.
 
 At rest, the store has the newest acknowledged version, and the slot is absent, a lease, or the version in the store.
-At any time, a reader finds only accepted writes in the cache.
+At any time, a reader finds only accepted writes in the cache, and nothing older than an invalidator has confirmed, except an
+accepted write that the workers have not finished. The log has one record per version, so a position in it is a version.
 """
 
 from __future__ import annotations
@@ -20,16 +21,19 @@ from typing import Literal, NamedTuple, TypeVar
 from kvcore import slots
 from kvcore.backends import Refresh
 from kvcore.config.settings import CacheSettings
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge
+from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, version_at, version_base, version_ms
 from kvcore.node.applying import LeasedMutation, Lifetimes, refreshes
 from kvcore.slots import Reservation, Slot
 
-__all__ = ("AMBIGUOUS", "DIRECT", "EARLY", "PROMPT", "QUEUED", "Fault", "Rules", "Setting", "explore")
+__all__ = ("ACCEPTED", "AMBIGUOUS", "DIRECT", "EARLY", "PROMPT", "QUEUED", "Fault", "Rules", "Setting", "explore")
 
 Act = Literal["reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes"]
 Path = tuple[Act, ...]
 
+ACCEPTED: Path = ("reserves", "publishes", "installs", "commits", "refreshes")
+"""The writer responds after the install if the slot shows its write. Otherwise it goes to the store too."""
 QUEUED: Path = ("reserves", "publishes", "installs")
+"""The same when the writer cannot reach the store."""
 DIRECT: Path = ("reserves", "commits", "refreshes")
 AMBIGUOUS: Path = ("reserves", "publishes", "commits", "refreshes")
 """The queue's confirm is lost, so the writer goes to the store too."""
@@ -50,6 +54,10 @@ class Rules:
     refresh: Callable[[Slot, Version, Entry | None, str], Slot] = slots.refresh
     judge: Callable[[Mutation, Entry | None, int], Outcome] = judge
     refreshes: Callable[..., list[Refresh]] = refreshes
+    repair: Callable[[Slot, Version, Entry | None, str], Slot] = slots.refresh
+    """The invalidator's refresh."""
+    reads_ends_first: bool = True
+    clears: bool = True
 
 
 @dataclass(frozen=True)
@@ -63,11 +71,16 @@ class Setting:
     api_crashes: int = 0
     worker_crashes: int = 0
     put_off: int = 0
-    """Refreshes that go to the channel "refreshes" because the worker cannot reach the cache."""
+    """Refreshes that go to the channel "refreshes" because the worker cannot reach the cache, unless the log covers them."""
     lost: int = 0
     """Refreshes that a worker forgets. The product's workers never do."""
     rejected: int = 0
     """The version that the store rejects; 0: none."""
+    invalidators: int = 0
+    resets: int = 0
+    """The cache loses everything, including its checkpoint."""
+    reads_own_writes: bool = False
+    """Also check that a read sees every acknowledged write. For that, clocks agree and only leases are evicted."""
 
 
 class Fault(NamedTuple):
@@ -99,6 +112,14 @@ class Job(NamedTuple):
     stored: int = -1
 
 
+class Round(NamedTuple):
+    """A round of an invalidator, with the end of the log and the checkpoint that it has read."""
+
+    at: Literal["starts", "has the end", "has the checkpoint", "saves"] = "starts"
+    end: int = 0
+    checkpoint: int | None = None
+
+
 class Chances(NamedTuple):
     """The faults that may still happen."""
 
@@ -107,6 +128,7 @@ class Chances(NamedTuple):
     worker_crashes: int
     put_off: int
     lost: int
+    resets: int
 
 
 class State(NamedTuple):
@@ -120,6 +142,10 @@ class State(NamedTuple):
     readers: tuple[Reader, ...]
     jobs: tuple[Job, ...]
     chances: Chances
+    rounds: tuple[Round, ...]
+    checkpoint: int | None = 0
+    confirmed: int = 0
+    """The highest checkpoint so far. Nodes rely on it even after the cache has lost it."""
 
 
 Step = tuple[str, State]
@@ -128,12 +154,11 @@ _LIFETIMES = Lifetimes(CacheSettings(backend="none"))
 
 
 def _version(number: int) -> Version:
-    """Versions are two apart: between two of them there is room for "just above"."""
-    return Version(f"{2 * number:024x}")
+    return version_at(number)
 
 
 def _number(version: Version) -> int:
-    return int(version, 16) // 2
+    return version_ms(version_base(version))
 
 
 @cache
@@ -181,9 +206,9 @@ class _Model:
     def first(self) -> State:
         """Return the state in which nothing has happened."""
         of = self._setting
-        chances = Chances(of.evictions, of.api_crashes, of.worker_crashes, of.put_off, of.lost)
+        chances = Chances(of.evictions, of.api_crashes, of.worker_crashes, of.put_off, of.lost, of.resets)
         writers, readers = (Writer(),) * len(of.writers), (Reader("starts"),) * of.readers
-        return State(0, (), (), None, writers, readers, (), chances)
+        return State(0, (), (), None, writers, readers, (), chances, (Round(),) * of.invalidators)
 
     def steps(self, state: State) -> Iterator[Step]:
         """Yield what can happen next, by name, and the state after it."""
@@ -199,7 +224,12 @@ class _Model:
             yield from self._worker(state, job)
         for version in dict.fromkeys(state.channel):
             yield from self._late_refresh(state, version)
-        if state.slot is not None and (left := _less(state.chances, "evictions")):
+        for i in range(len(state.rounds)):
+            yield from self._invalidator(state, i)
+        if left := _less(state.chances, "resets"):
+            yield "the cache restarts", state._replace(slot=None, checkpoint=None, chances=left)
+        is_kept = self._setting.reads_own_writes and isinstance(state.slot, Entry)
+        if state.slot is not None and not is_kept and (left := _less(state.chances, "evictions")):
             yield "eviction", state._replace(slot=None, chances=left)
 
     def fault(self, state: State) -> str | None:
@@ -207,6 +237,12 @@ class _Model:
         cached = _number(state.slot.version) if isinstance(state.slot, Entry) else None
         if cached and not self._accepted(state, cached):
             return f"a reader can see v{cached}, which was not accepted"
+        if cached is not None and cached < state.confirmed and not _is_pending(state, cached):
+            return f"stale: the cache has v{cached}, although v{state.confirmed} was confirmed"
+        if self._setting.reads_own_writes:
+            seen = state.store if cached is None else cached
+            if any(self._answered(state, n) for n in range(seen + 1, len(state.writers) + 1)):
+                return f"a read misses an acknowledged write, and gets v{seen}"
         if not self._at_rest(state):
             return None
         answered = (n for n in range(1, len(state.writers) + 1) if self._answered(state, n))
@@ -226,6 +262,8 @@ class _Model:
     def _at_rest(self, state: State) -> bool:
         if state.queue or state.jobs or state.channel or any(reader.at != "left" for reader in state.readers):
             return False
+        if state.rounds and state.checkpoint != state.store:
+            return False
         return all(writer.crashed or self._answered(state, n) for n, writer in enumerate(state.writers, 1))
 
     # --- writers ------------------------------------------------------------------------------------------------------
@@ -235,6 +273,8 @@ class _Model:
         if writer.crashed or self._answered(state, number):
             return
         act = self._setting.writers[number - 1][writer.done]
+        if self._setting.reads_own_writes and writer.done and not all(w.done for w in state.writers[:number]):
+            return  # a writer takes its version after its lease, so the older ones have reserved by now
         yield f"W{number} {act}", self._after(act, state, number, writer)
         if writer.done and (left := _less(state.chances, "api_crashes")):
             writers = _put(state.writers, number - 1, Writer(writer.done, crashed=True))
@@ -242,6 +282,7 @@ class _Model:
 
     def _after(self, act: Act, state: State, number: int, writer: Writer) -> State:
         store, queue, slot, token, stored = state.store, state.queue, state.slot, f"w{number}", 0
+        done = writer.done + 1
         match act:
             case "reserves":
                 slot, _ = self._reserve(slot, token, reader=False)
@@ -249,13 +290,15 @@ class _Model:
                 queue = _with(queue, number)
             case "installs":
                 slot = self._install(slot, _entry(number), token)
+                if self._setting.writers[number - 1] == ACCEPTED and slots.shows(slot, _version(number)):
+                    done = len(ACCEPTED)
             case "publishes and installs":
                 queue, slot = _with(queue, number), self._install(slot, _entry(number), token)
             case "commits":
                 store, stored = self._commit(store, number)
             case "refreshes":
                 slot = self._refreshed(slot, number, writer.stored, token)
-        writers = _put(state.writers, number - 1, Writer(writer.done + 1, stored))
+        writers = _put(state.writers, number - 1, Writer(done, stored))
         return state._replace(store=store, queue=queue, slot=slot, writers=writers)
 
     # --- readers ------------------------------------------------------------------------------------------------------
@@ -290,7 +333,9 @@ class _Model:
                 queue = _with(state.queue, job.number)
                 yield f"K refreshes {name}, crashes", without._replace(slot=slot, queue=queue, chances=left)
             if left := _less(state.chances, "put_off"):
-                channel = _with(state.channel, self._told(job.number, job.stored, "").version)
+                is_logged = bool(state.rounds) and job.stored == job.number
+                version = self._told(job.number, job.stored, "").version
+                channel = state.channel if is_logged else _with(state.channel, version)
                 yield f"K puts {name}'s refresh off, acknowledges", without._replace(channel=channel, chances=left)
             if left := _less(state.chances, "lost"):
                 yield f"K forgets {name}'s refresh, acknowledges", without._replace(chances=left)
@@ -303,6 +348,31 @@ class _Model:
         yield name, state._replace(slot=slot, channel=_without(state.channel, version))
         if left := _less(state.chances, "worker_crashes"):
             yield f"{name}, and will come again", state._replace(slot=slot, chances=left)
+
+    # --- invalidators -------------------------------------------------------------------------------------------------
+
+    def _invalidator(self, state: State, i: int) -> Iterator[Step]:
+        at, end, checkpoint = state.rounds[i]
+        if at == "starts":
+            if state.checkpoint == state.store:
+                return
+            name, following = f"reads the end v{state.store}", Round("has the end", state.store)
+        elif at == "has the end":
+            is_done = state.checkpoint is not None and state.checkpoint >= end
+            name = "reads the checkpoint"
+            following = Round() if is_done else Round("has the checkpoint", end, state.checkpoint)
+        elif at == "has the checkpoint":
+            if checkpoint is None:
+                name, slot = "clears", None if self._rules.clears else state.slot
+            else:
+                name, slot = "repairs", self._rules.repair(state.slot, _version(end), None, "")
+            state, following = state._replace(slot=slot), Round("saves", end, checkpoint)
+        else:
+            end = end if self._rules.reads_ends_first else state.store
+            name, following = f"tries to save v{end}", Round()
+            if state.checkpoint == checkpoint:
+                state = state._replace(checkpoint=end, confirmed=max(state.confirmed, end))
+        yield f"I{i + 1} {name}", state._replace(rounds=_put(state.rounds, i, following))
 
     # --- the product's functions, by number -----------------------------------------------------------------------------
 
@@ -322,6 +392,12 @@ class _Model:
     def _slot_refreshed(self, slot: Slot, number: int, stored: int, token: str) -> Slot:
         told = self._told(number, stored, token)
         return self._rules.refresh(slot, told.version, told.entry, told.token)
+
+
+def _is_pending(state: State, number: int) -> bool:
+    """Return True if the workers have not finished an accepted write."""
+    is_put_off = any(version > _version(number) for version in state.channel)
+    return is_put_off or number in state.queue or any(job.number == number for job in state.jobs)
 
 
 def _less(chances: Chances, what: str) -> Chances | None:

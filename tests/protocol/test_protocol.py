@@ -11,9 +11,11 @@ from kvcore.backends import Refresh
 from kvcore.model import Entry, Mutation, Outcome, Verdict, Version
 from kvcore.node.applying import LeasedMutation, Lifetimes
 from kvcore.slots import Lease, Slot
-from tests.protocol.interleavings import AMBIGUOUS, DIRECT, EARLY, PROMPT, QUEUED, Rules, Setting, explore
+from tests.protocol.interleavings import ACCEPTED, AMBIGUOUS, DIRECT, EARLY, PROMPT, QUEUED, Rules, Setting, explore
 
 PRODUCT = Rules()
+CRASH = Setting((DIRECT, DIRECT), api_crashes=1, invalidators=1)
+RESTART = Setting((DIRECT,), api_crashes=1, invalidators=2, resets=1)
 
 SMALL = {
     "queued writes": Setting(evictions=1, worker_crashes=1),
@@ -28,8 +30,14 @@ SMALL = {
     "the older write is rejected": Setting((PROMPT, PROMPT), evictions=1, put_off=1, rejected=1),
     "a queued write is rejected beside a direct one": Setting((PROMPT, DIRECT), evictions=1, rejected=1),
     "a direct write is rejected": Setting((PROMPT, DIRECT), evictions=1, rejected=2),
+    "a node crashes between commit and refresh": CRASH,
+    "two invalidators, and a cache that restarts": RESTART,
+    "a worker cannot reach the cache": Setting((ACCEPTED, DIRECT), readers=0, evictions=1, put_off=1, invalidators=1),
+    "a lease is evicted or taken over": Setting((ACCEPTED, ACCEPTED), workers=1, evictions=1, reads_own_writes=True),
 }
 LARGE = {
+    "two invalidators": Setting((ACCEPTED, DIRECT), readers=0, api_crashes=1, put_off=1, invalidators=2),
+    "reads beside an invalidator": Setting((ACCEPTED, ACCEPTED), workers=1, invalidators=1, reads_own_writes=True),
     "two readers": Setting(readers=2, evictions=2, api_crashes=1, worker_crashes=1),
     "three writers": Setting((QUEUED,) * 3, evictions=1, api_crashes=1),
     "three workers": Setting(workers=3, evictions=2, api_crashes=1, worker_crashes=2),
@@ -111,8 +119,13 @@ BREAKS = {
     "the store compares versions": (Setting(), Rules(judge=_unguarded), "lost"),
     "the confirm comes before the install": (Setting((EARLY, QUEUED)), PRODUCT, "not accepted"),
     "the cache learns of a rejection": (REJECTED, Rules(refreshes=_refreshes_ignore_rejection), "stale"),
-    # Documented windows: the cache stays stale until the entry's lifetime ends.
-    "a node does not crash between commit and refresh": (Setting((DIRECT, DIRECT), api_crashes=1), PRODUCT, "stale"),
+    "an invalidator follows the log": (Setting((DIRECT, DIRECT), api_crashes=1), PRODUCT, "stale"),
+    "the invalidator reads the ends first": (CRASH, Rules(reads_ends_first=False), "stale"),
+    "the invalidator drops leases": (CRASH, Rules(repair=_refresh_keeps_leases), "stale"),
+    "a cache without a checkpoint is cleared": (RESTART, Rules(clears=False), "stale"),
+    "a superseded write needs its refresh": (Setting((ACCEPTED, DIRECT), lost=1, invalidators=1), PRODUCT, "stale"),
+    "a write that the cache does not show is stored": (Setting(reads_own_writes=True), PRODUCT, "misses"),
+    # A documented window: the cache stays stale until the entry's lifetime ends.
     "a rejection does not overtake the install": (Setting(rejected=2), PRODUCT, "stale"),
 }
 

@@ -1,14 +1,19 @@
-"""The seed of the fault tests, and a table of how long each fault interrupted each service."""
+"""Fixtures of the fault tests, and a table of how long each fault interrupted each service."""
 
 from __future__ import annotations
 
 import os
+import secrets
+from collections.abc import Iterator
 from random import SystemRandom
 
 import pytest
 
+from deploy.servers import Database, RabbitCluster, RedisServers
+from tests.fixtures import required
 from tests.servers.availability import Service
 from tests.servers.endurance import Verdict
+from tests.servers.links import LinkedTopology
 
 _VERDICTS = pytest.StashKey[list[Verdict]]()
 
@@ -19,6 +24,23 @@ def seed() -> int:
     seed = int(os.environ.get("FAULTS_SEED") or SystemRandom().randrange(1_000_000))
     print(f"FAULTS_SEED={seed}")
     return seed
+
+
+@pytest.fixture(scope="module")
+def linked_topology(
+    redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, database: Database
+) -> Iterator[LinkedTopology]:
+    """Other nodes and workers on the servers of the session, with links that can be cut."""
+    name = f"linked-{secrets.token_hex(4)}"
+    with required(lambda: LinkedTopology(redis_servers, rabbitmq_cluster, database, name=name)) as topology:
+        yield topology
+
+
+@pytest.fixture
+def linked(linked_topology: LinkedTopology) -> Iterator[LinkedTopology]:
+    """That topology for one test. Its links and processes are restored afterwards."""
+    yield linked_topology
+    linked_topology.restore()
 
 
 @pytest.fixture

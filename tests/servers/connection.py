@@ -29,6 +29,11 @@ class Answer(NamedTuple):
         return self.headers.get("etag", "").strip('"')
 
     @property
+    def is_unconfirmed(self) -> bool:
+        """Whether the node says that the value may be stale without limit."""
+        return "detail=unconfirmed" in self.headers.get("cache-status", "")
+
+    @property
     def document(self) -> Any:
         """The body as JSON."""
         return json.loads(self.body)

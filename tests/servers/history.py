@@ -1,19 +1,19 @@
 """What clients did and saw while something failed, and the rules that it must obey.
 
-Clients write values of which no two are alike, so that a value names the write that it comes from. `check` looks at the
-whole history at once and needs nothing else: no server, no clock. A write that got no answer, or `outcome: unknown`, may
-have happened or not; every rule holds whichever it was.
+`tests.consistency.checker` checks the values and their order. The rules here add what it does not know: versions, sessions,
+and the cache at rest.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from enum import StrEnum
 
 import msgspec
 
 from kvcore.model import ZERO
+from tests.consistency import checker
 
 __all__ = ("Fate", "Found", "History", "Read", "Rule", "Violation", "Write", "check")
 
@@ -41,11 +41,7 @@ class Write(msgspec.Struct, frozen=True, kw_only=True):
     fate: Fate
     version: str = ZERO
     expected: str | None = None
-
-    @property
-    def may_have_happened(self) -> bool:
-        """Tell whether the key may have had this value at some time."""
-        return self.fate in (Fate.ACKNOWLEDGED, Fate.UNKNOWN)
+    accepted: bool = False
 
 
 class Found(msgspec.Struct, frozen=True):
@@ -64,6 +60,7 @@ class Read(msgspec.Struct, frozen=True, kw_only=True):
     ended_s: float
     found: Found | None
     in_session: bool = False
+    mode: checker.ReadMode = "cached"
 
 
 class History(msgspec.Struct, kw_only=True):
@@ -88,13 +85,10 @@ class Rule(StrEnum):
     """What must never happen."""
 
     LOST = "an acknowledged write is lost"
-    INVENTED = "a value is seen that nobody had written"
-    REFUSED = "a value is seen whose write was refused"
+    INCONSISTENT = "no order of the operations explains what was seen"
     MISMATCH = "a version and a value belong to different writes"
     STALE_CACHE = "the cache differs from the store at rest"
     WENT_BACK = "a session is shown something older than it has seen"
-    TWO_WINNERS = "two conditional writes win the same race"
-    NO_WINNER = "everybody loses a race in which nobody wins"
     OUT_OF_ORDER = "a write is older than one that was acknowledged before it began"
 
 
@@ -107,7 +101,7 @@ class Violation(msgspec.Struct, frozen=True):
 
 
 class _Key(msgspec.Struct, kw_only=True):
-    """The part of a history that is about one key; what is at rest counts as a read of nobody, at the end."""
+    """The part of a history that is about one key."""
 
     writes: list[Write]
     reads: list[Read]
@@ -119,23 +113,15 @@ class _Key(msgspec.Struct, kw_only=True):
         return [write for write in self.writes if write.fate is Fate.ACKNOWLEDGED]
 
     @property
-    def sightings(self) -> Iterator[tuple[Found, float]]:
-        """Yield each value that was seen, and when its reading ended."""
-        for read in self.reads:
-            if read.found is not None and read.found.value is not None:
-                yield read.found, read.ended_s
-        for found in (self.stored, self.cached):
-            if found is not None and found.value is not None:
-                yield found, float("inf")
-
-    @property
-    def may_be_deleted_by_unknown(self) -> bool:
-        return any(write.fate is Fate.UNKNOWN and write.value is None for write in self.writes)
+    def sightings(self) -> list[Found]:
+        """The values that were seen."""
+        seen = [*(read.found for read in self.reads), self.stored, self.cached]
+        return [found for found in seen if found is not None and found.value is not None]
 
 
 def check(history: History) -> list[Violation]:
     """Return every violation; none means that what was promised was kept."""
-    rules = (_lost, _seen, _stale_cache, _went_back, _races, _chain, _out_of_order)
+    rules = (_inconsistent, _lost, _mismatch, _stale_cache, _went_back, _out_of_order)
     return [
         Violation(rule, name, how)
         for name, key in sorted(_by_key(history).items())
@@ -160,24 +146,51 @@ def _by_key(history: History) -> dict[str, _Key]:
 _Broken = Iterator[tuple[Rule, str]]
 
 
+_RESULTS: dict[Fate, checker.Result] = {
+    Fate.ACKNOWLEDGED: "ok",
+    Fate.CONFLICT: "condition-failed",
+    Fate.REFUSED: "not-applied",
+    Fate.UNKNOWN: "unknown",
+}
+
+
+def _inconsistent(key: _Key) -> _Broken:
+    operations: list[checker.Operation] = [_checked_write(write) for write in key.writes]
+    operations += [_checked_read(read.found, read.began_s, read.ended_s, read.mode) for read in key.reads if read.found]
+    if key.stored is not None:
+        end_s = max((operation.end for operation in operations), default=0.0) + 1
+        operations.append(_checked_read(key.stored, end_s, end_s, "final"))
+    for violation in checker.check(operations, faults=True).violations:
+        yield Rule.INCONSISTENT, violation
+
+
+def _checked_write(write: Write) -> checker.Write:
+    return checker.Write(
+        key="",
+        start=write.began_s,
+        end=write.ended_s,
+        value=write.value,
+        result=_RESULTS[write.fate],
+        accepted=write.accepted,
+        condition=None if write.expected is None else "absent" if write.expected == ZERO else "match",
+        if_match=write.expected,
+        etag=write.version,
+    )
+
+
+def _checked_read(found: Found, began_s: float, ended_s: float, mode: checker.ReadMode) -> checker.Read:
+    return checker.Read(key="", start=began_s, end=ended_s, value=found.value, mode=mode, etag=found.version)
+
+
 def _lost(key: _Key) -> _Broken:
-    """The store ends with the acknowledged write of the highest version, or with a newer one that nobody was told about."""
-    newest = max(key.acknowledged, key=lambda write: write.version, default=None)
-    if newest is None:
-        return
-    stored = key.stored
-    if stored is None:
+    """The store reaches the highest version that was acknowledged."""
+    if key.acknowledged and key.stored is None:
+        newest = max(key.acknowledged, key=lambda write: write.version)
         yield Rule.LOST, f"{_told(newest)}, and the store has not reached that version"
-    elif stored.value is None:
-        if newest.value is not None and not key.may_be_deleted_by_unknown:
-            yield Rule.LOST, f"{_told(newest)}, and the store has nothing"
-    elif stored.version < newest.version:
-        yield Rule.LOST, f"{_told(newest)}, and the store has version {stored.version}"
 
 
-def _seen(key: _Key) -> _Broken:
-    """Whatever is seen was written before, was not refused, and keeps its version."""
-    writes = {write.value: write for write in key.writes if write.value is not None}
+def _mismatch(key: _Key) -> _Broken:
+    """Each value keeps its version."""
     value_of: dict[str, str | None] = {}
     version_of: dict[str, str] = {}
     for write in key.acknowledged:
@@ -186,14 +199,9 @@ def _seen(key: _Key) -> _Broken:
         value_of[write.version] = write.value
         if write.value is not None:
             version_of[write.value] = write.version
-    for found, at_s in key.sightings:
+    for found in key.sightings:
         assert found.value is not None
-        source = writes.get(found.value)
-        if source is None or source.began_s > at_s:
-            yield Rule.INVENTED, f"{found.value!r} at version {found.version}"
-        elif not source.may_have_happened:
-            yield Rule.REFUSED, f"{found.value!r} at version {found.version} was answered {source.fate}"
-        elif version_of.setdefault(found.value, found.version) != found.version:
+        if version_of.setdefault(found.value, found.version) != found.version:
             yield Rule.MISMATCH, f"{found.value!r} is at {found.version} and at {version_of[found.value]}"
         elif value_of.setdefault(found.version, found.value) != found.value:
             yield Rule.MISMATCH, f"version {found.version} is {found.value!r} and {value_of[found.version]!r}"
@@ -226,48 +234,6 @@ def _is_older(key: _Key, found: Found, known: str, at_s: float) -> bool:
     return known != ZERO and not any(
         write.fate is Fate.UNKNOWN or (write.fate is Fate.ACKNOWLEDGED and write.version >= known) for write in deletes
     )
-
-
-def _races(key: _Key) -> _Broken:
-    """Of all conditional writes on one version exactly one wins, unless something else replaced that version."""
-    races: defaultdict[str, list[Write]] = defaultdict(list)
-    for write in key.writes:
-        if write.expected is not None:
-            races[write.expected].append(write)
-    seen = {found.value for found, _ in key.sightings}
-    for expected, race in races.items():
-        winners = [write for write in race if _has_happened(write, seen)]
-        if len(winners) > 1:
-            yield Rule.TWO_WINNERS, f"on version {expected}: {', '.join(map(_told, winners))}"
-        elif all(write.fate is Fate.CONFLICT for write in race) and not _is_replaced(expected, key.writes):
-            yield Rule.NO_WINNER, f"on version {expected}: {len(race)} writes, all answered that it is not there"
-
-
-def _has_happened(write: Write, seen: set[str | None]) -> bool:
-    return write.fate is Fate.ACKNOWLEDGED or (write.fate is Fate.UNKNOWN and write.value in seen)
-
-
-def _is_replaced(version: str, writes: Sequence[Write]) -> bool:
-    return any(
-        write.fate is Fate.UNKNOWN or (write.fate is Fate.ACKNOWLEDGED and write.version > version) for write in writes
-    )
-
-
-def _chain(key: _Key) -> _Broken:
-    """Where every write is conditional, each acknowledged one is a link of the chain that ends with what is at rest."""
-    if key.stored is None or any(write.expected is None for write in key.writes):
-        return
-    writes = {write.value: write for write in key.writes}
-    value_of = {write.version: write.value for write in key.acknowledged}
-    value_of |= {found.version: found.value for found, _ in key.sightings}
-    links: set[str | None] = set()
-    version = key.stored.version
-    while (write := writes.get(value_of.get(version))) is not None and write.value not in links:
-        links.add(write.value)
-        version = write.expected or ZERO
-    for write in key.acknowledged:
-        if write.value not in links:
-            yield Rule.LOST, f"{_told(write)}, and did not lead to what is at rest, {key.stored}"
 
 
 def _out_of_order(key: _Key) -> _Broken:

@@ -56,27 +56,33 @@ class Client:
         """Write a value that nobody has written before."""
         value = f"{self.name}-{next(self._numbers)}"
         body = json.dumps({"data": {"key": key, "value": value}}).encode()
-        return await self._write("PUT", f"/kv{ack and f'?ack={ack}'}", key, value, expected, body)
+        return await self._write("PUT", f"/kv{ack and f'?ack={ack}'}", key, value, expected, body, ack)
 
     async def delete(self, key: str) -> Write:
         """Delete a key."""
         return await self._write("DELETE", f"/kv?key={quote(key, safe='')}", key, None, None, b"")
 
-    async def get(self, key: str, *, in_session: bool = False, fresh: bool = False) -> Read:
-        """Read a key: at least as new as this client knows it `in_session`, and from the store if `fresh`."""
+    async def get(self, key: str, *, in_session: bool = False) -> Read:
+        """Read a key: at least as new as this client knows it `in_session`."""
         query = f"key={quote(key, safe='')}"
         if in_session and self._known[key] != ZERO:
             query += f"&min_version={self._known[key]}"
         began_s = _now_s()
         try:
-            answer = await self._connection.request(
-                "GET", f"/kv?{query}", {"Cache-Control": "no-cache"} if fresh else {}
-            )
+            answer = await self._connection.request("GET", f"/kv?{query}")
         except NoAnswerError:
-            found = None
+            found, unconfirmed = None, False
         else:
-            found = _found(answer)
-        read = Read(client=self.name, key=key, began_s=began_s, ended_s=_now_s(), found=found, in_session=in_session)
+            found, unconfirmed = _found(answer), answer.is_unconfirmed
+        read = Read(
+            client=self.name,
+            key=key,
+            began_s=began_s,
+            ended_s=_now_s(),
+            found=found,
+            in_session=in_session,
+            mode="unconfirmed" if unconfirmed else "cached",
+        )
         self._history.reads.append(read)
         await self._take_note(read, found.version if found else ZERO)
         return read
@@ -86,7 +92,7 @@ class Client:
         self._connection.close()
 
     async def _write(
-        self, method: str, target: str, key: str, value: str | None, expected: str | None, body: bytes
+        self, method: str, target: str, key: str, value: str | None, expected: str | None, body: bytes, ack: str = ""
     ) -> Write:
         began_s = _now_s()
         version: str = ZERO
@@ -107,6 +113,7 @@ class Client:
             fate=fate,
             version=version,
             expected=expected,
+            accepted=expected is None and ack != "stored",
         )
         self._history.writes.append(write)
         await self._take_note(write, version)

@@ -18,9 +18,9 @@ JSON = {"Content-Type": "application/json"}
 PAUSE_S = 0.05
 
 
-async def test_while_workers_are_killed(harmed: Topology) -> None:
-    """A worker that dies leaves its batch to the other one."""
-    await count_while_killing(harmed.urls, harmed.service.workers, clients=50)
+async def test_while_nodes_are_killed(harmed: Topology) -> None:
+    """The other node knows the outcome of a write whose node has died."""
+    await count_while_killing(harmed.urls, harmed.service.nodes, clients=50)
 
 
 @pytest.mark.slow

@@ -10,7 +10,7 @@ from deploy.servers import ServerProcess
 from tests.servers.availability import Service
 from tests.servers.endurance import Fault, Verdict, endure
 from tests.servers.probes import database_answers, leader_is_elected, redis_master_answers, take_over
-from tests.topology import QUEUE_PREFIX, Topology
+from tests.topology import Topology
 
 WITHOUT_STORE = (Service.WRITES, Service.CACHED)
 """What is served without the store: accepted writes, and reads of cached values."""
@@ -40,26 +40,26 @@ def all_redis_killed(topology: Topology) -> Fault:
 
 def rabbitmq_follower_killed(topology: Topology) -> Fault:
     """The other two nodes are a majority."""
-    leader = topology.rabbit.queue_leader(f"{QUEUE_PREFIX}.writes")
+    leader = topology.rabbit.queue_leader(f"{topology.name}.writes")
     node = next(node for node in topology.rabbit.nodes if node is not leader)
     return Fault(strike=node.kill, is_over=leader_is_elected(topology.rabbit, node), fails_over=True)
 
 
 def rabbitmq_leader_killed(topology: Topology) -> Fault:
     """The node that takes the writes dies, and another one takes over."""
-    leader = topology.rabbit.queue_leader(f"{QUEUE_PREFIX}.writes")
+    leader = topology.rabbit.queue_leader(f"{topology.name}.writes")
     return Fault(strike=leader.kill, is_over=leader_is_elected(topology.rabbit, leader), fails_over=True)
 
 
 def rabbitmq_leader_paused(topology: Topology) -> Fault:
     """The node that takes the writes hangs, and goes on before the others replace it."""
-    leader = topology.rabbit.queue_leader(f"{QUEUE_PREFIX}.writes")
+    leader = topology.rabbit.queue_leader(f"{topology.name}.writes")
     return Fault(strike=leader.pause, is_over=leader_is_elected(topology.rabbit, leader))
 
 
 def rabbitmq_leader_paused_for_long(topology: Topology) -> Fault:
     """The others elect another leader after ten seconds."""
-    leader = topology.rabbit.queue_leader(f"{QUEUE_PREFIX}.writes")
+    leader = topology.rabbit.queue_leader(f"{topology.name}.writes")
     return Fault(strike=leader.pause, is_over=leader_is_elected(topology.rabbit, leader), fails_over=True)
 
 

@@ -13,7 +13,7 @@ import pytest
 from kvcore.cli._snapshots import Samples
 from kvcore.cli._top import figures_of
 from kvcore.client import Health
-from tests.unit.answering import FakeNode, connect_kvctl, data, kvctl, problem
+from tests.unit.answering import FakeNode, connect_kvctl, data, done, failed, kvctl, problem
 from tests.unit.transfer.memory_node import MemoryNode
 
 QUEUE = {"channels": {"writes": {"waiting": 9, "unsettled": None, "consumers": 0}}, "dead_letters": None}
@@ -210,3 +210,18 @@ def test_the_value_of_a_dead_letter_can_be_saved(node: FakeNode, tmp_path: Path)
     node.says(data(LETTER | {"op": "put", "value_base64": "/w=="}), data(LETTER))
     assert [kvctl("dead-letters", "show", "1", "-o", str(file)).exit_code for _ in range(2)] == [0, 2]
     assert file.read_bytes() == b"\xff"
+
+
+def test_a_command_that_fails_halfway_may_have_been_applied(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """The message covers the whole command, not only its last request."""
+    monkeypatch.setattr("kvcore.client._retrying.backoff_s", lambda *_: 1e9)  # no retries
+    monkeypatch.chdir(tmp_path)
+    node.says(data([LETTER]), data({"replayed": 1}), problem(503, "overloaded", outcome="not-applied"))
+    assert "may have been applied" in kvctl("dead-letters", "replay", "--all").stderr
+    health = httpx.Response(200, json=HEALTH | {"limits": {"max_key_bytes": 9, "max_value_bytes": 9}})
+    ready = httpx.Response(200, json={"status": "ready"})
+    node.says(ready, health, data([failed("a", 503, "overloaded", outcome="not-applied"), done("b")]))
+    lines = b'{"key": "a", "value": 1}\n{"key": "b", "value": 1}\n'
+    assert "may have been applied" in kvctl("import", "-", stdin=lines).stderr

@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from kvcore.backends import (
     Ability,
+    CachePage,
     Channel,
-    Delivery,
     Factory,
     Install,
     PoolStats,
@@ -24,8 +24,9 @@ from kvcore.backends import (
     Refresh,
     Reserve,
     Scanned,
+    record_of,
 )
-from kvcore.model import Entry, Mutation, Outcome, Verdict, Version, is_final
+from kvcore.model import NEVER, ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, version_base, version_ms
 from kvcore.slots import Reservation
 from kvcore_cache_memory import FACTORY as CACHE
 from kvcore_cache_memory import MemoryCache
@@ -57,16 +58,65 @@ def breaks(*tests: str) -> Callable[[T], T]:
 
 @breaks("test_does_to_a_slot_what_the_pure_functions_say", "test_agrees_with_the_pure_functions_on_any_history")
 class _InstallsIntoAbsentSlots(MemoryCache):
-    async def install(self, installs: Sequence[Install]) -> None:
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
         await self.reserve([Reserve(one.key, one.token, True, one.lifetime_ms) for one in installs])
-        await super().install(installs)
+        return await super().install(installs)
 
 
 @breaks("test_does_to_a_slot_what_the_pure_functions_say", "test_agrees_with_the_pure_functions_on_any_history")
 class _RefreshLeavesLeases(MemoryCache):
-    async def refresh(self, refreshes: Sequence[Refresh]) -> None:
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
         entries = await self.read([one.key for one in refreshes])
-        await super().refresh([one for one, entry in zip(refreshes, entries, strict=True) if entry is not None])
+        return [
+            entry is not None and (await MemoryCache.refresh(self, [fresh]))[0]
+            for fresh, entry in zip(refreshes, entries, strict=True)
+        ]
+
+
+@breaks("test_does_to_a_slot_what_the_pure_functions_say")
+class _ConfirmsEveryInstall(MemoryCache):
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+        return [True for _ in await super().install(installs)]
+
+
+@breaks("test_compares_conditional_versions_in_all_their_digits")
+class _ShortensVersions(MemoryCache):
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+        return await super().refresh([replace(fresh, version=Version(fresh.version[:47])) for fresh in refreshes])
+
+
+@breaks("test_scans_a_prefix_literally")
+class _ScansPatterns(MemoryCache):
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        return await super().scan(prefix.rstrip("*"), cursor)
+
+
+@breaks("test_scans_entries_but_not_leases")
+class _ScansNoTombstones(MemoryCache):
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        keys = list((await super().scan(prefix, cursor)).versions)
+        entries = zip(keys, await self.read(keys), strict=True)
+        return CachePage({key: entry.version for key, entry in entries if entry and entry.value}, None)
+
+
+@breaks("test_a_scan_misses_no_entry_while_others_change")
+class _ScansByPosition(MemoryCache):
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        found = list((await super().scan(prefix, None)).versions.items())
+        return CachePage(dict(found[1000:]), None) if cursor else CachePage(dict(found[:1000]), "rest")
+
+
+@breaks("test_replaces_only_the_expected_checkpoint")
+class _OverwritesTheCheckpoint(MemoryCache):
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        return await super().save_checkpoint(self._checkpoint, checkpoint)
+
+
+@breaks("test_clear_keeps_the_checkpoint")
+class _ClearsTheCheckpoint(MemoryCache):
+    async def clear(self) -> None:
+        await super().clear()
+        self._checkpoint = ""
 
 
 @breaks("test_forgets_a_lease_after_its_lifetime")
@@ -86,8 +136,10 @@ class _FoldsCase(MemoryCache):
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         return await super().read([key.lower() for key in keys])
 
-    async def install(self, installs: Sequence[Install]) -> None:
-        await super().install([Install(one.key.lower(), one.entry, one.token, one.lifetime_ms) for one in installs])
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+        return await super().install(
+            [Install(one.key.lower(), one.entry, one.token, one.lifetime_ms) for one in installs]
+        )
 
     async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
         return await super().reserve(
@@ -95,16 +147,16 @@ class _FoldsCase(MemoryCache):
         )
 
 
-@breaks("test_shares_slots_between_nodes_if_declared")
+@breaks("test_shares_slots_between_nodes_if_declared", "test_shares_the_checkpoint_if_declared")
 class _DeclaresSharing(MemoryCache):
     abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.SHARED})
 
 
 @breaks("test_a_newer_entry_brings_its_own_expiry")
 class _KeepsExpiries(MemoryCache):
-    async def refresh(self, refreshes: Sequence[Refresh]) -> None:
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
         held = await self.read([one.key for one in refreshes])
-        await super().refresh(
+        return await super().refresh(
             [
                 replace(one, entry=one.entry and replace(one.entry, expires_at_ms=_either(one.entry, before)))
                 for one, before in zip(refreshes, held, strict=True)
@@ -129,11 +181,10 @@ class _LosesUnsettledMessages(MemoryQueue):
                 consumer.in_hand.clear()
 
 
-@breaks("test_submit_waits_until_the_delivery_is_settled")
+@breaks("test_a_probe_waits_until_it_is_settled", "test_a_probe_waits_for_the_next_worker")
 class _AnswersBeforeItIsSettled(MemoryQueue):
-    async def submit(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        await self.publish("writes", mutations)
-        return [Outcome(Verdict.APPLIED, mutation.version, True) for mutation in mutations]
+    async def probe(self, mutation: Mutation) -> None:
+        await self.publish("writes", [mutation])
 
 
 @breaks("test_keeps_the_channels_apart")
@@ -169,49 +220,6 @@ class _KeepsReplayedLetters(MemoryQueue):
         count = await super().replay(ids)
         self._dead = letters
         return count
-
-
-@breaks("test_who_stops_is_given_what_was_sent_ahead_if_declared")
-class _GivesBackWhatWasSentAhead(MemoryQueue):
-    abilities: ClassVar[frozenset[Ability]] = MemoryQueue.abilities | {Ability.PREFETCHING}
-
-    @asynccontextmanager
-    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
-        async with super().consume(channel, limit) as consumer:
-            yield _Abrupt(consumer)
-
-
-class _Abrupt:
-    def __init__(self, deliveries: AsyncIterator[Delivery]) -> None:
-        self._deliveries = deliveries
-        self._is_stopped = False
-
-    def __aiter__(self) -> _Abrupt:
-        return self
-
-    async def __anext__(self) -> Delivery:
-        if self._is_stopped:
-            raise StopAsyncIteration
-        return await anext(self._deliveries)
-
-    async def stop(self) -> None:
-        await anext(self._deliveries)
-        self._is_stopped = True
-
-
-@breaks("test_who_stops_is_given_what_was_sent_ahead_if_declared")
-class _KeepsTakingWhenStopped(MemoryQueue):
-    abilities: ClassVar[frozenset[Ability]] = MemoryQueue.abilities | {Ability.PREFETCHING}
-
-    @asynccontextmanager
-    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
-        async with super().consume(channel, limit) as consumer:
-            yield _Unstoppable(consumer)
-
-
-class _Unstoppable(_Abrupt):
-    async def stop(self) -> None:
-        pass
 
 
 @breaks("test_survives_reopening_if_declared")
@@ -281,13 +289,13 @@ class _HasAStoppedClock(MemoryStore):
     "test_survives_reopening_if_declared",
     "test_expiries_survive_reopening_if_durable",
     "test_answers_survive_reopening_if_durable",
+    "test_fences_survive_reopening_if_durable",
     "test_nodes_share_answers_if_declared",
 )
 class _DeclaresAllAbilities(MemoryStore):
     abilities: ClassVar[frozenset[Ability]] = frozenset(Ability) - {
         Ability.DEAD_LETTERS,
         Ability.POOL,
-        Ability.PREFETCHING,
     }
 
 
@@ -297,6 +305,68 @@ class _LosesCountOfItsConnections(MemoryStore):
 
     def pool(self) -> PoolStats:
         return PoolStats(open=1, in_use=2, limit=8, retries=0)
+
+
+@breaks("test_sorts_a_conditional_write_directly_after_its_base", "test_a_purge_forgets_answers_by_age")
+class _CutsVersions(MemoryStore):
+    def _apply(self, mutation: Mutation, now_ms: int) -> Outcome:
+        entry = replace(mutation.entry, version=version_base(mutation.version))
+        return super()._apply(replace(mutation, entry=entry), now_ms)
+
+
+@breaks("test_purges_what_ended_before_and_nothing_else", "test_a_purge_turns_an_expired_entry_into_a_tombstone")
+class _DatesTombstonesByTheirBase(MemoryStore):
+    def _keep(self, key: str, entry: Entry, held: Entry | None) -> None:
+        super()._keep(key, entry, held)
+        if entry.value is None:
+            self._tombstones.set(key, version_ms(version_base(entry.version)))
+
+
+@breaks("test_a_purge_turns_an_expired_entry_into_a_tombstone", "test_a_purge_frees_expired_values_up_to_a_limit")
+class _KeepsExpiredValuesForTheRetention(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> Purged:
+        self._now_ms = lambda: version_ms(before)
+        return await super().purge(before, limit)
+
+
+@breaks("test_a_purge_spares_a_key_that_was_written_again")
+class _PurgesByAnOldExpiry(MemoryStore):
+    def _keep(self, key: str, entry: Entry, held: Entry | None) -> None:
+        super()._keep(key, entry, held)
+        if held is not None and entry.value is not None:
+            self._expiring.set(key, held.expires_at_ms)
+
+
+@breaks("test_answers_a_request_as_the_first_time_whatever_has_happened_since")
+class _WaitsForTheVersionNever(MemoryStore):
+    def _apply(self, mutation: Mutation, now_ms: int) -> Outcome:
+        outcome = super()._apply(mutation, now_ms)
+        if mutation.expected == NEVER and outcome.version == ZERO:
+            self._answers.pop(mutation.request_id, None)
+        return outcome
+
+
+# --- stores with fences -----------------------------------------------------------------------------------------------
+
+
+@breaks("test_passes_fences_to_the_pure_function", "test_a_purge_removes_fences_by_age")
+class _KeepsOneFence(MemoryStore):
+    async def fence(self, prefix: str, version: Version) -> None:
+        self._fences = [(version, prefix)]
+
+
+@breaks("test_a_fence_covers_its_prefix_and_nothing_else")
+class _FencesAllKeys(MemoryStore):
+    async def fence(self, prefix: str, version: Version) -> None:
+        await super().fence("", version)
+
+
+@breaks("test_no_write_commits_behind_a_fence")
+class _ReadsFencesBeforeTheTransaction(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+        unfenced = [replace(mutation, restored=not any(self._later_fences(mutation))) for mutation in mutations]
+        await asyncio.sleep(0)
+        return await super().apply(unfenced)
 
 
 # --- stores that list -------------------------------------------------------------------------------------------------
@@ -393,7 +463,7 @@ class _RemembersPreliminaryAnswers(MemoryStore):
         outcomes = await super().apply(mutations)
         for mutation, outcome in zip(mutations, outcomes, strict=True):
             if mutation.request_id:
-                self._answers[mutation.request_id] = (0, outcome)
+                self._answers[mutation.request_id] = outcome
         return outcomes
 
 
@@ -406,8 +476,8 @@ class _RemembersOutsideTheTransaction(MemoryStore):
         applied = dict(zip((one.key for one in new), await super().apply(new), strict=True))
         for mutation in mutations:
             if mutation.request_id and mutation.key in applied and is_final(mutation, applied[mutation.key]):
-                self._answers[mutation.request_id] = (0, applied[mutation.key])
-        return [applied[one.key] if one.key in applied else known[one.request_id][1] for one in mutations]
+                self._answers[mutation.request_id] = applied[mutation.key]
+        return [applied[one.key] if one.key in applied else known[one.request_id] for one in mutations]
 
 
 @breaks("test_tells_requests_apart_in_all_their_bytes")
@@ -428,7 +498,8 @@ class _NeverForgetsAnswers(MemoryStore):
 @breaks("test_a_purge_forgets_answers_by_age", "test_a_purge_forgets_answers_up_to_a_limit")
 class _ForgetsAllAnswers(MemoryStore):
     async def purge(self, before: Version, limit: int) -> Purged:
-        self._answers.clear()
+        for request_id in self._answered.take(2**48, 1000):
+            del self._answers[request_id]
         return await super().purge(before, limit)
 
 
@@ -442,7 +513,7 @@ class _NumbersRecordsWithASequence(MemoryStore):
         number = self._sequence
         for _ in mutations:
             await asyncio.sleep(0)  # a large batch commits later
-        self._log[number] = RecordHead(0, 0), dict.fromkeys(mutation.key for mutation in mutations)
+        self._log[number] = RecordHead(0, 0), record_of(mutations)
         self._log_end = max(self._log)
         return [self._apply(mutation, 0) for mutation in mutations]
 
@@ -450,17 +521,17 @@ class _NumbersRecordsWithASequence(MemoryStore):
 @breaks("test_logs_a_cancelled_write_that_was_applied")
 class _LogsAfterTheCommit(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        new = [mutation.key for mutation in mutations if mutation.key not in self._entries]
+        new = [mutation for mutation in mutations if mutation.key not in self._entries]
         outcomes = [self._apply(mutation, 0) for mutation in mutations]
         await asyncio.sleep(0)
-        self._append(dict.fromkeys(new))
+        self._append(record_of(new))
         return outcomes
 
 
 @breaks("test_a_reader_misses_no_concurrent_write", "test_does_not_log_what_changes_nothing")
 class _LogsBeforeTheCommit(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        self._append(dict.fromkeys(mutation.key for mutation in mutations))
+        self._append(record_of(mutations))
         await asyncio.sleep(0)
         return [self._apply(mutation, 0) for mutation in mutations]
 
@@ -468,7 +539,13 @@ class _LogsBeforeTheCommit(MemoryStore):
 @breaks("test_logs_every_kind_of_write", "test_logs_every_key_of_a_batch", "test_logs_the_purge_of_an_expired_key")
 class _LogsNoDeletions(MemoryStore):
     def _append(self, record: Record) -> None:
-        super()._append({key: None for key in record if record[key] is None})
+        super()._append({key: record[key] for key in record if self._entries[key].value is not None})
+
+
+@breaks("test_logs_every_kind_of_write")
+class _LogsHalfAVersion(MemoryStore):
+    def _append(self, record: Record) -> None:
+        super()._append({key: version_base(version) for key, version in record.items()})
 
 
 @breaks("test_the_log_survives_reopening_or_gets_a_new_epoch")

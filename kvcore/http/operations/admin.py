@@ -116,10 +116,10 @@ def _maintenance_handlers(administration: Administration, body_bytes: int) -> li
         tags=TAGS,
     )
     async def purge_store(request: AnyRequest) -> ASGIApp:
-        """Remove old deletes and expired keys from the store.
+        """Remove expired values and old tombstones from the store.
 
-        Each request removes a limited number of rows that are older than `store.tombstone_retention_s`. Continue while there
-        are `more`.
+        Nodes do this automatically. A deleted or expired key leaves a tombstone, which is kept for
+        `store.tombstone_retention_s`. Each request removes a limited number: continue while there are `more`.
         """
         parse_json(await _body_of(request, body_bytes), _NOTHING)
         with _audited(request, "purge the store") as audit:

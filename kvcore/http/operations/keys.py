@@ -14,7 +14,7 @@ from litestar.types import ASGIApp
 
 from kvcore.backends import Listed, Scanned
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.errors import KvcoreError
 from kvcore.http.admission.gate import grant_of
 from kvcore.http.answers import NO_CACHE, json_answer
 from kvcore.http.openapi import described
@@ -22,8 +22,8 @@ from kvcore.http.operations.entries import moment
 from kvcore.http.problems import InvalidRequestError
 from kvcore.http.reading.headers import read_headers, write_headers
 from kvcore.http.reading.requests import AnyRequest, read_query
-from kvcore.model import JSON, Ack
-from kvcore.node.service import KeyValueService, Write
+from kvcore.model import JSON
+from kvcore.node.service import KeyValueService
 from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery
 from kvcore.wire.kv import embedded
 
@@ -37,10 +37,6 @@ _encode: Final = msgspec.json.Encoder().encode
 def listing_handlers(service: KeyValueService, limits: LimitSettings) -> list[HTTPRouteHandler]:
     """Return the handlers of `/keys`."""
 
-    async def scan(query: ListQuery | DeletePageQuery) -> Scanned:
-        after = None if query.cursor is None else place_of(query.prefix, query.cursor)
-        return await service.scan(query.prefix, after=after, limit=min(query.limit, limits.page_keys))
-
     @get(
         "/keys", operation_class=described({200: KeyPage}, query=ListQuery), operation_id="listKeys", tags=["many keys"]
     )
@@ -52,7 +48,8 @@ def listing_handlers(service: KeyValueService, limits: LimitSettings) -> list[HT
         query = read_query(request.scope["query_string"], ListQuery)
         read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant_of(request.scope).check("read", query.prefix)
-        scanned = within(await scan(query), limits.page_bytes, with_values=query.values)
+        scanned = await service.scan(query.prefix, after=_after(query), limit=min(query.limit, limits.page_keys))
+        scanned = within(scanned, limits.page_bytes, with_values=query.values)
         if query.values:
             lines = await _full_lines(service, [listed.key for listed in scanned.listed])
         else:
@@ -69,30 +66,21 @@ def listing_handlers(service: KeyValueService, limits: LimitSettings) -> list[HT
     async def delete_keys(request: AnyRequest) -> ASGIApp:
         """Delete the keys that begin with a prefix.
 
-        Each request deletes one page. Continue until `cursor` is null.
+        Each request deletes one page. Continue until `cursor` is null. Together, the pages cover every write that was
+        acknowledged before the first request.
         """
         query = read_query(request.scope["query_string"], DeletePageQuery)
         write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
         grant_of(request.scope).check("write", query.prefix)
-        scanned = await scan(query)
-        await _delete_all(service, [listed.key for listed in scanned.listed], query.ack)
+        limit = min(query.limit, limits.page_keys)
+        scanned = await service.delete_prefix(query.prefix, after=_after(query), limit=limit, ack=query.ack)
         return json_answer(DeletedPage(DeletedCount(len(scanned.listed)), _cursor(query, scanned)), NO_CACHE)
 
     return [list_keys, delete_keys]
 
 
-async def _delete_all(service: KeyValueService, keys: Sequence[str], ack: Ack | None) -> None:
-    """Delete keys.
-
-    Raises:
-        KvcoreError: some keys could not be deleted; others may be.
-    """
-    results = await service.write([Write(key) for key in keys], ack=ack)
-    failures = [result for result in results if isinstance(result, KvcoreError)]
-    for failure in failures:
-        if isinstance(failure, UnavailableError) and len(failures) < len(keys):
-            failure.outcome = "unknown"  # a part of the page was deleted
-        raise failure
+def _after(query: ListQuery | DeletePageQuery) -> str | None:
+    return None if query.cursor is None else place_of(query.prefix, query.cursor)
 
 
 def _cursor(query: ListQuery | DeletePageQuery, scanned: Scanned) -> str | None:

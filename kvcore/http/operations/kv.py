@@ -56,6 +56,7 @@ _PREFIX: Final = RAW_PREFIX.encode()
 _encode = msgspec.json.Encoder().encode
 _CACHE_STATUS: Final = {
     "hit": b"cache-status: kvcore; hit\r\n" + NO_CACHE,
+    "unconfirmed": b"cache-status: kvcore; hit; detail=unconfirmed\r\n" + NO_CACHE,
     "miss": b"cache-status: kvcore; fwd=miss\r\n" + NO_CACHE,
     "stale": b"cache-status: kvcore; fwd=stale\r\n" + NO_CACHE,
     "bypass": b"cache-status: kvcore; fwd=bypass\r\n" + NO_CACHE,

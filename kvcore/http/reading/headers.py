@@ -11,7 +11,7 @@ from wsgiref.handlers import format_date_time
 import msgspec
 
 from kvcore.http.problems import InvalidRequestError
-from kvcore.model import JSON, PRESENT, ZERO, Version, is_version
+from kvcore.model import JSON, PRESENT, VERSION_PATTERN, ZERO, Version, is_version
 
 __all__ = (
     "OPTION_FIELDS",
@@ -31,7 +31,7 @@ RawHeaders = Iterable[tuple[bytes, bytes]]
 
 # --- reads ------------------------------------------------------------------------------------------------------------
 
-_ETAG: Final = re.compile(r'"([0-9a-f]{24})"')
+_ETAG: Final = re.compile(f'"({VERSION_PATTERN})"')
 _ETAGS: Final = re.compile(r'\*|(?:[ \t,]*+(?:W/)?"[!#-~\x80-\xff]*")++[ \t,]*+')
 """A valid If-None-Match (RFC 9110, section 13.1.2), with the ETags of any service."""
 _NOT_FOR_READS: Final = frozenset((b"if-match", b"if-unmodified-since", b"idempotency-key"))
@@ -63,7 +63,7 @@ def read_headers(headers: RawHeaders) -> ReadHeaders:
         elif name in _NOT_FOR_READS:
             raise InvalidRequestError(f"a read cannot have {name.decode().title()}, only If-None-Match")
     if held and not _ETAGS.fullmatch(held):
-        raise InvalidRequestError('If-None-Match must have ETags of this service ("24 hex digits"), or *')
+        raise InvalidRequestError("If-None-Match must have ETags of this service (versions in quotes), or *")
     return ReadHeaders(from_store, held)
 
 
@@ -151,7 +151,7 @@ def _expected(found: Mapping[bytes, bytes]) -> Version | None:
         )
     version = text[1:-1]
     if text != f'"{version}"' or not is_version(version) or version == ZERO:
-        raise InvalidRequestError('If-Match must be an ETag of this service ("24 hex digits"), or *')
+        raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")
     return Version(version)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from typing import Final, Literal
@@ -18,6 +19,8 @@ from kvcore.http.server.system import connections_allowed
 from kvcore.node.metrics import Limit, Metrics
 
 __all__ = ("Awaited", "Connection", "Connections")
+
+logger = logging.getLogger(__name__)
 
 Awaited = Literal["request", "head", "body", "answer", "close"]
 """What a client can keep the node waiting for: its next request, the rest of one, reading the answer, closing."""
@@ -102,6 +105,7 @@ class Connections(ServerState):
         super().__init__()
         http = settings.http
         self.metrics = metrics.http
+        self._crashes = metrics.task_crashes.labels("connections")
         self.min_bytes_per_s = http.min_bytes_per_s
         self.timeouts_s: dict[Awaited, float] = {
             "request": http.keep_alive_s,
@@ -160,6 +164,14 @@ class Connections(ServerState):
         """Check every connection once a second. One timer for all costs less than one for each request."""
         while True:
             await asyncio.sleep(1)  # limits of time are accurate to a second
-            now = asyncio.get_running_loop().time()
-            for connection in tuple(self._by_activity):
+            self.check(asyncio.get_running_loop().time())
+
+    def check(self, now: float) -> None:
+        """Check every connection. A bug ends the connection that triggers it, so the timeouts of the others still work."""
+        for connection in tuple(self._by_activity):
+            try:
                 connection.check(now)
+            except Exception:
+                logger.exception("checking a connection failed, so it is closed")
+                self._crashes.inc()
+                connection.transport.abort()

@@ -382,12 +382,14 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.shared.metrics.limited(limit)
         refused = self.cycle if self._arriving == "body" else None
         is_answered = self._arriving == "body" and (refused is None or refused.response_started)
+        # A DELETE does not wait for its body. It may have been applied, so it must not get a refusal.
+        is_deleting = isinstance(refused, RequestResponseCycle) and refused.scope["method"] == "DELETE"
         self._arriving = ""
         earlier = [request for request in self._unanswered if request is not refused]
         if earlier:
             earlier[-1].keep_alive = False
             return
-        if not is_answered:
+        if not (is_answered or is_deleting):
             self.transport.write(answer.encoded(b"date: %s\r\n" % http_date(int(time.time())), keep_alive=False))
         self.close()
         if limit == "connections":

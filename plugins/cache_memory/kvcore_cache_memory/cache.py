@@ -12,8 +12,8 @@ import msgspec
 from msgspec import Meta
 
 from kvcore import slots
-from kvcore.backends import Ability, Cache, CacheStats, Install, Refresh, Reserve
-from kvcore.model import Entry
+from kvcore.backends import Ability, Cache, CachePage, CacheStats, Install, Refresh, Reserve
+from kvcore.model import ZERO, Entry, Version
 from kvcore.slots import Reservation, Slot
 
 __all__ = ("MemoryCache", "MemoryCacheSettings", "open_cache")
@@ -58,6 +58,8 @@ class MemoryCache:
         self._hits = 0
         self._misses = 0
         self._evictions = 0
+        self._checkpoint = ""
+        self._fence = ZERO
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         now_s = self._clock_s()
@@ -88,24 +90,52 @@ class MemoryCache:
         self._make_room(now_s, len(asked))
         return reservations
 
-    async def install(self, installs: Sequence[Install]) -> None:
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
         now_s = self._clock_s()
         for fill in installs:
+            if fill.accepted and fill.entry.version < self._fence:
+                continue
             before = self._slot(fill.key, now_s)
             after = slots.install(before, fill.entry, fill.token)
             if after is not before:
                 self._put(fill.key, after, now_s, fill.lifetime_ms)
         self._make_room(now_s, len(installs))
+        return [slots.shows(self._slot(fill.key, now_s), fill.entry.version) for fill in installs]
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> None:
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
         now_s = self._clock_s()
+        stale = []
         for fresh in refreshes:
             before = self._slot(fresh.key, now_s)
+            stale.append(slots.is_stale(before, fresh.version))
             after = slots.refresh(before, fresh.version, fresh.entry, fresh.token)
             # The slot may already have the same object, and needs a new lifetime.
             if after is not before or (after is not None and after is fresh.entry):
                 self._put(fresh.key, after, now_s, fresh.lifetime_ms)
         self._make_room(now_s, len(refreshes))
+        return stale
+
+    async def fence(self, version: Version) -> None:
+        self._fence = max(self._fence, version)
+
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        # One page, because every read changes the order of the keys.
+        now_s = self._clock_s()
+        versions = {
+            key: held.slot.version
+            for key, held in self._held.items()
+            if key.startswith(prefix) and held.ends_s > now_s and isinstance(held.slot, Entry)
+        }
+        return CachePage(versions, None)
+
+    async def checkpoint(self) -> str:
+        return self._checkpoint
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        if self._checkpoint != previous:
+            return False
+        self._checkpoint = checkpoint
+        return True
 
     async def clear(self) -> None:
         self._held.clear()

@@ -1,19 +1,20 @@
 """The operations of the cache as Redis commands.
 
 A slot is a Redis key. A lease is stored as "L" and its token. An entry is stored as a msgpack array that begins with the
-version, so the scripts find the version in bytes 2 to 25. Redis ends lifetimes, and evicts slots when its memory is full.
+version, so the scripts read only the first bytes. Redis ends lifetimes, and evicts slots when its memory is full.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from typing import ClassVar, Final, TypeVar
 
 import msgspec
 
-from kvcore.backends import READ_BYTES, Ability, CacheStats, Install, PoolStats, Refresh, Reserve
+from kvcore.backends import READ_BYTES, Ability, CachePage, CacheStats, Install, PoolStats, Refresh, Reserve
 from kvcore.model import Entry, Version
 from kvcore.slots import Reservation
 from kvcore_cache_redis import ABILITIES
@@ -29,11 +30,16 @@ _MAX_SLOTS: Final = 256
 _MAX_BYTES: Final = 1 << 20
 
 _READ: Final = Script("read")
-_RESERVE: Final = Script("reserve")
-_INSTALL: Final = Script("put", "install")
-_REFRESH: Final = Script("put", "refresh")
+_RESERVE: Final = Script("head", "put", "reserve")
+_INSTALL: Final = Script("head", "put", "install")
+_REFRESH: Final = Script("head", "put", "refresh")
+_INVALIDATE: Final = Script("head", "invalidate")
+_FENCE: Final = Script("fence")
+_SCAN: Final = Script("head", "scan")
 
+_FENCE_KEY: Final = ""  # not a valid key
 _LEASE: Final = ord("L")
+_GLOB_CHARACTER: Final = re.compile(r"[\\*?\[\]]")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
 _decode: Final = msgspec.msgpack.Decoder(Entry).decode
@@ -54,7 +60,7 @@ class RedisCache:
         if not keys:
             return []
         first = next(_parts(keys, len))  # the core asks for the others
-        slots = await self._watch.master(to_read=True).run(_READ, first, [READ_BYTES])
+        slots = await self._watch.master().run(_READ, first, [READ_BYTES])
         return [_entry(slot) for slot in slots]
 
     async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
@@ -67,20 +73,47 @@ class RedisCache:
             reservations += map(_reservation, answers)
         return reservations
 
-    async def install(self, installs: Sequence[Install]) -> None:
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+        shown: list[bool] = []
         for part in _parts(installs, lambda fill: _size_bytes(fill.key, fill.entry)):
             arguments: list[Argument] = []
             for fill in part:
                 arguments += (_encode(fill.entry), fill.token, fill.lifetime_ms)
-            await self._watch.master().run(_INSTALL, [fill.key for fill in part], arguments)
+            arguments.append(bytes([fill.accepted for fill in part]))
+            keys = [*[fill.key for fill in part], _FENCE_KEY]
+            shown += map(bool, await self._watch.master().run(_INSTALL, keys, arguments))
+        return shown
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> None:
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+        stale: list[bool] = []
         for part in _parts(refreshes, lambda fresh: _size_bytes(fresh.key, fresh.entry)):
             arguments: list[Argument] = []
-            for fresh in part:
-                entry = b"" if fresh.entry is None else _encode(fresh.entry)
-                arguments += (fresh.version, entry, fresh.token, fresh.lifetime_ms)
-            await self._watch.master().run(_REFRESH, [fresh.key for fresh in part], arguments)
+            if all(fresh.entry is None for fresh in part):
+                script = _INVALIDATE
+                arguments += [fresh.version for fresh in part]
+            else:
+                script = _REFRESH
+                for fresh in part:
+                    entry = b"" if fresh.entry is None else _encode(fresh.entry)
+                    arguments += (fresh.version, entry, fresh.token, fresh.lifetime_ms)
+            stale += map(bool, await self._watch.master().run(script, [fresh.key for fresh in part], arguments))
+        return stale
+
+    async def fence(self, version: Version) -> None:
+        await self._watch.master().run(_FENCE, [_FENCE_KEY], [version])
+
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        master = self._watch.master()
+        pattern = master.prefix + _GLOB_CHARACTER.sub(r"\\\g<0>", prefix) + "*"
+        next_cursor, found = await master.run(_SCAN, [], [cursor or "0", pattern, _MAX_BYTES])
+        versions = {slot.decode().removeprefix(master.prefix): Version(held.decode()) for slot, held in found}
+        return CachePage(versions, None if next_cursor == b"0" else next_cursor.decode())
+
+    async def checkpoint(self) -> str:
+        return await self._watch.master().checkpoint()
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        return await self._watch.master().save_checkpoint(previous, checkpoint)
 
     async def clear(self) -> None:
         master = self._watch.master()

@@ -1,19 +1,17 @@
 """The connections to a Redis master, and the check that it still is the master, in the same era.
 
 Every key contains the name of an era, and a new era begins with an empty cache. So nothing comes back that a node has
-replaced or forgotten. A new era begins
+replaced or forgotten. A new era begins when the server restarts or is promoted: it may have loaded an old snapshot, or missed
+the last writes as a replica. `lua/era.lua` decides this in the server.
 
-* when the server restarts or is promoted: it may have loaded an old snapshot, or missed the last writes as a replica.
-* when no node has checked the server for `USABLE_S`: nodes have written to the store meanwhile, and some of them may have
-  stopped since, without telling the cache.
-
-`lua/era.lua` decides this in the server.
+The record of the era is a hash. It also has the checkpoint, in a field that is named after the era.
 """
 
 from __future__ import annotations
 
 import asyncio
 import hashlib
+import logging
 from collections.abc import Awaitable, Callable, Sequence
 from importlib import resources
 from typing import Any, Final
@@ -27,6 +25,8 @@ from kvcore_cache_redis.connections import Connector, close, translating
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 __all__ = ("USABLE_S", "Argument", "Master", "Script")
+
+logger = logging.getLogger(__name__)
 
 Argument = str | bytes | int
 
@@ -45,6 +45,7 @@ class Script:
 
 
 _ERA: Final = Script("era")
+_CHECKPOINT: Final = Script("checkpoint")
 
 
 class Master:
@@ -55,7 +56,6 @@ class Master:
         prefix: The first part of the keys of all slots.
         checked_s: Start of the last successful check. This and the following are times of the event loop's clock.
         usable_s: When the cache may be used. Before, other nodes may still use the former master.
-        readable_s: When slots may be read.
         suspected: Set when a call fails, to ask for a check.
     """
 
@@ -63,12 +63,13 @@ class Master:
         self.address = address
         self.client = connector.client(address)
         self.prefix = ""
-        self.checked_s = self.usable_s = self.readable_s = 0.0
+        self.checked_s = self.usable_s = 0.0
         self.suspected = asyncio.Event()
         self.pool = Pool(self._connect, settings.max_connections)
         self._namespace = settings.namespace
         self._timeout_s = connector.timeout_s
         self._era = ""
+        self._era_keys = (f"{settings.namespace}.era", f"{settings.namespace}.probe")
 
     def __str__(self) -> str:
         return f"Redis {self.address}"
@@ -94,7 +95,19 @@ class Master:
 
     async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
         """Run a script on the slots of these keys, and return its answer as `ask` does."""
-        command = (len(keys), *[self.prefix + key for key in keys], *arguments)
+        return await self._evaluate(script, [self.prefix + key for key in keys], arguments)
+
+    async def checkpoint(self) -> str:
+        """Return the checkpoint of this era, or an empty text."""
+        saved: bytes | None = await self.ask("HGET", self._era_keys[0], self._era)
+        return (saved or b"").decode()
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        """Replace the checkpoint of this era if it is still `previous`. Return whether it was."""
+        return bool(await self._evaluate(_CHECKPOINT, self._era_keys, [self._era, previous, checkpoint]))
+
+    async def _evaluate(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
+        command = (len(keys), *keys, *arguments)
         try:
             return await self.ask("EVALSHA", script.digest, *command)
         except UnavailableError as error:
@@ -127,14 +140,11 @@ class Master:
         await close(self.client)
 
     def _era_command(self) -> Sequence[Argument]:
-        return ("EVAL", _ERA.text, 1, f"{self._namespace}.era", self._era, int(1000 * USABLE_S))
+        return ("EVAL", _ERA.text, 2, *self._era_keys, int(1000 * USABLE_S))
 
     def _compare(self, era: str) -> None:
         if era != self._era:
-            raise UnavailableError(
-                f"{self} was restarted or promoted, or no node reached it for {USABLE_S:g} s: its cache starts empty",
-                outcome="not-applied",
-            )
+            raise UnavailableError(f"{self} was restarted or promoted: its cache starts empty", outcome="not-applied")
 
     async def _connect(self) -> Connection:
         """Open a connection, and check that it leads to the same server and era."""
@@ -225,6 +235,9 @@ class Pool:
                 connection = await self._connect()
             except UnavailableError:
                 await asyncio.sleep(_RETRY_AFTER_S)  # until `aclose` if the server is down
+            except Exception:  # else the waiting calls would get no connection
+                logger.exception("unexpected error while connecting to Redis")
+                await asyncio.sleep(_RETRY_AFTER_S)
             else:
                 self._connections.add(connection)
                 self._free.put_nowait(connection)

@@ -7,8 +7,6 @@ One task does this, and calls use the master that it has found, or fail at once.
   leaves a former master that was paused or cut off and still considers itself the master.
 * A new era is used only `USABLE_S` after a node has first seen it. By then, no node uses the era before, so no node can miss
   the refreshes of another.
-* A node that lost a server and finds it again in the same era reads nothing for `_CATCH_UP_S`. Other nodes may have lost it
-  too, and first repeat the refreshes that it missed.
 
 Limitation: a node that is cut off together with a former master, from all Sentinels that know of the failover, uses that
 server until it refuses writes. `min-replicas-to-write` limits that time.
@@ -33,7 +31,6 @@ logger = logging.getLogger(__name__)
 
 _CHECK_EVERY_S: Final = 0.5
 _RETRY_AFTER_S: Final = 0.2
-_CATCH_UP_S: Final = 1.0
 _CLOSED: Final = "the cache is closed"
 
 
@@ -52,7 +49,6 @@ class Watch:
         self._sentinels = {address: to_sentinels.client(address) for address in settings.sentinel_addresses}
         self._master: Master | None = None
         self._latest: Master | None = None
-        self._former_prefix = ""
         self._reason = _CLOSED
         self.tried = asyncio.Event()
         self.retries = 0
@@ -62,7 +58,7 @@ class Watch:
         """The number of connections for calls, and how many of them are in use."""
         return (0, 0) if self._master is None else self._master.pool.counts
 
-    def master(self, *, to_read: bool = False) -> Master:
+    def master(self) -> Master:
         """Return the current master.
 
         Raises:
@@ -75,8 +71,6 @@ class Watch:
             reason = f"{master} was not checked in the last {USABLE_S:g} s"
         elif now_s < master.usable_s:
             reason = f"{master} has just become the master, and other nodes may still use the one before"
-        elif to_read and now_s < master.readable_s:
-            reason = f"{master} is back, and may still miss some writes"
         else:
             return master
         raise UnavailableError(reason, outcome="not-applied")
@@ -90,6 +84,9 @@ class Watch:
                     await self._use(address, asked_s)
             except UnavailableError as error:
                 self._note(str(error))
+            except Exception as error:  # else nothing would look for the master again
+                logger.exception("unexpected error while watching the Redis master")
+                self._reason = f"unexpected {type(error).__name__}"
             self.tried.set()
             await asyncio.sleep(_RETRY_AFTER_S)  # servers that are down need time to recover
             self.retries += 1
@@ -105,9 +102,6 @@ class Watch:
         self._latest = master = Master(address, self._to_servers, self._settings)
         try:
             await master.check()
-            if master.prefix == self._former_prefix:
-                master.readable_s = master.checked_s + _CATCH_UP_S
-            self._former_prefix = master.prefix
             master.checked_s = asked_s
             self._master, self._reason = master, _CLOSED
             logger.info("the cache is %s", master)
@@ -132,8 +126,11 @@ class Watch:
         failure, addresses = await asyncio.gather(master.check(), self._addresses(), return_exceptions=True)
         if failure is not None:
             raise failure
-        # The master stays if no Sentinel answers.
-        if not isinstance(addresses, BaseException) and master.address not in addresses:
+        if isinstance(addresses, UnavailableError):
+            return  # the master stays if no Sentinel answers
+        if isinstance(addresses, BaseException):
+            raise addresses
+        if master.address not in addresses:
             raise UnavailableError(f"the Sentinels have replaced {master}", outcome="not-applied")
 
     async def _addresses(self) -> Sequence[Address]:

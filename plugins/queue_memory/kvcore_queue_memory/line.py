@@ -14,23 +14,23 @@ __all__ = ("Consumer", "Line", "Pending")
 
 
 class Pending:
-    """A mutation without an outcome, and the future of the caller that waits for it, if any."""
+    """A mutation without an outcome, and the future of the `probe` call that waits for it, if any."""
 
     __slots__ = ("answer", "message")
 
-    def __init__(self, mutation: Mutation, answer: asyncio.Future[Outcome] | None = None) -> None:
+    def __init__(self, mutation: Mutation, answer: asyncio.Future[None] | None = None) -> None:
         self.message = Message(mutation)
         self.answer = answer
 
-    def settled(self, outcome: Outcome) -> None:
-        """Give the outcome to the caller."""
+    def settled(self) -> None:
+        """Wake the caller."""
         if self.answer is not None and not self.answer.done():
-            self.answer.set_result(outcome)
+            self.answer.set_result(None)
 
     def failed(self) -> None:
         """Raise an error in the caller."""
         if self.answer is not None and not self.answer.done():
-            self.answer.set_exception(UnavailableError("the queue was closed before the outcome was known"))
+            self.answer.set_exception(UnavailableError("the queue was closed before the probe was settled"))
 
 
 class Line:
@@ -124,8 +124,8 @@ class Consumer:
         for pending, outcome in ended:
             if outcome.verdict is Verdict.REJECTED:
                 self._reject(pending.message.mutation, outcome.reason)
-        for pending, outcome in ended:
-            pending.settled(outcome)
+        for pending in delivery.pending:
+            pending.settled()
         self.in_hand.remove(delivery)
 
     def leave(self) -> None:

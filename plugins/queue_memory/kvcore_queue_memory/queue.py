@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from kvcore.backends import Ability, Channel, DeadLetter, Delivery, Queue, QueueStats
 from kvcore.errors import OverloadedError, UnavailableError
-from kvcore.model import Mutation, Outcome
+from kvcore.model import Mutation
 from kvcore_queue_memory.line import Consumer, Line, Pending
 
 __all__ = ("MemoryQueue", "MemoryQueueSettings", "open_queue")
@@ -47,11 +47,10 @@ class MemoryQueue:
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
         self._put(channel, [Pending(mutation) for mutation in mutations])
 
-    async def submit(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        loop = asyncio.get_running_loop()
-        answers: list[asyncio.Future[Outcome]] = [loop.create_future() for _ in mutations]
-        self._put("writes", [Pending(mutation, answer) for mutation, answer in zip(mutations, answers, strict=True)])
-        return await asyncio.gather(*answers)
+    async def probe(self, mutation: Mutation) -> None:
+        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._put("writes", [Pending(mutation, settled)])
+        await settled
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
@@ -80,7 +79,9 @@ class MemoryQueue:
 
     async def replay(self, ids: Sequence[str]) -> int:
         letters = self._exhume(ids)
-        self._lines["writes"].put([Pending(letter.mutation) for letter in letters])
+        self._lines["writes"].put(
+            [Pending(msgspec.structs.replace(letter.mutation, restored=True)) for letter in letters]
+        )
         return len(letters)
 
     async def discard(self, ids: Sequence[str]) -> int:

@@ -10,7 +10,7 @@ from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("ABILITIES", "FACTORY", "RabbitSettings", "kvcore_queues")
 
-ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.PREFETCHING, Ability.POOL})
+ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.POOL})
 
 FACTORY: Factory[Queue] = Factory(
     name="rabbitmq",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
@@ -22,7 +22,7 @@ from kvcore.backends import Channel, Message
 from kvcore.errors import UnavailableError
 from kvcore.model import Outcome, Verdict
 from kvcore_queue_rabbitmq.connection import REPLIES, Connection, in_background, translated
-from kvcore_queue_rabbitmq.publishing import MUTATIONS, Publisher, pack, unpack
+from kvcore_queue_rabbitmq.publishing import Publisher, pack, unpack
 
 __all__ = ("Consumer", "Counting")
 
@@ -40,8 +40,7 @@ class Held:
 
     def __init__(self, message: IncomingMessage) -> None:
         self.message = message
-        self.mutations = unpack(MUTATIONS, message.body)
-        self.outcomes = [Outcome(Verdict.UNKNOWN)] * len(self.mutations)
+        self.mutations = unpack(message.body)
         self.unsettled = len(self.mutations)
         message.body = b""  # do not keep the content in memory twice
 
@@ -64,26 +63,24 @@ class Delivery:
             raise UnavailableError("this delivery is already settled")
         self._consumer.check()
         publisher = self._consumer.publisher
-        settled = list(zip(parts, outcomes, strict=True))
         rejected = [
             (f"{held.message.message_id}/{position}", pack([held.mutations[position]]), outcome.reason)
-            for (held, position), outcome in settled
+            for (held, position), outcome in zip(parts, outcomes, strict=True)
             if outcome.verdict is Verdict.REJECTED
         ]
         await publisher.bury(rejected)
         finished = []
-        for (held, position), outcome in settled:
-            held.outcomes[position] = outcome
+        for held, _ in parts:
             held.unsettled -= 1
             if not held.unsettled:
                 finished.append(held.message)
                 if held.message.reply_to:
-                    await publisher.reply(held.message, held.outcomes)
+                    await publisher.reply(held.message)
         await self._consumer.acknowledge(finished)
 
 
 class Consumer:
-    """A consumer of a queue: see `kvcore.backends.Queue.consume` and `Prefetching`.
+    """A consumer of a queue: see `kvcore.backends.Queue.consume`.
 
     RabbitMQ can lose a subscription silently, so a consumer that receives nothing for `idle_s` subscribes again. If a queue is
     deleted and declared again, messages can also get stuck on the old subscription. Only closing its channel releases them.
@@ -107,7 +104,6 @@ class Consumer:
         self._received: deque[IncomingMessage] = deque()
         self._ready: deque[Part] = deque()
         self._changed = asyncio.Event()
-        self._is_stopped = False
         self._problem = ""
 
     async def subscribe(self) -> None:
@@ -133,16 +129,9 @@ class Consumer:
                 self._tag = (await self._channel.basic_consume(self._queue, self._on_message)).consumer_tag or ""
         except UnavailableError as error:
             self._end(str(error))
-
-    async def stop(self) -> None:
-        await asyncio.wait({self._subscribing})
-        self.check()
-        if self._channel is not None:
-            with translated("unknown"):
-                # The answer follows all messages that were sent before.
-                await asyncio.shield(in_background(self._channel.basic_cancel(self._tag)))
-        self._is_stopped = True
-        self._changed.set()
+        except Exception as error:  # the caller then starts a new consumer
+            logger.exception("unexpected error while subscribing to %s", self._queue)
+            self._end(f"unexpected {type(error).__name__}")
 
     async def leave(self) -> None:
         """Return all messages that are not acknowledged to the queue."""
@@ -179,8 +168,6 @@ class Consumer:
                 await self._unpack(self._received.popleft())
             if self._ready:
                 return Delivery(self, [self._ready.popleft() for _ in range(min(self._limit, len(self._ready)))])
-            if self._is_stopped:
-                raise StopAsyncIteration
             self._changed.clear()
             try:
                 async with asyncio.timeout(self._idle_s):
@@ -255,6 +242,8 @@ class Counting:
         except UnavailableError as error:
             if not self._connection.driver.is_closed:
                 logger.warning("the messages that workers hold are not counted: %s", error)
+        except Exception:  # the queue works without these numbers
+            logger.exception("unexpected error: the messages that workers hold are not counted")
 
     async def total(self, consumers: Mapping[Channel, int]) -> dict[Channel, int] | None:
         """Return how many messages these consumers hold, or None if not all of them answer in time."""
@@ -268,7 +257,8 @@ class Counting:
                 with translated("not-applied"):
                     asking = Outgoing(b"", correlation_id=question, reply_to=REPLIES)
                     await self._workers.publish(asking, "", mandatory=False)
-                while len(found) < sum(consumers.values()):
+                # By channel: a node that has just begun to consume "refreshes" must not stand in for a worker.
+                while Counter(consumers) - Counter(channel for channel, _ in found):
                     found += await answers.get()
         except TimeoutError:
             return None

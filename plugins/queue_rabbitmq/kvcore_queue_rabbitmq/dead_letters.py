@@ -9,11 +9,13 @@ from typing import Final
 
 from aio_pika.abc import AbstractIncomingMessage
 from msgspec import DecodeError
+from msgspec.structs import replace
 
 from kvcore.backends import DeadLetter
+from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation
 from kvcore_queue_rabbitmq.connection import Connection, in_background, translated
-from kvcore_queue_rabbitmq.publishing import MUTATIONS, REASON, Publisher, pack, unpack
+from kvcore_queue_rabbitmq.publishing import REASON, Publisher, pack, unpack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("DeadLetterQueue",)
@@ -48,20 +50,25 @@ class DeadLetterQueue:
     async def remove(self, ids: Sequence[str], *, replay: bool) -> int:
         """Remove dead letters, and publish their mutations again if `replay` is set. Return how many there were."""
         wanted, removed = set(ids), set[str]()
-        async with self._messages() as messages:
-            while removed < wanted and (message := await anext(messages, None)):
-                letters = _letters(message)
-                chosen = [letter for letter in letters if letter.id in wanted]
-                if not chosen or (replay and chosen[0].mutation.version == ZERO):
-                    continue
-                if replay:
-                    mutations = [letter.mutation for letter in chosen]
-                    await self._publisher.publish(self._settings.queue("writes"), mutations)
-                others = [letter for letter in letters if letter.id not in wanted]
-                await self._publisher.bury([(letter.id, pack([letter.mutation]), letter.reason) for letter in others])
-                with translated("unknown"):
-                    await message.ack()
-                removed |= {letter.id for letter in chosen}
+        try:
+            async with self._messages() as messages:
+                while removed < wanted and (message := await anext(messages, None)):
+                    letters = _letters(message)
+                    chosen = [letter for letter in letters if letter.id in wanted]
+                    if not chosen or (replay and chosen[0].mutation.version == ZERO):
+                        continue
+                    if replay:
+                        mutations = [replace(letter.mutation, restored=True) for letter in chosen]
+                        await self._publisher.publish(self._settings.queue("writes"), mutations)
+                    removed |= {letter.id for letter in chosen}
+                    others = [letter for letter in letters if letter.id not in wanted]
+                    await self._publisher.bury(
+                        [(letter.id, pack([letter.mutation]), letter.reason) for letter in others]
+                    )
+                    with translated("unknown"):
+                        await message.ack()
+        except UnavailableError as error:
+            raise error.after(may_have_applied=bool(removed)) from error.__cause__
         return len(removed)
 
     @asynccontextmanager
@@ -98,7 +105,7 @@ def _letters(message: AbstractIncomingMessage) -> list[DeadLetter]:
     """
     name = message.message_id or f"unnamed-{message.delivery_tag}"
     try:
-        mutations = unpack(MUTATIONS, message.body)
+        mutations = unpack(message.body)
     except DecodeError:
         content = Entry(ZERO, message.body, "application/octet-stream")
         mutations = [Mutation(f"(unreadable message {name})", content)]

@@ -1,4 +1,4 @@
-"""The format of messages, publishing them, and receiving the outcomes of their mutations.
+"""The format of messages, publishing them, and receiving the replies to probes.
 
 A message is a version byte, then a list in msgpack. Later releases only append fields to the structs of `kvcore.model`, so different
 releases can read each other's messages.
@@ -12,7 +12,7 @@ import secrets
 import time
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, Self
 
 from aio_pika import DeliveryMode, Message
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
@@ -21,20 +21,17 @@ from msgspec import DecodeError
 from msgspec.msgpack import Decoder, Encoder
 
 from kvcore.errors import Fate, OverloadedError, UnavailableError
-from kvcore.model import Mutation, Outcome
+from kvcore.model import Mutation
 from kvcore_queue_rabbitmq.connection import REPLIES, Connection, in_background, translated
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("MUTATIONS", "OUTCOMES", "REASON", "Publisher", "pack", "unpack")
+__all__ = ("REASON", "Publisher", "pack", "unpack")
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
-MUTATIONS: Final = Decoder(list[Mutation])
-OUTCOMES: Final = Decoder(list[Outcome])
 _VERSION: Final = b"\x01"
 _encode = Encoder().encode
+_decode = Decoder(list[Mutation]).decode
 
 REASON: Final = "x-kvcore-reason"
 """The header that says why a message is a dead letter."""
@@ -43,19 +40,18 @@ _ALARM_CHECK_S: Final = 0.05
 _STALLED_S: Final = 3.0
 _FULL: Final = 0.7
 """A queue that was full accepts messages again below 80 % of its length, so with less than this it is not full."""
-_LOST: Final = b""
 
 
-def pack(content: Sequence[Mutation] | Sequence[Outcome]) -> bytes:
+def pack(content: Sequence[Mutation]) -> bytes:
     """Return the body of a message."""
     return _VERSION + _encode(content)
 
 
-def unpack(content: Decoder[list[T]], body: bytes) -> list[T]:
-    """Return the `MUTATIONS` or `OUTCOMES` in a message. Raises `DecodeError` if this release does not support the format."""
+def unpack(body: bytes) -> list[Mutation]:
+    """Return the mutations in a message. Raises `DecodeError` if this release does not support the format."""
     if body[:1] != _VERSION:
         raise DecodeError(f"unknown format {body[:1].hex() or '(empty)'}")
-    return content.decode(memoryview(body)[1:])
+    return _decode(memoryview(body)[1:])
 
 
 class Publisher:
@@ -68,7 +64,7 @@ class Publisher:
         self._settings = settings
         self._confirming: AbstractChannel
         self._replying: AbstractChannel
-        self._replies: dict[str, asyncio.Future[bytes]] = {}
+        self._replies: dict[str, asyncio.Future[bool]] = {}  # False: the connection was lost
 
     async def open(self) -> Self:
         """Open the channels, and start to receive replies."""
@@ -85,33 +81,26 @@ class Publisher:
         if mutations:
             await self._publish(queue, pack(mutations))
 
-    async def submit(self, queue: str, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        """Publish mutations and wait for their outcomes. Raises the same errors as `kvcore.backends.Queue.submit`."""
-        if not mutations:
-            return []
+    async def round_trip(self, queue: str, mutation: Mutation) -> None:
+        """Publish a mutation and wait until it is settled. Raises the same errors as `kvcore.backends.Queue.probe`."""
         message_id = secrets.token_hex(12)
         reply = self._replies[message_id] = asyncio.Future()
         try:
-            await self._publish(queue, pack(mutations), message_id=message_id, reply_to=REPLIES)
-            body = await reply
+            await self._publish(queue, pack([mutation]), message_id=message_id, reply_to=REPLIES)
+            if not await reply:
+                raise UnavailableError("the connection to RabbitMQ was lost before a worker answered")
         finally:
             del self._replies[message_id]
-        if body == _LOST:
-            raise UnavailableError("the connection to RabbitMQ was lost before a worker answered")
-        try:
-            return unpack(OUTCOMES, body)
-        except DecodeError as error:
-            raise UnavailableError(f"the answer of a worker cannot be read: {error}") from error
 
-    async def reply(self, request: AbstractIncomingMessage, outcomes: Sequence[Outcome]) -> None:
-        """Send outcomes to the caller of `submit`, if possible."""
-        reply = Message(pack(outcomes), correlation_id=request.message_id)
+    async def reply(self, request: AbstractIncomingMessage) -> None:
+        """Tell the caller of `round_trip` that its message is settled, if possible."""
+        reply = Message(b"", correlation_id=request.message_id)
         try:
             await self.connection.check()
             with translated("unknown"):
                 await self._replying.default_exchange.publish(reply, request.reply_to or "", mandatory=False)
         except UnavailableError as error:
-            logger.warning("could not send an outcome to the caller that waits for it: %s", error)
+            logger.warning("could not reply to a probe: %s", error)
 
     async def bury(self, letters: Iterable[tuple[str, bytes, str]]) -> None:
         """Publish dead letters, each given by its id, body and reason."""
@@ -153,20 +142,27 @@ class Publisher:
         self.confirmed_at = time.monotonic()
 
     async def _failure(self, queue: str, error: DeliveryError | TimeoutError) -> UnavailableError:
-        """Return why a message was not confirmed. Unless the queue is full, close the connection.
+        """Return why a message was not confirmed. Unless the queue may be full, close the connection.
 
         The next connection declares a missing queue. It also finds the new leader of a queue: a channel that used the queue while
         its leader was lost waits for the old leader forever, or refuses all messages.
         """
-        outcome: Fate = "not-applied"
+        outcome: Fate = "unknown"
         if isinstance(error, TimeoutError):
             await self.connection.check("unknown")
-            problem, outcome = f"did not confirm a message within {_STALLED_S:g} s", "unknown"
+            problem = f"did not confirm a message within {_STALLED_S:g} s"
         elif isinstance(error, PublishError):
-            problem = "is missing"
-        elif (await self.connection.inspect(queue))[0] >= _FULL * self._settings.max_length:
-            return OverloadedError(f"the queue {queue} is full")
+            problem, outcome = "is missing", "not-applied"
         else:
+            # A nack has no reason. Unless the reason is overflow, the queue may have kept the message.
+            try:
+                waiting, _ = await self.connection.inspect(queue)
+            except UnavailableError as failure:
+                return failure.after(may_have_applied=True)
+            if waiting >= self._settings.max_length:
+                return OverloadedError(f"the queue {queue} is full")
+            if waiting >= _FULL * self._settings.max_length:
+                return UnavailableError(f"the queue {queue} is almost full, and refuses messages")
             problem = "refuses messages although it is not full"
         self.connection.abort(f"the queue {queue} {problem}")
         return UnavailableError(f"the queue {queue} {problem}", outcome=outcome)
@@ -174,9 +170,9 @@ class Publisher:
     async def _on_reply(self, message: AbstractIncomingMessage) -> None:
         reply = self._replies.get(message.correlation_id or "")
         if reply is not None and not reply.done():
-            reply.set_result(message.body)
+            reply.set_result(True)
 
     async def _on_close(self, *_: Any) -> None:
         for reply in self._replies.values():
             if not reply.done():
-                reply.set_result(_LOST)
+                reply.set_result(False)

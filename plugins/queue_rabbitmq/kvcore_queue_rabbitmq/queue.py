@@ -14,7 +14,7 @@ from typing import ClassVar, Final, NamedTuple, get_args
 
 from kvcore.backends import Ability, Channel, DeadLetter, Delivery, PoolStats, QueueStats
 from kvcore.errors import UnavailableError
-from kvcore.model import Mutation, Outcome
+from kvcore.model import Mutation
 from kvcore_queue_rabbitmq import ABILITIES
 from kvcore_queue_rabbitmq.connection import Connection, connected, in_background, tls_context, translated
 from kvcore_queue_rabbitmq.consuming import Consumer, Counting
@@ -135,8 +135,8 @@ class RabbitQueue:
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
         await self.session.publisher.publish(self._settings.queue(channel), mutations)
 
-    async def submit(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        return await self.session.publisher.submit(self._settings.queue("writes"), mutations)
+    async def probe(self, mutation: Mutation) -> None:
+        await self.session.publisher.round_trip(self._settings.queue("writes"), mutation)
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:

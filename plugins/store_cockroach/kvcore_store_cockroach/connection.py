@@ -172,7 +172,7 @@ async def _prepare(connection: Connection, database: str) -> None:
         # https://www.cockroachlabs.com/docs/stable/session-variables
         await connection.execute("SET disallow_full_table_scans = on")
         await connection.execute("SET large_full_scan_rows = 0")
-        await connection.execute("SET application_name = 'kvcore (change log)'")  # see old_sessions.sql
+        # Fences and the purge depend on it, and a role may have another default.
+        await connection.execute("SET default_transaction_isolation = 'serializable'")
     else:
-        # After it has locked a lane, the trigger must see the newest record there.
-        await connection.execute("SET default_transaction_isolation = 'read committed'")
+        await connection.execute(statement("session"))

@@ -13,7 +13,7 @@ import psycopg
 from kvcore.backends import Diagnosis, Finding
 from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.errors import explain
-from kvcore_store_cockroach.schema import START_FEED, check
+from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import CockroachSettings
 
 __all__ = ("diagnose",)
@@ -59,9 +59,7 @@ async def _check_feed(connection: Connection) -> AsyncIterator[Finding]:
     if connection.server.kind == "CockroachDB":
         if await connection.run("may_log") != [(True,)]:
             raise psycopg.errors.InsufficientPrivilege("missing: UPDATE on change_lanes")
-        (*_, is_complete), *_ = await connection.run("log_ends")
-        if not is_complete:
-            yield _about_feed("warning", "has not started", "older versions may write without logging", START_FEED)
+        await connection.run("log_ends")
         return
     if await connection.run("triggers") != [(True,)]:
         remedy = "run ALTER TABLE kv ENABLE TRIGGER USER, then TRUNCATE changes, so that watchers start again"

@@ -76,9 +76,11 @@ _BY_STATE: Final = {state: (retry, reason) for retry, reason, states in _MEANING
 def explain(error: psycopg.Error) -> Failure:
     """Return what an error means."""
     # Errors that the driver raises itself have no SQLSTATE.
-    is_lost = isinstance(error, psycopg.OperationalError)
-    state = error.sqlstate or ("08" if is_lost else "22" if isinstance(error, psycopg.DataError) else "42")
+    is_unsent = isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError))
+    state = error.sqlstate or ("22" if isinstance(error, psycopg.DataError) else "42" if is_unsent else "08")
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
+    if error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
+        retry = Retry.IN_DOUBT
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))
     return Failure(retry, reason, f"{name}: {message(error)}")
 

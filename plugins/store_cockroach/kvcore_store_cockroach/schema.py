@@ -3,8 +3,7 @@
 A migration is one transaction that may run twice. CockroachDB and PostgreSQL have no lock in common that would keep two runs apart, and
 CockroachDB changes a schema in the background, outside of transactions.
 
-During an update, nodes of two versions share the schema. So a migration only adds; a later release removes what no version
-uses any more. If older versions cannot work with the result, the name of the migration ends with `_breaking`.
+A version of kvcore works with exactly one schema, and refuses older and newer ones.
 """
 
 from __future__ import annotations
@@ -24,15 +23,11 @@ from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
 from kvcore_store_cockroach.errors import explain
 from kvcore_store_cockroach.settings import CockroachSettings
 
-__all__ = ("START_FEED", "check", "migrate", "migrations", "start_feed")
+__all__ = ("check", "migrate", "migrations")
 
 _TEXT: Final[dict[str, LiteralString]] = {"CockroachDB": "STRING", "PostgreSQL": 'TEXT COLLATE "C"'}
 """Text that sorts by its bytes. It replaces `{text}` in a migration."""
 _ATTEMPTS: Final = 20
-_FEED: Final = "0005_feed_breaking"
-"""CockroachDB only. Once this name is recorded, versions that do not write the change log refuse to connect: it sorts
-after their last migration, and before ours. log_ends.sql looks for it."""
-START_FEED: Final = "update all nodes and workers, then run `kvctl cockroach start-feed`"
 
 
 @cache
@@ -51,13 +46,13 @@ async def check(connection: Connection) -> None:
     """Check that this version can use the schema.
 
     Raises:
-        psycopg.Error: A migration is missing, or a later version has changed the schema too much.
+        psycopg.Error: A migration is missing, or a later version has changed the schema.
     """
     names = await _applied(connection)
     known = migrations(connection.server)
     if missing := known.keys() - names:
         raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(sorted(missing))}: run `kvctl store migrate`")
-    if later := [name for name in names if name > max(known) and name.endswith("_breaking")]:
+    if later := [name for name in names if name > max(known)]:
         raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(later)}: update kvcore-store-cockroach")
 
 
@@ -88,34 +83,12 @@ async def migrate(settings: CockroachSettings) -> Sequence[str]:
                 await _apply(connection, script)
                 if await connection.run("record", {"name": name}):  # no row: another run has recorded it
                     done.append(name)
-        if connection.server.kind == "CockroachDB" and "0002_kv" not in names:  # a new database has no older writers
-            await connection.run("record", {"name": _FEED})
         await check(connection)
     except psycopg.Error as error:
         raise UnavailableError(f"the migration failed: {explain(error)}") from error
     finally:
         await connection.close()
     return done
-
-
-async def start_feed(settings: CockroachSettings, *, force: bool = False) -> None:
-    """Declare that all writers log their changes, and lock out older versions. PostgreSQL does not need this.
-
-    Raises:
-        UnavailableError: No server works, the schema is not migrated, or an older version is connected and `force` is False.
-    """
-    async with await connect_to_any(settings, settings.hosts, check) as connection:
-        if connection.server.kind != "CockroachDB":
-            return
-        try:
-            if not force and (old := await connection.run("old_sessions")):
-                hosts = ", ".join(sorted({address.rpartition(":")[0] for (address,) in old}))
-                raise UnavailableError(
-                    f"older nodes or workers are connected from {hosts}: update them, or add --force if they use another database"
-                )
-            await connection.run("record", {"name": _FEED})
-        except psycopg.Error as error:
-            raise UnavailableError(f"cannot start the change feed: {explain(error)}") from error
 
 
 async def _apply(connection: Connection, script: LiteralString) -> None:

@@ -27,11 +27,11 @@ from kvcore.model import Entry, Mutation, Outcome, Version
 from kvcore_store_cockroach import ABILITIES
 from kvcore_store_cockroach.connection import LEAST_LIMITS, Server
 from kvcore_store_cockroach.database import Database
-from kvcore_store_cockroach.schema import START_FEED
+from kvcore_store_cockroach.purging import purge
 from kvcore_store_cockroach.settings import CockroachSettings
 from kvcore_store_cockroach.sql import Integers, Texts
-from kvcore_store_cockroach.walking import Purge, scan
-from kvcore_store_cockroach.writing import Writing
+from kvcore_store_cockroach.walking import scan
+from kvcore_store_cockroach.writing import Writing, fence
 
 __all__ = ("CockroachStore", "open_cockroach")
 
@@ -60,7 +60,6 @@ class CockroachStore:
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._purge = Purge(database)
 
     @property
     def limits(self) -> Limits:
@@ -99,13 +98,15 @@ class CockroachStore:
         return await scan(self._database, prefix, after, limit)
 
     async def purge(self, before: Version, limit: int) -> Purged:
-        return await self._purge.purge(before, limit)
+        return await purge(self._database, before, limit)
+
+    async def fence(self, prefix: str, version: Version) -> None:
+        await fence(self._database, prefix, version)
 
     async def log_ends(self) -> LogEnds:
         rows = await self._database.run("log_ends")
-        epoch, _, is_complete = rows[0]
-        numbers = tuple(last_id % _LANE for _, last_id, _ in rows)
-        return LogEnds(epoch=epoch, numbers=numbers, incomplete="" if is_complete else START_FEED)
+        timeline, table, _ = rows[0]
+        return LogEnds(epoch=timeline << 32 | table, numbers=tuple(last_id % _LANE for *_, last_id in rows))
 
     async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
         return [RecordHead(*row) if row else None for row in await self._by_id("log_heads", ids)]

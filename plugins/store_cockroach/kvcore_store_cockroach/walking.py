@@ -1,4 +1,4 @@
-"""Listing keys, and purging what has expired: both go through a table along its primary key, in short steps.
+"""Lists keys along the primary key, in short steps.
 
 A call that looked until it has found enough could read millions of deleted keys. So each statement reads a bounded number of
 rows, each call ends after a third of a second, and the next call continues.
@@ -13,11 +13,10 @@ from typing import Any, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import READ_BYTES, Listed, Purged, Scanned
-from kvcore.model import Version
+from kvcore.backends import READ_BYTES, Listed, Scanned
 from kvcore_store_cockroach.database import Database
 
-__all__ = ("Purge", "scan")
+__all__ = ("scan",)
 
 _CALL_S: Final = 0.3
 _STEP_ROWS: Final = 2_000
@@ -25,8 +24,6 @@ _FIRST_ROWS: Final = 128
 """Rows that the first statement of a listing reads: each key may have 64 KiB."""
 _LAST_CHARACTER: Final = 0x10FFFF
 _SURROGATES: Final = range(0xD800, 0xE000)
-_NEXT: Final[dict[str, tuple[str, str | bytes]]] = {"kv": ("answered", b""), "answered": ("kv", "")}
-"""Where a purge goes on after the end of a table: the next table, and a value below its first key."""
 
 
 async def scan(database: Database, prefix: str, after: str | None, limit: int) -> Scanned:
@@ -74,44 +71,3 @@ def _successor(prefix: str) -> str | None:
     if following in _SURROGATES:  # they do not exist in UTF-8
         following = _SURROGATES.stop
     return stem[:-1] + chr(following)
-
-
-class Purge:
-    """Removes old rows. There is no index of them, which would slow down each write: it remembers where the last call stopped."""
-
-    def __init__(self, database: Database) -> None:
-        self._database = database
-        self._position = _NEXT["answered"]
-
-    async def purge(self, before: Version, limit: int) -> Purged:
-        """Remove up to `limit` rows: see `kvcore.backends.Store.purge`."""
-        time_digits = before[:12]
-        bound = {"before": time_digits, "before_ms": Int8(int(time_digits, 16))}
-        ends_s = time.monotonic() + _CALL_S
-        removed = 0
-        while removed < limit:
-            table, after = self._position
-            until = await self._database.run(f"stretch_{table}", {"after": after, "keys": Int8(_STEP_ROWS - 1)})
-            is_last = not until
-            if is_last:
-                until = await self._database.run(f"last_{table}")
-            if until:
-                step = {
-                    "after": after,
-                    "until": until[0][0],
-                    "limit": Int8(limit - removed),
-                    "lane": next(self._database.lanes),
-                }
-                keys = [key for (key,) in await self._database.run(f"purge_{table}", step | bound)]
-                removed += len(keys)
-                if removed == limit:
-                    self._position = table, max(keys)
-                    break
-                self._position = table, until[0][0]
-            if is_last:
-                self._position = _NEXT[table]
-                if table == "answered":
-                    return Purged(removed, more=False)
-            if time.monotonic() > ends_s:
-                break
-        return Purged(removed, more=True)

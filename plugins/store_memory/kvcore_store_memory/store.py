@@ -28,7 +28,20 @@ from kvcore.backends import (
     StoreStats,
     record_of,
 )
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge
+from kvcore.model import (
+    ZERO,
+    Entry,
+    Mutation,
+    Outcome,
+    Verdict,
+    Version,
+    is_final,
+    judge,
+    version_at,
+    version_ms,
+    version_stamp,
+)
+from kvcore_store_memory.timetable import Timetable
 
 __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
 
@@ -46,16 +59,24 @@ class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 class MemoryStore:
     """The store: see `kvcore.backends.Store`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.LISTING, Ability.IDEMPOTENCY, Ability.CHANGES})
+    abilities: ClassVar[frozenset[Ability]] = frozenset(
+        {Ability.LISTING, Ability.FENCES, Ability.IDEMPOTENCY, Ability.CHANGES}
+    )
 
     def __init__(self, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self._now_ms = now_ms
         self._entries: dict[str, Entry] = {}
-        self._answers: dict[bytes, tuple[int, Outcome]] = {}
-        """The time and the outcome of each request."""
+        self._answers: dict[bytes, Outcome] = {}
+        self._fences: list[tuple[Version, str]] = []
+        """The version and the prefix of each fence, in order."""
+        self._expiring: Timetable[str] = Timetable()
+        self._tombstones: Timetable[str] = Timetable()
+        self._answered: Timetable[bytes] = Timetable()
         # Sorted before each scan. Python's order of texts is the byte order of UTF-8.
         self._keys: list[str] = []
         self._sorted = True
+        self._purged: set[str] = set()
+        """The items of `_keys` that have no entry any more."""
         self._size_bytes = 0
         self._newest: Version = ZERO
         self._log: OrderedDict[int, tuple[RecordHead, Record]] = OrderedDict()
@@ -87,23 +108,32 @@ class MemoryStore:
         for number, following in enumerate(self._following(prefix, after)):
             if len(listed) == limit or number == _MOST_LOOKED_AT:
                 return Scanned(listed, key)
-            key, entry = following, self._entries[following]
-            if entry.value is not None and entry.is_live(now_ms):
+            key, entry = following, self._entries.get(following)
+            if entry is not None and entry.value is not None and entry.is_live(now_ms):
                 listed.append(Listed(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms))
         return Scanned(listed, None)
 
+    async def fence(self, prefix: str, version: Version) -> None:
+        index = bisect_left(self._fences, (version, prefix))
+        if self._fences[index : index + 1] != [(version, prefix)]:
+            self._fences.insert(index, (version, prefix))
+
     async def purge(self, before: Version, limit: int) -> Purged:
-        before_ms = _written_ms(before)
-        ended = [key for key, entry in self._entries.items() if _ended_ms(entry) < before_ms][:limit]
-        self._append({key: self._entries[key].version for key in ended if self._entries[key].value is not None})
-        for key in ended:
-            self._size_bytes -= _size_bytes(key, self._entries.pop(key))
-        if ended:
-            self._keys = sorted(self._entries)
-        old = [request_id for request_id, (at_ms, _) in self._answers.items() if at_ms < before_ms]
-        for request_id in old[: limit - len(ended)]:
+        before_ms = version_ms(before)
+        expired = {key: self._entries[key] for key in self._expiring.take(self._now_ms() + 1, limit)}
+        for key, entry in expired.items():
+            self._keep(key, msgspec.structs.replace(entry, value=None), entry)
+        self._append({key: entry.version for key, entry in expired.items()})
+        removed = len(expired)
+        for key in self._tombstones.take(before_ms, limit - removed):
+            self._remove(key)
+            removed += 1
+        for request_id in self._answered.take(before_ms, limit - removed):
             del self._answers[request_id]
-        return Purged(min(len(ended) + len(old), limit), more=len(ended) + len(old) >= limit)
+            removed += 1
+        fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
+        del self._fences[:fences]
+        return Purged(removed + fences, more=removed + fences == limit)
 
     async def stats(self) -> StoreStats:
         return StoreStats(size_bytes=self._size_bytes, newest=None if self._newest == ZERO else self._newest)
@@ -128,35 +158,53 @@ class MemoryStore:
             return
         while self._log_bytes > _LOG_BYTES:
             self._log_bytes -= _memory_bytes(*self._log.popitem(last=False)[1])
-        head = RecordHead(time.time_ns() // 1000, sum(map(len, record)))
+        head = RecordHead(self._now_ms() * 1000, sum(map(len, record)))
         self._log_end += 1
         self._log[self._log_end] = head, record
         self._log_bytes += _memory_bytes(head, record)
 
     def _apply(self, mutation: Mutation, now_ms: int) -> Outcome:
         if mutation.request_id in self._answers:
-            return self._answers[mutation.request_id][1]
+            return self._answers[mutation.request_id]
         held = self._entries.get(mutation.key)
         reason = _refusal(mutation)
         if reason:
             exists = held is not None and held.is_live(now_ms)
             return Outcome(Verdict.REJECTED, ZERO if held is None else held.version, exists, reason)
-        outcome = judge(mutation, held, now_ms)
+        outcome = judge(mutation, held, now_ms, self._later_fences(mutation))
         if outcome.verdict is Verdict.APPLIED and (held is None or held.version != mutation.version):
             self._keep(mutation.key, mutation.entry, held)
         if mutation.request_id and is_final(mutation, outcome):
-            self._answers[mutation.request_id] = _written_ms(mutation.version), outcome
+            self._answers[mutation.request_id] = outcome
+            self._answered.set(mutation.request_id, version_ms(mutation.version))
         return outcome
 
+    def _later_fences(self, mutation: Mutation) -> Iterator[Version]:
+        for version, prefix in self._fences[bisect_left(self._fences, (mutation.fenced_above or ZERO, "")) :]:
+            if mutation.key.startswith(prefix):
+                yield version
+
     def _keep(self, key: str, entry: Entry, held: Entry | None) -> None:
-        if held is None:
+        if key in self._purged:
+            self._purged.remove(key)
+        elif held is None:
             self._keys.append(key)
             self._sorted = False
         else:
             self._size_bytes -= _size_bytes(key, held)
         self._entries[key] = entry
         self._size_bytes += _size_bytes(key, entry)
-        self._newest = max(self._newest, entry.version)
+        self._newest = max(self._newest, entry.version, key=version_stamp)
+        deleted = entry.value is None
+        self._expiring.set(key, None if deleted else entry.expires_at_ms)
+        self._tombstones.set(key, max(version_ms(entry.version), entry.expires_at_ms or 0) if deleted else None)
+
+    def _remove(self, key: str) -> None:
+        self._size_bytes -= _size_bytes(key, self._entries.pop(key))
+        self._purged.add(key)
+        if len(self._purged) > len(self._entries):
+            self._keys = [kept for kept in self._keys if kept in self._entries]
+            self._purged.clear()
 
     def _following(self, prefix: str, after: str | None) -> Iterator[str]:
         """Return the keys with a prefix that come after `after`, in order."""
@@ -169,7 +217,7 @@ class MemoryStore:
 
 
 def _memory_bytes(head: RecordHead, record: Record) -> int:
-    return 400 + 100 * len(record) + head.size_bytes
+    return 400 + 200 * len(record) + head.size_bytes
 
 
 def _refusal(mutation: Mutation) -> str:
@@ -180,17 +228,6 @@ def _refusal(mutation: Mutation) -> str:
     if value_bytes > LIMITS.max_value_bytes:
         return f"the value has {value_bytes} bytes; the limit is {LIMITS.max_value_bytes}"
     return ""
-
-
-def _ended_ms(entry: Entry) -> float:
-    """Return when the key was deleted or expires, or infinity."""
-    if entry.value is None:
-        return _written_ms(entry.version)
-    return float("inf") if entry.expires_at_ms is None else entry.expires_at_ms
-
-
-def _written_ms(version: Version) -> int:
-    return int(version[:12], 16)
 
 
 def _size_bytes(key: str, entry: Entry) -> int:

@@ -11,9 +11,11 @@ import msgspec
 from kvcore.backends import Record, RecordHead
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("append", "head", "record")
+__all__ = ("append", "head", "record", "shorten")
 
 _RECORDS: Final = msgspec.json.Decoder(Record)
+_SHORTEN_BYTES: Final = 64 << 10
+_KEPT_BYTES: Final = 256 << 10
 
 
 def append(connection: apsw.Connection, changed: Record) -> None:
@@ -32,3 +34,9 @@ def record(connection: apsw.Connection, number: int) -> Record | None:
     """Return a record, if it exists."""
     encoded = connection.execute(statement("log_record"), (number,)).get
     return None if encoded is None else _RECORDS.decode(encoded)
+
+
+def shorten(connection: apsw.Connection) -> bool:
+    """Remove a few of the oldest records in the open transaction. Return False if only the newest are left."""
+    connection.execute(statement("shorten_log"), {"bytes": _SHORTEN_BYTES, "kept_bytes": _KEPT_BYTES})
+    return connection.changes() > 0

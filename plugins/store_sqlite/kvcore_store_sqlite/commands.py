@@ -18,6 +18,7 @@ from kvcore.errors import KvcoreError, SettingsError
 from kvcore_store_sqlite.database import connected, make_folder, schema_version
 from kvcore_store_sqlite.locking import locked
 from kvcore_store_sqlite.replacing import replace_database
+from kvcore_store_sqlite.reserve import Reserve
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.translating import translating
@@ -57,7 +58,7 @@ def check(path: Database = None, config: ConfigFile = None, as_json: AsJson = Fa
     kvctl sqlite check --path /backup/kvcore.db
     """
     path = _database(path, config)
-    with locked(path) as file, _opened(path, file) as connection:
+    with locked(path) as file, Reserve(path).released(), _opened(path, file) as connection:
         keys = _count_checked(path, connection)
     text = f"{path} is not damaged. It has {keys} keys{_DELETED_TOO if keys else f'; {_PLAIN_COPY}'}"
     _show({"path": str(path), "keys": keys}, text, as_json=as_json)
@@ -129,8 +130,8 @@ def _copy_checked(file: Path, new: Path) -> int:
         with _made(new):
             connection.execute("VACUUM INTO ?", (str(new),))
             with closing(apsw.Connection(str(new))) as copy:
-                if copy.table_exists("main", "change_epoch"):  # watchers may have seen what the backup does not have
-                    copy.execute("UPDATE change_epoch SET epoch = random()")
+                # Watchers may have seen what the backup does not have.
+                copy.execute("UPDATE change_epoch SET epoch = random()")
     return keys
 
 
@@ -143,9 +144,7 @@ def _count_checked(path: Path, connection: apsw.Connection) -> int:
     faults = [fault for (fault,) in connection.execute("PRAGMA integrity_check") if fault != "ok"]
     if faults:
         raise KvcoreError("\n".join([f"{path} is damaged; restore a backup", *faults]))
-    # Older databases have other tables.
-    tables = [table for table in (*TABLES, "kv_before_3") if connection.table_exists("main", table)]
-    return sum(connection.execute(f"SELECT count(*) FROM {table}").get for table in tables)  # noqa: S608 - names of this plugin
+    return sum(connection.execute(f"SELECT count(*) FROM {table}").get for table in TABLES)  # noqa: S608 - names of this plugin
 
 
 def _show(document: Mapping[str, object], text: str, *, as_json: bool) -> None:

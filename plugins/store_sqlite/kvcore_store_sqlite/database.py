@@ -14,8 +14,9 @@ import apsw
 from kvcore.errors import ReadOnlyError
 from kvcore_store_sqlite.locking import lock, locked, refusal
 from kvcore_store_sqlite.marks import Marks
-from kvcore_store_sqlite.moving import move_old_rows
 from kvcore_store_sqlite.open_files import OpenFiles
+from kvcore_store_sqlite.reserve import Reserve
+from kvcore_store_sqlite.space import Space
 from kvcore_store_sqlite.sql import migrations, statement
 from kvcore_store_sqlite.translating import translating
 
@@ -39,14 +40,19 @@ class Database:
         real = Path(os.path.realpath(path))  # SQLite names the log after the path that it is given
         with ExitStack() as stack:
             file = stack.enter_context(locked(real))
-            self.writer = stack.enter_context(connected(real, file))
+            reserve = Reserve(real)
             with translating(lambda why: refusal(path, why)):
-                _prepare(path, file, self.writer)
+                with reserve.released():
+                    self.writer = stack.enter_context(connected(real, file))
+                    _prepare(path, file, self.writer)
+                self.space = Space(file, self.writer, reserve)
+                self.space.adjust_reserve()
                 self.reader = stack.enter_context(closing(apsw.Connection(str(real), flags=apsw.SQLITE_OPEN_READONLY)))
                 # Open the log now, before somebody can remove it.
                 self.reader.pragma("schema_version")
                 self._files = OpenFiles(path, file, self.writer)
             stack.callback(self._spare_other_files)
+            stack.callback(self.empty_log)
             self._close = stack.pop_all().close
 
     def is_in_place(self) -> bool:
@@ -73,6 +79,11 @@ class Database:
         self._files.check_log()
         self.writer.execute("BEGIN IMMEDIATE")
         self._files.check_file().renew(self.writer)
+
+    def empty_log(self) -> None:
+        """Try to free the space of the write-ahead log. Call this outside a transaction."""
+        if self._is_whole():
+            self.space.empty_log()
 
     def close(self) -> None:
         """Move the log into the database file and close it. May be called again."""
@@ -159,11 +170,11 @@ def _prepare(path: Path, file: int, connection: apsw.Connection) -> None:
     if connection.pragma("journal_mode") != "wal":
         raise refusal(path, "the file system does not support a write-ahead log; use a local disk")
     lock(path, file)  # SQLite may have released the lock
-    for number, script in enumerate(migrations()[version:], start=version + 1):
-        with connection:
-            connection.execute(script)
-            connection.pragma("user_version", number)
-    move_old_rows(connection)
+    for number, script in migrations().items():
+        if number > version:
+            with connection:
+                connection.execute(script)
+                connection.pragma("user_version", number)
     # Give the file a mark that no older copy has.
     connection.wal_checkpoint()
     with connection:
@@ -178,16 +189,23 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
     """Return the version of the schema. 0: the database is empty.
 
     Raises:
-        SettingsError: the database belongs to another program, or to a newer version of kvcore.
+        SettingsError: the database belongs to another program, or its schema is too old or too new.
     """
     version: int = connection.pragma("user_version")
     tables = connection.execute("SELECT count(*) FROM sqlite_schema").get
     if tables and connection.pragma("application_id") != _APPLICATION_ID:
         raise refusal(path, "this is the database of another program; choose another path")
-    if version > len(migrations()):
+    if version > max(migrations()):
         raise refusal(
             path,
-            f"a newer version of kvcore has written this database (schema {version}, known: {len(migrations())});"
+            f"a newer version of kvcore has written this database (schema {version}, known: {max(migrations())});"
             " install a newer kvcore-store-sqlite",
+        )
+    # This table is left if an upgrade from schema 2 was interrupted.
+    if 0 < version < min(migrations()) or connection.table_exists("main", "kv_before_3"):
+        raise refusal(
+            path,
+            "an early development version of kvcore has written this database, and this version cannot upgrade it;"
+            " run `kvctl export` with the version that last used it, then `kvctl import` into a new database",
         )
     return version

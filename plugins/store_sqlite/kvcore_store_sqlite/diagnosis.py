@@ -6,9 +6,10 @@ import os
 from pathlib import Path
 
 from kvcore.backends import Diagnosis, Finding
-from kvcore.errors import KvcoreError
+from kvcore.errors import DiskFullError, KvcoreError
 from kvcore_store_sqlite.database import connected, schema_version
 from kvcore_store_sqlite.locking import InUseError, locked
+from kvcore_store_sqlite.reserve import Reserve
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations
 from kvcore_store_sqlite.store import open_sqlite
@@ -34,6 +35,9 @@ async def _finding(settings: SqliteSettings) -> Finding:
     except InUseError:
         in_use = "a node uses it; run `kvctl doctor --url …` to examine that node"
         return Finding(level="ok", about=about, what=in_use)
+    except DiskFullError:
+        remedy = "free disk space, or start a node and delete keys"
+        return Finding(level="error", about=about, what="its disk is full", remedy=remedy)
     except KvcoreError as error:
         return Finding(
             level="error",
@@ -47,5 +51,5 @@ async def _finding(settings: SqliteSettings) -> Finding:
 def _is_older(name: str) -> bool:
     """Return True if a node would upgrade this database, which cannot be undone."""
     path = Path(os.path.realpath(name))
-    with locked(path) as file, connected(path, file) as connection:
-        return 0 < schema_version(path, connection) < len(migrations())
+    with locked(path) as file, Reserve(path).released(), connected(path, file) as connection:
+        return 0 < schema_version(path, connection) < max(migrations())

@@ -63,6 +63,9 @@ def write(connection: apsw.Connection, mutations: Sequence[Mutation], now_ms: in
             written.add(key)
     if large:
         connection.executemany(statement("large"), [(ids[key], large[key]) for key in large if key in written])
+    deleted = [mutation.key for mutation in mutations if mutation.entry.value is None and mutation.key in written]
+    for table, keys in _by_table(deleted):
+        connection.execute(statement("repack", table), (apsw.carray(tuple(keys)),))
     return written
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import time
 from array import array
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
@@ -35,14 +35,15 @@ from kvcore.backends import (
     StoreStats,
     record_of,
 )
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge
-from kvcore_store_sqlite import changelog, rows
+from kvcore.errors import DiskFullError, UnavailableError
+from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge, version_ms
+from kvcore_store_sqlite import changelog, purging, rows
 from kvcore_store_sqlite.database import Database
-from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.keyrange import key_range
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations, statement
-from kvcore_store_sqlite.translating import read_only, translating, unavailable
+from kvcore_store_sqlite.transactions import Transactions
+from kvcore_store_sqlite.translating import disk_full, translating, unavailable
 
 __all__ = ("SqliteStore", "open_sqlite")
 
@@ -52,8 +53,8 @@ _PROOF_S: Final = 1.0
 _MOST_LOOKED_AT: Final = 4_000
 _MOST_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
-_PURGE_BYTES: Final = 16 << 20
-"""A purge stops after this many bytes of keys and values, since SQLite reads a value to free it."""
+_MIN_ROOM_BYTES: Final = 64 << 10
+"""With less room than this, the disk counts as full."""
 _OUTCOMES: Final = msgspec.json.Decoder(Outcome)
 
 
@@ -79,7 +80,7 @@ class SqliteStore:
     """The store: see `kvcore.backends.Store`."""
 
     abilities: ClassVar[frozenset[Ability]] = frozenset(
-        {Ability.DURABLE, Ability.LISTING, Ability.IDEMPOTENCY, Ability.CHANGES}
+        {Ability.DURABLE, Ability.LISTING, Ability.FENCES, Ability.IDEMPOTENCY, Ability.CHANGES}
     )
 
     def __init__(self, database: Database, *, now_ms: Callable[[], int] = _now_ms) -> None:
@@ -87,9 +88,9 @@ class SqliteStore:
         self._writer = database.writer
         self._reader = database.reader
         self._now_ms = now_ms
-        self._thread = DiskThread()
-        self._committed_at = float("-inf")
-        self._closed = False
+        self._transactions = Transactions(database)
+        self._refused_bytes = 0
+        """The size of the last puts if they did not fit. The disk counts as full until they would."""
 
     @property
     def limits(self) -> Limits:
@@ -98,15 +99,8 @@ class SqliteStore:
 
     async def aclose(self) -> None:
         """Close the store after a running commit. May be called again."""
-        if self._closed:
-            await self._thread.turn()
-            return
-        self._closed = True
-        self._reader.close()
-        try:
-            await self._thread.run(self._close)
-        finally:
-            self._thread.shutdown()
+        with translating(unavailable("unknown")):
+            await self._transactions.aclose()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -162,64 +156,95 @@ class SqliteStore:
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        """Apply mutations in one transaction. Return when it is on the disk."""
-        await self._turn()
-        with translating(read_only("not-applied")):
-            outcomes, changed = self._write(mutations)
-        if changed:
-            await self._thread.run(self._commit)
+        """Apply mutations in one transaction. Return when it is on the disk. On a full disk, deletes may take several."""
+        if all(mutation.entry.value is None for mutation in mutations):
+            return await self._delete(mutations)
+        try:
+            outcomes = await self._transactions.run(partial(self._write, mutations), frees=False)
+        except DiskFullError:
+            self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
+            raise
+        self._refused_bytes = 0
         return outcomes
 
+    async def fence(self, prefix: str, version: Version) -> None:
+        """Add a fence."""
+        await self._transactions.run(partial(self._execute, "fence", (version, prefix)), frees=True)
+
     async def purge(self, before: Version, limit: int) -> Purged:
-        """Remove up to `limit` tombstones, expired entries and outcomes, and at most about 16 MiB, since writes wait."""
-        await self._turn()
-        removed = await self._thread.run(partial(self._purge, before, limit))
-        return Purged(removed, more=removed > 0)
+        """Free up to `limit` expired values and old rows. If there are none, nothing is written."""
+        try:
+            return await self._transactions.run(partial(self._purge, before, limit), frees=True, in_thread=True)
+        except DiskFullError:
+            if limit <= 1:
+                raise
+        return await self.purge(before, limit // 2)
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         """Remove records from the change log."""
         if ids:
-            await self._turn()
-            await self._thread.run(partial(self._trim_log, ids))
+            numbers = apsw.carray(array("q", (id_.number for id_ in ids)))
+            await self._transactions.run(partial(self._execute, "trim_log", (numbers,)), frees=True, in_thread=True)
 
     async def ping(self) -> str:
-        """Read, and write if there was no commit in the last second."""
+        """Read, and write if there was no commit in the last second.
+
+        Raises:
+            DiskFullError: there is no room for new values.
+        """
         await self.stats()
-        if time.monotonic() - self._committed_at > _PROOF_S or not self._database.is_in_place():
-            await self._turn()
-            await self._thread.run(self._prove)
+        is_proven = time.monotonic() - self._transactions.committed_at <= _PROOF_S and self._database.is_in_place()
+        if (self._refused_bytes or not is_proven) and not await self._transactions.run(self._prove, frees=True):
+            raise disk_full()
         return f"SQLite {apsw.sqlite_lib_version()}"
 
-    async def _turn(self) -> None:
-        """Wait for the turn to write: see `DiskThread.turn`."""
-        await self._thread.turn()
-        if self._closed:
-            raise unavailable("not-applied")("it has been closed")
+    async def _delete(self, mutations: Sequence[Mutation]) -> list[Outcome]:
+        try:
+            return await self._transactions.run(partial(self._write, mutations), frees=True)
+        except DiskFullError:
+            if len(mutations) <= 1:
+                raise
+        middle = len(mutations) // 2
+        first = await self._delete(mutations[:middle])
+        try:
+            return first + await self._delete(mutations[middle:])
+        except UnavailableError as error:
+            raise error.after(may_have_applied=True) from None
 
-    # --- on the event loop's thread, in the caller's turn -------------------------------------------------------------
+    # --- in a transaction: see `transactions.Work` --------------------------------------------------------------------
 
     def _write(self, mutations: Sequence[Mutation]) -> tuple[list[Outcome], bool]:
-        """Write rows in a new transaction. The second result says whether it changed anything, and is still open."""
         now = self._now_ms()
-        changed = False
-        try:
-            self._database.begin()
-            answers = self._answers([mutation.request_id for mutation in mutations if mutation.request_id])
-            allowed = [one for one in mutations if one.request_id not in answers and not _too_large(one)]
-            written = rows.write(self._writer, allowed, now)
-            changelog.append(self._writer, record_of(one for one in allowed if one.key in written))
-            held = rows.held(self._writer, [mutation.key for mutation in mutations if mutation.key not in written])
-            outcomes = [
-                answers.get(mutation.request_id)
-                or (_written(mutation, now) if mutation.key in written else _unwritten(mutation, held, now))
-                for mutation in mutations
-            ]
-            remembered = self._remember(mutations, outcomes, answers)
-            changed = bool(written) or remembered
-        finally:
-            if not changed:
-                self._roll_back()
+        answers = self._answers([mutation.request_id for mutation in mutations if mutation.request_id])
+        allowed = [one for one in mutations if one.request_id not in answers and not _too_large(one)]
+        if superseded := self._superseded(allowed, now):
+            allowed = [mutation for mutation in allowed if mutation.key not in superseded]
+        written = rows.write(self._writer, allowed, now)
+        changelog.append(self._writer, record_of(one for one in allowed if one.key in written))
+        held = rows.held(self._writer, [mutation.key for mutation in mutations if mutation.key not in written])
+        outcomes = [
+            answers.get(mutation.request_id)
+            or superseded.get(mutation.key)
+            or (_written(mutation, now) if mutation.key in written else _unwritten(mutation, held, now))
+            for mutation in mutations
+        ]
+        remembered = self._remember(mutations, outcomes, answers)
+        changed = bool(written) or remembered
         return outcomes, changed
+
+    def _superseded(self, mutations: Sequence[Mutation], now: int) -> dict[str, Outcome]:
+        """Return the outcomes of the writes that a fence or a later write stops, by key. The statements check neither."""
+        oldest = min(filter(None, [mutation.fenced_above for mutation in mutations]), default=None)
+        fences: list[tuple[Version, str]] = list(self._writer.execute(statement("fences"), (oldest,)))
+        checked = [mutation for mutation in mutations if fences or mutation.restored]
+        held = rows.held(self._writer, [mutation.key for mutation in checked])
+        stopped: dict[str, Outcome] = {}
+        for mutation in checked:
+            versions = [version for version, prefix in fences if mutation.key.startswith(prefix)]
+            outcome = judge(mutation, held.get(mutation.key), now, versions)
+            if outcome.verdict is Verdict.SUPERSEDED:
+                stopped[mutation.key] = outcome
+        return stopped
 
     def _answers(self, request_ids: Sequence[bytes]) -> dict[bytes, Outcome]:
         """Return the remembered outcomes of requests."""
@@ -231,7 +256,7 @@ class SqliteStore:
     def _remember(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome], known: Collection[bytes]) -> bool:
         """Store the final outcomes of new requests. Return True if there were any."""
         final = [
-            (mutation.request_id, _written_ms(mutation.version), msgspec.json.encode(outcome).decode())
+            (mutation.request_id, version_ms(mutation.version), msgspec.json.encode(outcome).decode())
             for mutation, outcome in zip(mutations, outcomes, strict=True)
             if mutation.request_id and mutation.request_id not in known and is_final(mutation, outcome)
         ]
@@ -239,64 +264,21 @@ class SqliteStore:
             self._writer.executemany(statement("answer"), final)
         return bool(final)
 
-    # --- on either, but only in turn ----------------------------------------------------------------------------------
+    def _execute(self, name: str, bindings: apsw.Bindings) -> tuple[None, bool]:
+        self._writer.execute(statement(name), bindings)
+        return None, self._writer.changes() > 0
 
-    def _roll_back(self) -> None:
-        if self._writer.in_transaction:  # SQLite rolls back after some errors
-            self._writer.execute("ROLLBACK")
+    def _purge(self, before: Version, limit: int) -> tuple[Purged, bool]:
+        purged = purging.purge(self._writer, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
+        return purged, purged.removed > 0
 
-    # --- on the writer's thread ---------------------------------------------------------------------------------------
-
-    def _commit(self) -> None:
-        with translating(read_only("unknown")):
-            try:
-                self._writer.execute("COMMIT")
-            except BaseException:
-                self._committed_at = float("-inf")
-                self._roll_back()
-                raise
-        self._committed_at = time.monotonic()
-
-    @contextmanager
-    def _transaction(self) -> Iterator[None]:
-        try:
-            self._database.begin()
-            yield
-            self._writer.execute("COMMIT")
-        finally:
-            self._roll_back()
-
-    def _purge(self, before: Version, limit: int) -> int:
-        bindings = {"before": before[:12], "before_ms": _written_ms(before), "bytes": _PURGE_BYTES}
-        removed = 0
-        with translating(read_only("unknown")), self._transaction():
-            for table in rows.TABLES:
-                # One row for all keys: each row would have to wait for the interpreter's lock.
-                keys, expired = self._writer.execute(
-                    statement("ended", table), bindings | {"limit": limit - removed}
-                ).get
-                self._writer.execute(statement("purge", table), (keys,))
-                removed += self._writer.changes()
-                changelog.append(self._writer, msgspec.json.decode(expired))
-            self._writer.execute(statement("purge_answered"), bindings | {"limit": limit - removed})
-            return removed + self._writer.changes()
-
-    def _trim_log(self, ids: Sequence[RecordId]) -> None:
-        with translating(read_only("unknown")), self._transaction():
-            self._writer.execute(statement("trim_log"), (apsw.carray(array("q", (id_.number for id_ in ids))),))
-
-    def _prove(self) -> None:
-        with translating(read_only("not-applied")), self._transaction():
-            self._writer.pragma("user_version", len(migrations()))
-        self._committed_at = time.monotonic()
-
-    def _close(self) -> None:
-        with translating(unavailable("unknown")):
-            self._database.close()
-
-
-def _written_ms(version: Version) -> int:
-    return int(version[:12], 16)
+    def _prove(self) -> tuple[bool, bool]:
+        # A value is written twice: to the write-ahead log, then to the database file.
+        has_room = self._database.space.has_room(_MIN_ROOM_BYTES + 2 * self._refused_bytes)
+        if has_room:
+            self._refused_bytes = 0
+            self._writer.pragma("user_version", max(migrations()))
+        return has_room, has_room
 
 
 def _too_large(mutation: Mutation) -> str:

@@ -8,13 +8,13 @@ from typing import Final
 
 import apsw
 
-from kvcore.errors import Fate, KvcoreError, ReadOnlyError, UnavailableError
+from kvcore.errors import DiskFullError, Fate, KvcoreError, ReadOnlyError, UnavailableError
 
-__all__ = ("read_only", "reason", "translating", "unavailable")
+__all__ = ("disk_full", "read_only", "reason", "translating", "unavailable", "writing")
 
 _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
     ((apsw.FullError,), "the disk is full: make room"),
-    ((apsw.IOError,), "the disk reported an error: check the system log"),
+    ((apsw.IOError,), "the disk reported an error: check its free space and the system log"),
     ((apsw.NoMemError, apsw.TooBigError), "there is not enough memory"),
     (
         (apsw.BusyError, apsw.LockedError, apsw.ProtocolError),
@@ -83,3 +83,19 @@ def translating(into: Callable[[str], KvcoreError]) -> Iterator[None]:
         yield
     except apsw.Error as error:
         raise into(reason(error)) from error
+
+
+def disk_full() -> DiskFullError:
+    """Return the error of a write that does not fit."""
+    return DiskFullError("the SQLite store cannot take new values: the disk is full. Delete keys, or free disk space")
+
+
+@contextmanager
+def writing(outcome: Fate) -> Iterator[None]:
+    """Translate exceptions of the writer. A commit that did not fit lacks its last page, so it is never recovered."""
+    try:
+        yield
+    except apsw.FullError as error:
+        raise disk_full() from error
+    except apsw.Error as error:
+        raise read_only(outcome)(reason(error)) from error

@@ -31,7 +31,11 @@ def test_an_alert_is_tested_and_described(alert: str) -> None:
 
 @pytest.mark.parametrize(
     ("alert", "setting"),
-    [("KvcoreQueueNearlyFull", "queue.rabbitmq.max_length"), ("KvcoreClockAhead", "clock.max_ahead_s")],
+    [
+        ("KvcoreQueueNearlyFull", "queue.rabbitmq.max_length"),
+        ("KvcoreClockAhead", "clock.max_ahead_s"),
+        ("KvcoreInvalidationLag", "cache.max_staleness_s"),
+    ],
 )
 def test_an_alert_fires_before_its_limit_is_reached(alert: str, setting: str) -> None:
     """The threshold is at most 80 % of the default of the setting that it warns about."""

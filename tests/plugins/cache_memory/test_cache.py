@@ -74,6 +74,15 @@ async def test_an_entry_larger_than_the_cache_removes_only_its_older_version() -
     assert await present(cache, "small", "grown") == ["small"]
 
 
+async def test_does_not_confirm_an_entry_that_the_same_call_evicts() -> None:
+    """The result of an install describes the cache after it has made room."""
+    cache = MemoryCache(MemoryCacheSettings(max_bytes=100_000))
+    await cache.reserve([Reserve(key, "token", False, LONG_MS) for key in "ab"])
+    large = Entry(version(1), bytes(60_000))
+    assert await cache.install([Install(key, large, "token", LONG_MS) for key in "ab"]) == [False, True]
+    assert await present(cache, "a", "b") == ["b"]
+
+
 async def test_removes_expired_entries_before_it_evicts() -> None:
     """Expired entries make room first, and do not count as evictions."""
     clock = Clock()

@@ -35,9 +35,9 @@ async def test_refuses_a_call_that_exceeds_max_messages() -> None:
     with pytest.raises(OverloadedError) as caught:
         await queue.publish("refreshes", mutations(3))
     assert caught.value.outcome == "not-applied"
-    with pytest.raises(OverloadedError):
-        await queue.submit(mutations(3))
     await queue.publish("refreshes", mutations(2))
+    with pytest.raises(OverloadedError):
+        await queue.probe(mutations(1)[0])
     assert (await queue.stats()).waiting == {"writes": 3, "refreshes": 2}
 
 

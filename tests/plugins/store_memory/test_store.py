@@ -65,3 +65,15 @@ async def test_one_call_looks_at_a_limited_number_of_keys(monkeypatch: pytest.Mo
     pages = [await store.scan("", after, 2) for after in (None, "2", "5", "8")]
     assert [page.after for page in pages] == ["2", "5", "8", None]
     assert [[line.key for line in page.listed] for page in pages] == [[], [], ["7", "8"], ["9"]]
+
+
+async def test_keeps_nothing_of_replaced_and_purged_entries() -> None:
+    """Renewing a key does not grow the memory, and a purge frees all of it."""
+    now_ms = 0
+    store = MemoryStore(now_ms=lambda: now_ms)
+    for number in range(1, 100):
+        await store.apply([Mutation("key", Entry(version(number), b"", expires_at_ms=number))])
+    assert len(store._expiring._heap) <= 2
+    now_ms = 99
+    await store.purge(version(2**96 - 1), 9)
+    assert not any((store._entries, store._keys, store._purged, store._expiring._heap, store._tombstones._heap))

@@ -31,22 +31,22 @@ def test_the_migrations_produce_the_documented_schema(database: Database) -> Non
     query = "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY name"
     with closing(database):
         assert list(database.reader.execute(query)) == list(written.execute(query))
-        assert database.reader.pragma("user_version") == len(migrations())
+        assert database.reader.pragma("user_version") == max(migrations())
 
 
 def test_purges_and_listings_use_an_index(database: Database) -> None:
     """No statement that runs regularly reads a whole table or sorts."""
-    bindings = {"before": "", "before_ms": 0, "limit": 0, "bytes": 0, "start": "", "stop": "", "most": 0, "keys": "[]"}
+    names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "most", "record", "oldest")
+    bindings = dict.fromkeys(names, 0)
     texts = [
-        *(statement(name, table) for name in ("ended", "purge") for table in TABLES),
-        statement("purge_answered"),
-        statement("scan"),
+        *(statement(name, table) for name in ("expired", "expire", "purge") for table in TABLES),
+        *map(statement, ("purge_answered", "purge_fences", "fences", "scan")),
     ]
     with closing(database):
         for text in texts:
             plan = [detail for *_, detail in database.reader.execute(f"EXPLAIN QUERY PLAN {text}", bindings)]
-            scanned = {f"SCAN {table}" for table in (*TABLES, "answered")}
-            assert [step for step in plan if step in scanned or "TEMP B-TREE" in step] == []
+            scanned = tuple(f"SCAN {table}" for table in (*TABLES, "answered", "fences"))
+            assert [step for step in plan if step.startswith(scanned) or "TEMP B-TREE" in step] == []
 
 
 def test_a_commit_is_on_the_disk(database: Database) -> None:
@@ -132,7 +132,7 @@ def test_closing_leaves_one_complete_file(tmp_path: Path) -> None:
     """A missing folder is created; after closing, the database file holds everything, and no log remains."""
     path = tmp_path / "a" / "b" / "kv.db"
     Database(path).close()
-    assert sorted(file.name for file in path.parent.iterdir()) == ["kv.db"]
+    assert sorted(file.name for file in path.parent.iterdir()) == ["kv.db", "kv.db-reserve"]
 
 
 def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
@@ -143,7 +143,7 @@ def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
         for _ in range(2):
             with closing(Database(path)):
                 made = [tmp_path / "a", path.parent, *path.parent.iterdir()]
-                assert len(made) == 5
+                assert len(made) == 6
                 assert [file for file in made if file.stat().st_mode & 0o077] == []
             path.chmod(0o644)
     finally:

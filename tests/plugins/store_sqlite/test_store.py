@@ -22,7 +22,7 @@ from kvcore.errors import UnavailableError
 from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
-from kvcore_store_sqlite import SqliteSettings, SqliteStore, kvcore_stores, open_sqlite
+from kvcore_store_sqlite import SqliteSettings, SqliteStore, kvcore_stores, open_sqlite, purging
 from kvcore_store_sqlite import store as module
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
@@ -98,10 +98,10 @@ async def test_a_purge_of_large_values_takes_several_calls(
     store: SqliteStore, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call stops after a number of bytes, says that there may be more, and leaves nothing of what it has removed."""
-    monkeypatch.setattr(module, "_PURGE_BYTES", 250_000)
+    monkeypatch.setattr(purging, "_PURGE_BYTES", 250_000)
     await store.apply([Mutation(f"{n}", Entry(version(1), bytes(100_000), expires_at_ms=1)) for n in range(5)])
-    purged = [await store.purge(Version("f" * 24), 100) for _ in range(3)]
-    assert [(page.removed, page.more) for page in purged] == [(3, True), (2, True), (0, False)]
+    purged = [await store.purge(ZERO, 100) for _ in range(3)]
+    assert [(page.removed, page.more) for page in purged] == [(3, True), (2, False), (0, False)]
     assert large_values(database) == 0
 
 
@@ -179,12 +179,30 @@ async def test_commits_only_what_is_new(store: SqliteStore, database: Database) 
     assert gate.commits == 2
 
 
+async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: Database) -> None:
+    """A node purges every second, which must not keep the disk busy."""
+    gate = Gate(database, is_open=True)
+    await store.purge(version(9), 100)
+    assert gate.commits == 0
+
+
+@pytest.mark.parametrize("size_bytes", [250, 50_000])
+async def test_the_space_of_expired_values_is_used_again(
+    store: SqliteStore, database: Database, size_bytes: int
+) -> None:
+    """Pages are free after the next purge, long before the tombstones are removed."""
+    entry = Entry(version(1), bytes(size_bytes), expires_at_ms=NOW_MS)
+    await store.apply([Mutation(f"{number:05}", entry) for number in range(1_000_000 // size_bytes)])
+    await store.purge(ZERO, 10_000)
+    assert database.writer.pragma("freelist_count") * database.writer.pragma("page_size") > 400_000
+
+
 async def test_a_ping_commits_unless_a_commit_has_just_succeeded(store: SqliteStore, database: Database) -> None:
     """A ping proves that the store can write."""
     gate = Gate(database, is_open=True)
     await store.ping()
     assert gate.commits == 1
-    store._committed_at = float("inf")
+    store._transactions.committed_at = float("inf")
     await store.ping()
     assert gate.commits == 1
 
@@ -355,7 +373,7 @@ async def test_refuses_writes_that_a_restart_would_lose(
     if (end, damage) == ("-shm", truncate):
         pytest.skip("SQLite maps this file into memory: the process would crash, and lose nothing")
     await store.apply([put("key")])
-    store._committed_at = float("-inf")  # as a second later
+    store._transactions.committed_at = float("-inf")  # as a second later
     damage(Path(f"{path}{end}"))
     for call in (store.apply([put("late")]), store.purge(version(9), 1), store.ping()):
         with pytest.raises(UnavailableError) as refused:

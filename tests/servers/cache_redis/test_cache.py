@@ -20,6 +20,8 @@ from kvcore.testing.waiting import eventually, read_all
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
 from kvcore_cache_redis.connections import translating
+from kvcore_cache_redis.master import Master
+from kvcore_cache_redis.watch import Watch
 
 MakeSettings = Callable[..., RedisSettings]
 StartRedis = Callable[..., ServerProcess]
@@ -176,16 +178,87 @@ async def test_a_full_server_evicts_pending_writes_last(start_redis: StartRedis,
 
 
 async def test_a_full_server_keeps_no_stale_entry(own_server: ServerProcess, settings_of: MakeSettings) -> None:
-    """If the server has no memory for a newer entry, the older one is removed."""
+    """Without memory, older entries and leases are removed, and nothing is added, even after a removal in the same call."""
     async with open_redis(settings_of(own_server)) as cache:
-        await fill(cache, {"installed": VALUE, "refreshed": VALUE})
+        await fill(cache, dict.fromkeys([*"abcde", "kept"], VALUE))
+        await cache.reserve([Reserve("leased", "theirs", True, LONG_MS)])
         ask(own_server.port, "CONFIG", "SET", "maxmemory", "1", "maxmemory-policy", "noeviction")
         newer = Entry(version(2), b"newer")
-        await cache.install([Install("installed", newer, "", LONG_MS)])
-        await cache.refresh([Refresh("refreshed", newer.version, newer, LONG_MS)])
-        assert await count(cache, ["installed", "refreshed"]) == 0
-        with pytest.raises(UnavailableError, match="maxmemory-policy"):
-            await cache.reserve([Reserve("installed", "token", False, LONG_MS)])
+        assert await cache.install([Install(key, newer, "", LONG_MS) for key in "ab"]) == [False, False]
+        refreshes = [Refresh("c", newer.version, None, LONG_MS), Refresh("d", newer.version, newer, LONG_MS)]
+        assert await cache.refresh(refreshes) == [True, True]
+        assert await cache.refresh([Refresh("e", newer.version, None, LONG_MS)]) == [True]
+        reservations = await cache.reserve([Reserve(key, "mine", False, LONG_MS) for key in ("leased", "new")])
+        assert [reservation.granted for reservation in reservations] == [True, True]
+        assert (await cache.scan("", None)).versions == {"kept": VALUE.version}
+        assert (await cache.stats()).keys_count == 2  # with the record of the era
+
+
+@pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lru", "noeviction"])
+async def test_a_full_server_is_available(own_server: ServerProcess, settings_of: MakeSettings, policy: str) -> None:
+    """With any policy the memory stays bounded, and a node can connect and save a checkpoint without any free memory."""
+    ask(own_server.port, "CONFIG", "SET", "maxmemory", "4mb", "maxmemory-policy", policy)
+    async with open_redis(settings_of(own_server)) as cache:
+        for start in range(0, 1000, 20):
+            await fill(cache, {f"{n}": Entry(version(1), b"v" * 20_000) for n in range(start, start + 20)})
+        assert (await cache.stats()).memory_used_bytes < 5 << 20
+    ask(own_server.port, "CONFIG", "SET", "maxmemory", "1")
+    async with open_redis(settings_of(own_server, namespace="late")) as cache:
+        assert await cache.save_checkpoint("", "saved")
+        if policy != "allkeys-lru":
+            assert await cache.checkpoint() == "saved"
+
+
+async def test_a_server_that_refuses_writes_grants_no_lease(
+    own_server: ServerProcess, settings_of: MakeSettings
+) -> None:
+    """Only a lack of memory counts as an eviction."""
+    async with open_redis(settings_of(own_server)) as cache:
+        ask(own_server.port, "ACL", "SETUSER", "default", "-set")
+        with pytest.raises(UnavailableError):
+            await cache.reserve([Reserve("key", "token", False, LONG_MS)])
+
+
+async def test_flushall_removes_the_checkpoint_but_keeps_the_era(
+    own_server: ServerProcess, settings_of: MakeSettings
+) -> None:
+    """A node that starts right after FLUSHALL shares its slots and checkpoint with those that were running."""
+    async with open_redis(settings_of(own_server)) as cache:
+        assert await cache.save_checkpoint("", "before")
+        ask(own_server.port, "FLUSHALL")
+        assert not await cache.save_checkpoint("before", "after")
+        assert await cache.save_checkpoint("", "after")
+        async with open_redis(settings_of(own_server)) as other:
+            await fill(cache, {"key": VALUE})
+            assert (await other.read(["key"]), await other.checkpoint()) == ([VALUE], "after")
+
+
+@pytest.mark.parametrize(("owner", "method"), [(Watch, "_addresses"), (Master, "check"), (Master, "_connect")])
+async def test_background_tasks_survive_an_unexpected_error(
+    server: ServerProcess,
+    settings_of: MakeSettings,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    owner: type[Any],
+    method: str,
+) -> None:
+    """The error is logged, and the next attempt finds the master and connects."""
+    original, errors = getattr(owner, method), [ZeroDivisionError()]
+
+    async def fail_once(self: object) -> Any:
+        if errors:
+            raise errors.pop()
+        return await original(self)
+
+    monkeypatch.setattr(owner, method, fail_once)
+    async with asyncio.timeout(20), open_redis(settings_of(server)) as cache:
+
+        async def is_found() -> bool:
+            return cache._watch._master is not None
+
+        await eventually(is_found, what="the master")
+        await cache.ping()
+    assert "ZeroDivisionError" in caplog.text
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,7 @@ import pytest
 
 from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.resp import ask
-from kvcore.backends import Install, Refresh, Reserve
+from kvcore.backends import Install, Reserve
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
 from kvcore.testing.samples import version
@@ -138,6 +138,7 @@ async def test_a_new_master_starts_with_an_empty_cache(
     server = start_redis("--appendonly", "yes", "--appendfsync", "always")
     async with open_redis(settings_of(server)) as cache:
         await fill(cache, "key", OLD)
+        assert await cache.save_checkpoint("", "saved")
         began_s = asyncio.get_running_loop().time()
         if event == "restart":
             await asyncio.to_thread(server.restart)
@@ -153,48 +154,26 @@ async def test_a_new_master_starts_with_an_empty_cache(
         await eventually(is_new, within_s=60, what="the new master")
         assert (await cache.stats()).keys_count > 1
         assert list(await cache.read(["key"])) == [None]
+        assert await cache.checkpoint() == ""
         assert cache._watch.master().usable_s >= began_s + USABLE_S
 
 
-async def test_a_cache_that_no_node_reached_for_long_begins_empty(
+async def test_an_interruption_keeps_entries_and_checkpoint(
     own_server: ServerProcess, settings_of: MakeSettings
 ) -> None:
-    """Nodes wrote to the store meanwhile, and may not be there any more to say what."""
-    settings = settings_of(own_server, connect_timeout_s=1.0)
-    async with open_redis(settings) as cache, open_redis(settings) as other:
-        await fill(cache, "key", OLD)
-        own_server.pause()
-        await asyncio.sleep(USABLE_S + 0.5)  # which is what it depends on
-        own_server.resume()
-        await moved(cache, own_server)
-        await moved(other, own_server)
-        assert [list(await one.read(["key"])) for one in (cache, other)] == [[None]] * 2
-        await fill(cache, "key", NEW)
-        assert list(await other.read(["key"])) == [NEW]
-
-
-async def test_a_node_that_lost_the_server_for_a_moment_reads_a_little_later(
-    own_server: ServerProcess, settings_of: MakeSettings, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Refreshes work at once: those that the server missed come first."""
-    monkeypatch.setattr("kvcore_cache_redis.master.USABLE_S", 600.0)  # however long it takes here, it was a moment
+    """A server that no node reached for a while stays in its era, and can be read as soon as it is found again."""
     async with open_redis(settings_of(own_server, connect_timeout_s=1.0)) as cache:
-        await fill(cache, "changed", OLD)
-        await fill(cache, "untouched", OLD)
+        await fill(cache, "key", OLD)
+        assert await cache.save_checkpoint("", "saved")
         own_server.pause()
 
-        async def is_lost() -> bool:
-            return cache._watch._master is None
+        async def is_lost_for_long() -> bool:
+            return cache.pool().retries >= 2
 
-        await eventually(is_lost, within_s=60, what="the loss")
+        await eventually(is_lost_for_long, within_s=60, what="the loss")
         own_server.resume()
         await moved(cache, own_server)
-        cache._watch.master().readable_s += 600.0
-        with pytest.raises(UnavailableError, match="is back"):
-            await cache.read(["changed"])
-        await cache.refresh([Refresh("changed", NEW.version, None, LONG_MS)])
-        cache._watch.master().readable_s = 0.0
-        assert list(await cache.read(["changed", "untouched"])) == [None, OLD]
+        assert (await cache.read(["key"]), await cache.checkpoint()) == ([OLD], "saved")
 
 
 async def test_a_clock_that_was_set_back_does_not_disable_the_cache(

@@ -56,7 +56,7 @@ def _faults(
                 return
             found = f"{totals.counts['events']:,} events, {len(totals.violations)} violations"
             print(f"{passed:5.1f} min: {found}; next: {fault.__name__}", flush=True)
-            yield partial(inject, topology, fault, totals, lasts_s=random.uniform(1, 8))
+            yield partial(inject, topology, fault, totals.faults, lasts_s=random.uniform(1, 8))
 
 
 if __name__ == "__main__":

@@ -1,18 +1,20 @@
-"""The faults of the feed checker: those of the fault tests, and three more."""
+"""The faults of the long runs: those of the fault tests, and three more."""
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable
-from typing import Final
+from typing import Final, TypeVar
 
 from deploy.servers.process import wait_until
 from tests.servers.endurance import Fault
-from tests.servers.feed.watchers import Totals
 from tests.servers.test_faults import QUICK, SLOW
 from tests.topology import Topology
 
 __all__ = ("FAULTS", "inject")
+
+T = TypeVar("T", bound=Topology)
 
 
 def node_paused(topology: Topology) -> Fault:
@@ -36,12 +38,12 @@ def worker_paused(topology: Topology) -> Fault:
 FAULTS: Final = (*QUICK, *SLOW, node_paused, node_stopped, worker_paused)
 
 
-async def inject(topology: Topology, make: Callable[[Topology], Fault], totals: Totals, *, lasts_s: float) -> None:
+async def inject(topology: T, make: Callable[[T], Fault], counts: Counter[str], *, lasts_s: float) -> None:
     """Cause a fault, and repair it after `lasts_s` and any failover."""
     fault = await asyncio.to_thread(make, topology)
     try:
         await asyncio.to_thread(fault.strike)
-        totals.faults[make.__name__] += 1
+        counts[make.__name__] += 1
         await asyncio.sleep(lasts_s)  # the duration of the fault
         if fault.fails_over:
             await asyncio.to_thread(wait_until, fault.is_over, within_s=120, what=f"failover: {make.__name__}")

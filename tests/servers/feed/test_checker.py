@@ -29,15 +29,15 @@ pytestmark = pytest.mark.slow
 # One lane without a lock. A node answers 410 at a gap or a changed time, so the view hides both.
 NUMBER_BY_SEQUENCE = """
 DROP TABLE changes;
-CREATE TABLE numbered (id BIGSERIAL PRIMARY KEY, keys TEXT[], deletions TEXT[]);
+CREATE TABLE numbered (id BIGSERIAL PRIMARY KEY, keys TEXT[], versions TEXT[]);
 CREATE VIEW changes AS
-    SELECT id, 1::int8 << 52 AS at_us, 1::int8 AS size_bytes, coalesce(keys, '{}') AS keys, coalesce(deletions, '{}') AS deletions
+    SELECT id, 1::int8 << 52 AS at_us, 1::int8 AS size_bytes, coalesce(keys, '{}') AS keys, coalesce(versions, '{}') AS versions
     FROM generate_series(1, (SELECT max(id) FROM numbered)) AS id LEFT JOIN numbered USING (id);
 CREATE FUNCTION pg_relation_filenode(text) RETURNS int RETURN 1; -- the epoch: a view has no file node
 CREATE OR REPLACE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO numbered (keys, deletions)
-    SELECT array_agg(key), array_agg(CASE WHEN value IS NULL THEN version END) FROM written HAVING count(*) > 0;
+    INSERT INTO numbered (keys, versions)
+    SELECT array_agg(key), array_agg(version) FROM written HAVING count(*) > 0;
     RETURN NULL;
 END
 $$;
@@ -49,7 +49,7 @@ async def test_watchers_miss_nothing_during_faults(harmed: Topology, seed: int) 
     """Every watcher ends with what the store holds, and never sees a version go back."""
     checker = Checker(harmed.urls, Sql(harmed.database, harmed.database_name), Random(seed))
     faults = (node_killed, worker_killed, redis_master_killed, rabbitmq_leader_paused, database_killed)
-    await checker.run(partial(inject, harmed, fault, checker.totals, lasts_s=1) for fault in faults)
+    await checker.run(partial(inject, harmed, fault, checker.totals.faults, lasts_s=1) for fault in faults)
     print(checker.totals)
     assert checker.totals.violations == []
 

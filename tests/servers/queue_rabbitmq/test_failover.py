@@ -27,7 +27,7 @@ DEADLINE_S = 2.0
 
 
 class Load:
-    """A writer that publishes and submits in turn, a worker, and the keys that were confirmed and applied."""
+    """A writer that publishes and probes in turn, a worker, and the keys that were confirmed and applied."""
 
     def __init__(self, queue: RabbitQueue) -> None:
         self.queue = queue
@@ -66,7 +66,7 @@ class Load:
             mutation = Mutation(f"key {number}", Entry(version(number), b"value"))
             try:
                 async with asyncio.timeout(DEADLINE_S):
-                    await (self.queue.submit([mutation]) if number % 2 else self.queue.publish("writes", [mutation]))
+                    await (self.queue.probe(mutation) if number % 2 else self.queue.publish("writes", [mutation]))
                 self.confirmed.add(mutation.key)
             except (UnavailableError, TimeoutError):
                 await asyncio.sleep(0.02)
@@ -125,7 +125,9 @@ async def test_a_lost_confirm_is_an_unknown_outcome(queue: RabbitQueue, cluster:
     """If the connection is lost before the confirm, calls fail, and the write may have been kept."""
     node = connected_node(queue, cluster)
     node.pause()
-    calls = [asyncio.create_task(call) for call in (queue.publish("writes", mutations(1)), queue.submit(mutations(1)))]
+    calls = [
+        asyncio.create_task(call) for call in (queue.publish("writes", mutations(1)), queue.probe(mutations(1)[0]))
+    ]
     await asyncio.sleep(0)
     node.kill()
     for result in await asyncio.gather(*calls, return_exceptions=True):

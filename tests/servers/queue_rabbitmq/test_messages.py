@@ -10,23 +10,21 @@ import pytest
 
 from kvcore.errors import UnavailableError
 from kvcore_queue_rabbitmq.connection import translated
-from kvcore_queue_rabbitmq.publishing import MUTATIONS, OUTCOMES, pack, unpack
+from kvcore_queue_rabbitmq.publishing import pack, unpack
 from tests.servers.queue_rabbitmq.steps import mutations
 
 
 def test_ignores_fields_of_a_later_release() -> None:
     """A mutation with an additional field can be read."""
     (written,) = msgspec.msgpack.decode(pack(mutations(1))[1:])
-    assert unpack(MUTATIONS, b"\x01" + msgspec.msgpack.encode([[*written, "added"]])) == mutations(1)
+    assert unpack(b"\x01" + msgspec.msgpack.encode([[*written, "added"]])) == mutations(1)
 
 
 @pytest.mark.parametrize("body", [b"", b"\x02\x90", b"\x01", b"\x01\x91\x01", b"\x01\xff", b"\x01\x90\x90"])
 def test_recognises_unreadable_messages(body: bytes) -> None:
     """Empty, truncated and foreign messages raise the same error."""
     with pytest.raises(msgspec.DecodeError):
-        unpack(MUTATIONS, body)
-    with pytest.raises(msgspec.DecodeError):
-        unpack(OUTCOMES, body)
+        unpack(body)
 
 
 DRIVER_ERRORS = {

@@ -6,12 +6,16 @@ import asyncio
 import socket
 import time
 from typing import Any
+from unittest.mock import AsyncMock
 
 import aio_pika
 import msgspec
 import pytest
 from aio_pika.abc import AbstractChannel
+from aio_pika.exceptions import DeliveryError
 from aiormq.abc import DeliveredMessage
+from msgspec.structs import replace
+from pamqp.commands import Basic
 
 from deploy.servers import RabbitCluster
 from kvcore.backends import Channel
@@ -20,6 +24,7 @@ from kvcore.model import Outcome, Verdict
 from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq import settings as settings_module
+from kvcore_queue_rabbitmq.connection import REPLIES, Connection
 from kvcore_queue_rabbitmq.diagnosis import diagnose
 from kvcore_queue_rabbitmq.publishing import pack
 from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
@@ -52,15 +57,77 @@ async def test_a_message_is_acknowledged_when_all_its_parts_are_settled(queue: R
     assert (await queue.stats()).waiting["writes"] == 0
 
 
-async def test_submit_returns_when_all_parts_are_settled(queue: RabbitQueue) -> None:
-    """The outcomes are in the order of the call, even if its parts are settled in another order."""
-    submitted = asyncio.create_task(queue.submit(mutations(3)))
-    async with queue.consume("writes", 1) as deliveries:
-        for part in reversed([await following(deliveries) for _ in range(3)]):
-            assert not submitted.done()
-            await part.settle([Outcome(Verdict.APPLIED, part.messages[0].mutation.version)])
-        outcomes = await submitted
-    assert [outcome.version for outcome in outcomes] == [mutation.version for mutation in mutations(3)]
+async def test_consumes_writes_whose_sender_expected_outcomes(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """Earlier releases queued stored writes with a reply address, which is gone after an upgrade."""
+    await (await channel.get_queue(REPLIES, ensure=False)).consume(AsyncMock(), no_ack=True)
+    message = aio_pika.Message(b"\x01" + msgspec.msgpack.encode(mutations(3)), message_id="old", reply_to=REPLIES)
+    await channel.default_exchange.publish(message, settings.queue("writes"))
+    await channel.close()
+    assert [received.mutation for received in await drained(queue, 3, limit=2)] == mutations(3)
+    assert (await queue.stats()).waiting["writes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("inspected", "outcome"),
+    [
+        ((1_000_000, 0), "not-applied"),
+        ((999_999, 0), "unknown"),
+        ((0, 0), "unknown"),
+        (UnavailableError("lost", outcome="not-applied"), "unknown"),
+    ],
+)
+async def test_a_nack_is_final_only_if_the_queue_is_full(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, inspected: object, outcome: str
+) -> None:
+    """If the queue is shorter than `max_length`, or its length cannot be read, it may have kept the message."""
+    monkeypatch.setattr(aio_pika.Exchange, "publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
+    monkeypatch.setattr(Connection, "inspect", AsyncMock(side_effect=[inspected]))
+    with pytest.raises(UnavailableError) as caught:
+        await queue.publish("writes", mutations(1))
+    assert (caught.value.outcome, isinstance(caught.value, OverloadedError)) == (outcome, outcome == "not-applied")
+
+
+@pytest.mark.parametrize("action", ["replay", "discard"])
+async def test_the_outcome_of_a_partial_removal_is_unknown(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    """A failure is "not-applied" before the first dead letter was replayed or discarded, and "unknown" after it."""
+    await queue.session.publisher.bury([(name, pack(mutations(1)), "for a test") for name in "ab"])
+    get, failures = aio_pika.Queue.get, iter([True, False, True])
+
+    async def unreliable(*arguments: Any, **options: Any) -> Any:
+        if next(failures):
+            raise ConnectionResetError
+        return await get(*arguments, **options)
+
+    monkeypatch.setattr(aio_pika.Queue, "get", unreliable)
+    for outcome in ("not-applied", "unknown"):
+        with pytest.raises(UnavailableError) as caught:
+            await getattr(queue, action)(["a", "b"])
+        assert caught.value.outcome == outcome
+
+
+async def test_an_unexpected_error_while_subscribing_is_reported(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The error is logged, the consumer fails, and the next one works."""
+    await queue.publish("writes", mutations(1))
+    with monkeypatch.context() as patch:
+        patch.setattr(Connection, "inspect", AsyncMock(side_effect=[ZeroDivisionError, (1, 0)]))
+        with pytest.raises(UnavailableError):
+            await drained(queue, 1)
+    assert "ZeroDivisionError" in caplog.text
+    assert await drained(queue, 1)
+
+
+async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) -> None:
+    """A reply from a consumer of "refreshes" says nothing about the writes that a silent worker holds."""
+    async with queue.consume("refreshes", 1):
+        counting = queue.session.counting
+        await eventually(lambda: counting.total({"writes": 0, "refreshes": 1}), what="the number")
+        assert await counting.total({"writes": 1, "refreshes": 0}) is None
 
 
 async def test_messages_are_settled_in_any_order(queue: RabbitQueue) -> None:
@@ -123,7 +190,7 @@ async def test_a_message_that_crashes_every_worker_becomes_dead_letters(
         letters = await queue.dead_letters(9)
         assert [letter.mutation for letter in letters] == mutations(3)
         assert await queue.replay([letters[1].id]) == 1
-        assert [message.mutation for message in await drained(queue, 1)] == [mutations(3)[1]]
+        assert [message.mutation for message in await drained(queue, 1)] == [replace(mutations(3)[1], restored=True)]
         left = {letter.id: letter.reason for letter in await queue.dead_letters(9)}
         assert left == {letters[n].id: letters[n].reason for n in (0, 2)}
         assert await queue.discard(list(left)) == 2
@@ -149,7 +216,7 @@ async def test_a_full_queue_refuses_writes(settings: RabbitSettings) -> None:
             kept += 1
         assert kept >= 5
         with pytest.raises(OverloadedError):
-            await queue.submit(mutations(1))
+            await queue.probe(mutations(1)[0])
         assert len(await drained(queue, kept)) == kept
         await eventually(lambda: accepts(queue), what="room in the queue")
 

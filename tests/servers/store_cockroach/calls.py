@@ -8,12 +8,15 @@ from typing import Any
 
 import pytest
 
+from deploy.servers import database_class
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, Version
 from kvcore.testing.samples import version
 from kvcore_store_cockroach.store import CockroachStore
 
-__all__ = ("calls", "put", "refuses")
+__all__ = ("calls", "postgresql_only", "put", "refuses")
+
+postgresql_only = pytest.mark.skipif(database_class().kind != "postgresql", reason="this is about PostgreSQL")
 
 
 def put(key: str, number: int = 1, expected: Version | None = None, value: bytes | None = b"value") -> Mutation:
@@ -29,6 +32,7 @@ def calls(store: CockroachStore) -> list[Callable[[], Coroutine[Any, Any, object
         lambda: store.apply([put("key")]),
         lambda: store.scan("", None, 1),
         lambda: store.purge(version(0), 1),
+        lambda: store.fence("fenced/", version(1)),
         store.stats,
     ]
 

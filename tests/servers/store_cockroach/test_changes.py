@@ -1,4 +1,4 @@
-"""The change log: long transactions, upgrades, and what `kvctl doctor` says."""
+"""The change log: long transactions, epochs, and what `kvctl doctor` says."""
 
 from __future__ import annotations
 
@@ -8,25 +8,23 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from deploy.servers import database_class
+from deploy.servers import PostgresServer
 from kvcore.backends import Factory, Finding, RecordId, Store
-from kvcore.errors import UnavailableError
+from kvcore.secret import Secret
 from kvcore.testing import eventually
 from kvcore.testing.store_changes import ChangeLogTests
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.diagnosis import diagnose
-from kvcore_store_cockroach.schema import migrate, migrations, start_feed
+from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
 from kvcore_store_cockroach.store import CockroachStore, open_cockroach
-from tests.servers.store_cockroach.calls import put
+from tests.fixtures import required
+from tests.servers.store_cockroach.calls import postgresql_only, put
 
 Execute = Callable[[str], Awaitable[None]]
 PLAIN_WRITE = "INSERT INTO kv VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
 """A write of a program that does not know of the log."""
-postgresql_only = pytest.mark.skipif(
-    database_class().kind != "postgresql", reason="this is about PostgreSQL's triggers"
-)
 
 
 async def logged(store: CockroachStore) -> set[str]:
@@ -62,28 +60,37 @@ async def test_truncating_the_log_changes_its_epoch(store: CockroachStore, execu
     assert (await store.log_ends()).epoch != before.epoch
 
 
-async def test_an_upgrade_loses_no_write_of_an_older_version(empty: CockroachSettings) -> None:
-    """PostgreSQL logs these writes. On CockroachDB, the feed starts only after the older version has gone."""
-    async with await connect(empty, empty.hosts[0]) as old:
-        await old.execute("SET application_name = 'kvcore'")
-        for name, script in list(migrations(old.server).items())[:3]:
-            await old.execute(script)
-            await old.run("record", {"name": name})
-        await old.execute(PLAIN_WRITE, ["before"])
-        await migrate(empty)
-        await old.execute(PLAIN_WRITE, ["old"])
-        async with open_cockroach(empty) as store:
-            await store.apply([put("new")])
-            assert None not in await store.get(["before", "old", "new"])
-            if old.server.kind == "PostgreSQL":
-                assert await logged(store) == {"old", "new"}
-            else:
-                assert (await store.log_ends()).incomplete == (await findings(empty))[0].remedy
-                with pytest.raises(UnavailableError, match="older nodes"):
-                    await start_feed(empty)
-                await old.execute("SET application_name = 'gone'")
-            await start_feed(empty)
-            assert not (await store.log_ends()).incomplete
+@pytest.mark.slow
+async def test_a_promotion_changes_the_epoch() -> None:
+    """An ordinary user sees it at once, and a restart changes the epoch only if the server refuses the WAL functions."""
+    with required(PostgresServer) as server:
+        (node,) = server.nodes
+        server.execute("CREATE USER ordinary PASSWORD 'ordinary'")
+        server.execute("CREATE DATABASE ordinary OWNER ordinary")
+        settings = CockroachSettings(
+            hosts=tuple(server.hosts), database="ordinary", username="ordinary", password=Secret("ordinary")
+        )
+        await migrate(settings)
+        async with open_cockroach(settings) as store:
+            first = await store.log_ends()
+            node.stop()
+            node.start()
+            assert await store.log_ends() == first
+            node.stop()
+            (node.folder / "data" / "standby.signal").touch()
+            node.start()
+            server.execute("SELECT pg_promote()")
+            assert (await store.log_ends()).epoch != first.epoch
+
+        admin = msgspec.structs.replace(settings, username=server.user, password=Secret(server.password))
+        async with await connect(admin, admin.hosts[0]) as connection:
+            await connection.execute("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")
+        async with open_cockroach(settings) as store, open_cockroach(settings) as other:
+            first = await store.log_ends()
+            assert await other.log_ends() == first
+            node.stop()
+            node.start()
+            assert (await store.log_ends()).epoch != first.epoch
 
 
 @postgresql_only
@@ -112,8 +119,8 @@ class TestStatementsForCockroach(ChangeLogTests):
         """Return the settings of a database with lanes in a table, and without triggers."""
         scripts = migrations(Server("CockroachDB", (21, 2)))
         await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0006_lanes']} {scripts['0007_lane_rows']}")
-        await execute("INSERT INTO kvcore_migrations (name) VALUES ('0005_feed_breaking')")
         monkeypatch.setattr(
-            "kvcore_store_cockroach.connection.statement", lambda name, *_: statement(name, "CockroachDB")
+            "kvcore_store_cockroach.connection.statement",
+            lambda name, *_: statement(name, "PostgreSQL" if name in ("session", "writers") else "CockroachDB"),
         )
         return own

@@ -78,7 +78,7 @@ async def test_finds_missing_migrations_and_privileges(
     try:
         reader = msgspec.structs.replace(empty, username="reader", password=database.password and Secret("reader"))
         assert "GRANT" in (await problem(reader)).remedy
-        await execute("GRANT SELECT ON TABLE kv, answered, changes, kvcore_migrations TO reader")
+        await execute("GRANT SELECT ON TABLE kv, answered, changes, kvcore_fences, kvcore_migrations TO reader")
         found = await problem(reader)
         assert "GRANT" in found.remedy
         assert "DELETE on answered" in found.evidence

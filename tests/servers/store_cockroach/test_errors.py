@@ -66,6 +66,7 @@ async def test_translates_every_exception_of_the_driver(
         (psycopg.errors.QueryCanceled, Retry.IN_DOUBT),
         (psycopg.errors.ConnectionFailure, Retry.IN_DOUBT),
         (psycopg.OperationalError, Retry.IN_DOUBT),
+        (psycopg.DatabaseError, Retry.IN_DOUBT),
         (psycopg.errors.ProgramLimitExceeded, Retry.REFUSED),
         (psycopg.errors.CharacterNotInRepertoire, Retry.REFUSED),
         (psycopg.errors.CheckViolation, Retry.REFUSED),

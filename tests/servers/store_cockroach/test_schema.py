@@ -9,9 +9,9 @@ import pytest
 from psycopg.rows import TupleRow
 
 from deploy.servers import Database
+from kvcore.backends import RecordId
 from kvcore.errors import UnavailableError
-from kvcore.model import ZERO, Entry, Mutation, Verdict
-from kvcore.testing.samples import version
+from kvcore.model import Entry, Verdict, version_at
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.schema import migrate, migrations
@@ -22,8 +22,12 @@ from tests.servers.store_cockroach.calls import put, refuses
 Execute = Callable[[str], Awaitable[None]]
 
 COLUMNS = """
-SELECT table_name, column_name, ordinal_position, data_type, is_nullable, column_default, collation_name
+SELECT table_name, column_name, data_type, is_nullable, column_default, collation_name
 FROM information_schema.columns WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_name, ordinal_position
+"""
+INDEXES = """
+SELECT indexname, split_part(indexdef, ' USING ', 2) FROM pg_indexes
+WHERE schemaname = 'public' AND tablename <> 'change_lanes' ORDER BY 1, 2
 """
 KEYS = """
 SELECT table_name, column_name FROM information_schema.key_column_usage
@@ -41,10 +45,12 @@ async def test_the_migrations_produce_the_documented_schema(
         async with await connect(settings, settings.hosts[0]) as connection:
             for one in statements:
                 await connection.execute(one.encode())
-            return [row for query in (COLUMNS, KEYS) for row in await (await connection.execute(query)).fetchall()]
+            return [
+                row for query in (COLUMNS, KEYS, INDEXES) for row in await (await connection.execute(query)).fetchall()
+            ]
 
     text = {"cockroachdb": "STRING", "postgresql": 'TEXT COLLATE "C"'}[database.kind]
-    written = statement("schema").replace("{text}", text).split(";\n")[:4]
+    written = statement("schema").replace("{text}", text).split(";\n")[:-1]
     assert await described(own) == await described(settings_of(database.create_database()), *written)
 
 
@@ -74,29 +80,44 @@ async def test_a_waiting_store_works_after_concurrent_migrations(empty: Cockroac
 
 
 @pytest.mark.slow
-async def test_an_older_schema_is_updated_and_keeps_its_keys(own: CockroachSettings, execute: Execute) -> None:
-    """An older schema is refused until it was migrated; then its keys are there, and requests are remembered."""
-    async with open_cockroach(own) as store:
-        await store.apply([put("key")])
-    await execute("DROP TABLE answered")
-    await execute("DELETE FROM kvcore_migrations WHERE name >= '0004'")
-    create = Mutation("new", Entry(version(2), b"value"), ZERO, bytes(32))
-    async with open_cockroach(own) as store:
-        await refuses(store, "0004_answered")
-        await migrate(own)
-        assert list(await store.get(["key"])) == [put("key").entry]
-        assert list(await store.apply([create])) == list(await store.apply([create]))
+async def test_an_older_schema_is_updated_and_keeps_its_data(empty: CockroachSettings) -> None:
+    """It is refused until it was migrated; then its rows are read and purged, and its log has another epoch."""
+    entries = {
+        "live": Entry(version_at(5), b"value"),
+        "deleted": Entry(version_at(0xABCDEF01234)),
+        "expired": Entry(version_at(5), b"value", expires_at_ms=6),
+    }
+    async with await connect(empty, empty.hosts[0]) as old:
+        for name, script in migrations(old.server).items():
+            if name < "0008":
+                await old.execute(script)
+                await old.run("record", {"name": name})
+        for key, entry in entries.items():
+            await old.execute(
+                "INSERT INTO kv VALUES (%s, %s, %s, %s, %s)",
+                (key, entry.version, entry.value, entry.media_type, entry.expires_at_ms),
+            )
+        await old.execute("INSERT INTO changes VALUES (1, 1, 4, '{live}', '{NULL}')")
+        if old.server.kind == "CockroachDB":
+            await old.execute("UPDATE change_lanes SET last_id = 1 WHERE lane = 0")
+        ((epoch,),) = await (await old.execute("SELECT 'changes'::regclass::oid::int8")).fetchall()
+    async with open_cockroach(empty) as store:
+        await refuses(store, "kvctl store migrate")
+        await migrate(empty)
+        assert await store.get(list(entries)) == list(entries.values())
+        assert (await store.log_ends()).epoch != epoch
+        assert await store.log_records([RecordId(0, 1)]) == [None]
+        await store.purge(entries["deleted"].version, 10)
+        assert await store.get(list(entries)) == [entries["live"], entries["deleted"], None]
+        await store.purge(version_at(0xABCDEF01235), 10)
+        assert await store.get(list(entries)) == [entries["live"], None, None]
 
 
 @pytest.mark.slow
-async def test_a_later_schema_is_used_unless_it_is_incompatible(own: CockroachSettings, execute: Execute) -> None:
-    """During an update older processes use the new schema, unless the name of a migration ends with `_breaking`."""
+async def test_a_later_schema_is_refused(own: CockroachSettings, execute: Execute) -> None:
+    """The store and the migration both say what to do."""
     await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future')")
     async with open_cockroach(own) as store:
-        assert [outcome.verdict for outcome in await store.apply([put("key")])] == [Verdict.APPLIED]
-    assert await migrate(own) == []
-    await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future_breaking')")
-    async with open_cockroach(own) as store:
-        await refuses(store, "9999_future_breaking")
-    with pytest.raises(UnavailableError, match="9999_future_breaking"):
+        await refuses(store, "9999_future: update")
+    with pytest.raises(UnavailableError, match="9999_future: update"):
         await migrate(own)

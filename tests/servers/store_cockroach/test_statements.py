@@ -14,17 +14,18 @@ from deploy.servers import Database
 from kvcore_store_cockroach import CockroachSettings, sql
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.sql import Blobs, Integers, Texts
+from tests.servers.store_cockroach.calls import postgresql_only
 
 TYPES: dict[str, Any] = {
     "text": "a",
     "bytea": b"a",
+    "bool": False,
     "int8": Int8(1),
-    "bool": True,
     "text[]": Texts(["a"]),
     "bytea[]": Blobs([b"a"]),
     "int8[]": Integers([1]),
 }
-OWN_TABLES = ("kv", "answered", "changes", "kvcore_migrations")
+OWN_TABLES = ("kv", "answered", "changes", "kvcore_fences", "kvcore_migrations")
 STATEMENTS = sorted(
     file.name.removesuffix(".sql")
     for file in resources.files(sql).iterdir()
@@ -49,11 +50,40 @@ async def test_no_statement_reads_a_whole_table(database: Database, migrated: Co
             cursor = await connection.execute(f"EXPLAIN {text}".encode(), parameters)
             assert "sort" not in str(await cursor.fetchall()) or not name.startswith("scan")
             return
-        await connection.execute("SET enable_seqscan = off")
-        await connection.execute("SET enable_bitmapscan = off")
         cursor = await connection.execute(f"EXPLAIN (FORMAT JSON) {text}".encode(), parameters)
         ((found,),) = await cursor.fetchall()
     for part in parts(found[0]["Plan"]):
         if part.get("Relation Name") in OWN_TABLES and part["Node Type"] != "ModifyTable":
             assert "Index Cond" in part
         assert part["Node Type"] != "Sort" or not name.startswith("scan")
+
+
+FILL = """
+INSERT INTO kv
+SELECT n, 'v', CASE WHEN n % 3 > 0 THEN 'x'::bytea END, '', CASE WHEN n % 3 = 1 THEN n END, CASE WHEN n % 3 = 0 THEN -n END
+FROM generate_series(1, 100000) AS n;
+INSERT INTO answered SELECT int4send(n), -n, '' FROM generate_series(1, 100000) AS n;
+INSERT INTO kvcore_fences SELECT n, 'prefix' FROM generate_series(1, 100000) AS n;
+"""
+BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"
+
+
+@postgresql_only
+@pytest.mark.slow
+@pytest.mark.parametrize("statistics", ["SELECT 1", "VACUUM ANALYZE kv, answered, kvcore_fences"], ids=["new", "empty"])
+async def test_cached_plans_read_few_pages_of_large_tables(own: CockroachSettings, statistics: str) -> None:
+    """This holds for plans that were made while the tables were empty, and for those made afterwards."""
+    async with await connect(own, own.hosts[0]) as connection:
+
+        async def buffers(name: str) -> int:
+            wanted = re.findall(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", sql.statement(name))
+            async with connection.transaction():
+                ((before,),) = await (await connection.execute(BUFFERS)).fetchall()
+                await connection.run(name, {parameter: TYPES[kind] for parameter, kind in wanted})
+                ((after,),) = await (await connection.execute(BUFFERS)).fetchall()
+            return int(after - before)
+
+        for step in (statistics, FILL, "ANALYZE kv, answered, kvcore_fences"):
+            await connection.execute(step.encode())
+            pages = {name: await buffers(name) for name in STATEMENTS}
+            assert 0 < max(pages.values()) < 50, pages

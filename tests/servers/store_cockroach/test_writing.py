@@ -100,13 +100,21 @@ async def test_a_write_is_repeated_when_its_answer_is_lost(
     if expected not in (None, ZERO):
         await store.apply([put(KEY)])
     mutation = request(2, expected) if expected and case == "overwritten request" else put(KEY, 2, expected)
-    statement = "upsert" if expected in (None, ZERO) else "update"
+    statement = "upsert" if expected is None else "create" if expected == ZERO else "update"
     statement += "_once" if mutation.request_id else ""
     lost[statement] = nothing if case == "write" else partial(store.apply, [put(KEY, 9, value=None)])
     (outcome,) = await store.apply([mutation])
     assert not lost
     is_known = case == "write" or mutation.request_id
     assert outcome == (APPLIED if is_known else Outcome(Verdict.UNKNOWN, version(9), False))
+
+
+async def test_a_conflict_is_unknown_if_a_lost_statement_may_still_run(
+    store: CockroachStore, lost: dict[str, Any]
+) -> None:
+    """The expected version may yet arrive, and no stored answer would stop the first attempt."""
+    lost["update_once"] = nothing
+    assert await store.apply([request(3, version(2))]) == [Outcome(Verdict.UNKNOWN, ZERO, False)]
 
 
 async def test_a_lost_answer_does_not_affect_other_mutations(store: CockroachStore, lost: dict[str, Any]) -> None:

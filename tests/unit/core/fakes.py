@@ -11,24 +11,30 @@ from typing import ClassVar, Final, Literal, NoReturn, TypeVar
 from kvcore import slots
 from kvcore.backends import (
     Ability,
+    CachePage,
     CacheStats,
     Channel,
     Install,
     Limits,
     Listed,
+    LogEnds,
     Message,
     Purged,
     QueueStats,
+    Record,
+    RecordHead,
+    RecordId,
     Refresh,
     Reserve,
     Scanned,
     StoreStats,
+    record_of,
 )
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Entry, Mutation, Outcome, Verdict, Version, is_final, judge
 from kvcore.slots import Reservation, Slot
 
-__all__ = ("EPOCH_MS", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
+__all__ = ("EPOCH_MS", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "LoggingStore", "loop_ms")
 
 T = TypeVar("T")
 
@@ -95,6 +101,8 @@ class FakeCache:
     def __init__(self) -> None:
         self.faults = Faults()
         self.slots: dict[str, tuple[Slot, int]] = {}
+        self.saved = ""
+        self.fences: list[Version] = []
 
     def slot(self, key: str) -> Slot:
         """Return the slot of a key."""
@@ -119,20 +127,42 @@ class FakeCache:
 
         return await self.faults.around("reserve", do)
 
-    async def install(self, installs: Sequence[Install]) -> None:
-        def do() -> None:
-            for one in installs:
-                self._move(one.key, slots.install(self.slot(one.key), one.entry, one.token), one.lifetime_ms)
+    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+        def do(fill: Install) -> bool:
+            if not (fill.accepted and any(fill.entry.version < fence for fence in self.fences)):
+                self._move(fill.key, slots.install(self.slot(fill.key), fill.entry, fill.token), fill.lifetime_ms)
+            return slots.shows(self.slot(fill.key), fill.entry.version)
 
-        await self.faults.around("install", do)
+        return await self.faults.around("install", lambda: list(map(do, installs)))
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> None:
-        def do() -> None:
-            for one in refreshes:
-                slot = slots.refresh(self.slot(one.key), one.version, one.entry, one.token)
-                self._move(one.key, slot, one.lifetime_ms)
+    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+        def do(fresh: Refresh) -> bool:
+            before = self.slot(fresh.key)
+            self._move(fresh.key, slots.refresh(before, fresh.version, fresh.entry, fresh.token), fresh.lifetime_ms)
+            return slots.is_stale(before, fresh.version)
 
-        await self.faults.around("refresh", do)
+        return await self.faults.around("refresh", lambda: list(map(do, refreshes)))
+
+    async def fence(self, version: Version) -> None:
+        await self.faults.around("fence", lambda: self.fences.append(version))
+
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        def do() -> CachePage:
+            entries = {key: slots.read(self.slot(key)) for key in self.slots if key.startswith(prefix)}
+            return CachePage({key: entry.version for key, entry in entries.items() if entry is not None}, None)
+
+        return await self.faults.around("scan", do)
+
+    async def checkpoint(self) -> str:
+        return await self.faults.around("checkpoint", lambda: self.saved)
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        def do() -> bool:
+            if is_unchanged := self.saved == previous:
+                self.saved = checkpoint
+            return is_unchanged
+
+        return await self.faults.around("save_checkpoint", do)
 
     async def clear(self) -> None:
         await self.faults.around("clear", self.slots.clear)
@@ -160,9 +190,8 @@ class FakeDelivery:
         for message, outcome in zip(self.messages, outcomes, strict=True):
             if outcome.verdict is Verdict.REJECTED:
                 self._queue.dead.append((message.mutation, outcome.reason))
-            for waiter in self._queue.submitted.pop(message.mutation.version, []):
-                if not waiter.done():
-                    waiter.set_result(outcome)
+            if probe := self._queue.probes.pop(message.mutation.version, None):
+                probe.set()
 
 
 class FakeQueue:
@@ -174,7 +203,7 @@ class FakeQueue:
         self.faults = Faults()
         self.waiting: dict[Channel, list[Message]] = {"writes": [], "refreshes": []}
         self.in_hand: dict[Channel, int] = {"writes": 0, "refreshes": 0}
-        self.submitted: dict[Version, list[asyncio.Future[Outcome]]] = {}
+        self.probes: dict[Version, asyncio.Event] = {}
         self.dead: list[tuple[Mutation, str]] = []
         self.bound = bound
         self._arrived = asyncio.Event()
@@ -194,12 +223,10 @@ class FakeQueue:
         self.waiting[channel][place:place] = messages
         self._arrived.set()
 
-    async def submit(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
-        waiters = [asyncio.get_running_loop().create_future() for _ in mutations]
-        for mutation, waiter in zip(mutations, waiters, strict=True):
-            self.submitted.setdefault(mutation.version, []).append(waiter)
-        await self.publish("writes", mutations)
-        return [await waiter for waiter in waiters]
+    async def probe(self, mutation: Mutation) -> None:
+        settled = self.probes[mutation.version] = asyncio.Event()
+        await self.publish("writes", [mutation])
+        await settled.wait()
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[FakeDelivery]]:
@@ -245,13 +272,14 @@ class FakeStore:
     """Entries in a dict, guarded by `judge`."""
 
     abilities: ClassVar[frozenset[Ability]] = frozenset(
-        {Ability.SHARED, Ability.DURABLE, Ability.LISTING, Ability.IDEMPOTENCY}
+        {Ability.SHARED, Ability.DURABLE, Ability.LISTING, Ability.FENCES, Ability.IDEMPOTENCY}
     )
     limits = Limits(max_key_bytes=65_536, max_value_bytes=1 << 20)
 
     def __init__(self) -> None:
         self.faults = Faults()
         self.entries: dict[str, Entry] = {}
+        self.fences: dict[Version, str] = {}
         self.poison: set[bytes] = set()
         """Values that this store rejects."""
         self.bugs: set[bytes] = set()
@@ -293,7 +321,8 @@ class FakeStore:
         if mutation.request_id in self.answered:
             return self.answered[mutation.request_id]
         held = self.entries.get(mutation.key)
-        outcome = judge(mutation, held, loop_ms())
+        fences = [version for version, prefix in self.fences.items() if mutation.key.startswith(prefix)]
+        outcome = judge(mutation, held, loop_ms(), fences)
         if mutation.request_id and is_final(mutation, outcome):
             self.answered[mutation.request_id] = outcome
         if outcome.verdict is Verdict.APPLIED:
@@ -316,6 +345,9 @@ class FakeStore:
 
         return await self.faults.around("scan", do)
 
+    async def fence(self, prefix: str, version: Version) -> None:
+        await self.faults.around("fence", lambda: self.fences.update({version: prefix}))
+
     async def purge(self, before: Version, limit: int) -> Purged:
         return await self.faults.around("purge", self._purge)
 
@@ -328,3 +360,22 @@ class FakeStore:
 
     async def ping(self) -> str:
         return await self.faults.around("ping", lambda: "a fake")
+
+
+class LoggingStore(FakeStore):
+    """A fake store whose history is its change log."""
+
+    abilities = FakeStore.abilities | {Ability.CHANGES}
+    epoch = 0
+
+    async def log_ends(self) -> LogEnds:
+        return await self.faults.around("log_ends", lambda: LogEnds(epoch=self.epoch, numbers=(len(self.history),)))
+
+    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+        return [RecordHead(number, 1) if number <= len(self.history) else None for _, number in ids]
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+        return [record_of(self.history[number - 1 : number]) or None for _, number in ids]
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        pass

@@ -11,6 +11,7 @@ from kvcore.config.settings import CacheSettings, QueueSettings, Settings, Store
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Entry
 from kvcore.node.clock import HybridClock
+from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
 from kvcore.node.service import Ack, Found, KeyValueService, Restored, Write, Written
 from kvcore.node.tiers import Tier
@@ -69,21 +70,28 @@ def _only(results: Sequence[T | KvcoreError]) -> T:
 class Stage:
     """Three fake tiers, and the nodes and workers on them, each with its own circuit breakers."""
 
-    def __init__(self, *, with_queue: bool = True, settings: Settings | None = None) -> None:
+    def __init__(
+        self, *, with_queue: bool = True, settings: Settings | None = None, store: FakeStore | None = None
+    ) -> None:
         self.settings = settings or settings_of()
         self.cache = FakeCache()
         self.queue = FakeQueue()
-        self.store = FakeStore()
+        self.store = store or FakeStore()
+        self.invalidators: list[asyncio.Task[None]] = []
+        """Of each node. They end with the event loop."""
         self.with_queue = with_queue
         self.service = self.node()
 
-    def node(self, *, ahead_ms: int = 0, **backends: Any) -> OneByOne:
+    def node(self, *, ahead_ms: int = 0, metrics: Metrics | None = None, **backends: Any) -> OneByOne:
         """Return another node, whose wall clock may be ahead."""
         clock = HybridClock(max_ahead_ms=60_000, now_ms=lambda: loop_ms() + ahead_ms)
         tiers = self._tiers(**backends)
         if not self.with_queue:
             tiers["queue"] = None
-        return OneByOne(KeyValueService(self.settings, clock=clock, metrics=Metrics(), **tiers))
+        metrics = metrics or Metrics()
+        invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
+        self.invalidators.append(asyncio.create_task(invalidator.run()))
+        return OneByOne(KeyValueService(self.settings, clock=clock, invalidator=invalidator, metrics=metrics, **tiers))
 
     def worker(self, **observed: Any) -> Worker:
         """Return a worker that is not running."""

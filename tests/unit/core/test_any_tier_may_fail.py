@@ -93,6 +93,24 @@ async def test_a_write_that_was_not_applied_never_appears(way: Fault) -> None:
     assert all(fates[key] == "unknown" for key in stage.store.entries)
 
 
+async def test_a_write_stays_unknown_if_the_queue_refuses_its_second_attempt() -> None:
+    """A backend that fails with a bug may have published the writes before."""
+    stage = Stage()
+    stage.queue.faults.planned.append("bug")
+    stage.fail(queue="full")
+    assert await asyncio.gather(*(fate_of(stage.service.put(key, b"1")) for key in "ab")) == ["unknown"] * 2
+
+
+@pytest.mark.parametrize("faults", [["before"], ["hang"], [None, "before"], [None, "hang"], [None, "full"]])
+async def test_an_accepted_write_that_the_cache_does_not_take_is_visible(faults: list[Fault | None]) -> None:
+    """Another node reads it at once, although no worker runs."""
+    stage = Stage()
+    await stage.service.put("key", b"old", ack="stored")
+    stage.cache.faults.planned.extend(faults)
+    assert await fate_of(stage.service.delete("key")) == "accepted"
+    assert (await stage.node().get("key")).entry is None
+
+
 async def test_a_full_queue_refuses_writes() -> None:
     """They do not go straight to the store instead."""
     stage = Stage()
@@ -103,7 +121,7 @@ async def test_a_full_queue_refuses_writes() -> None:
 
 @pytest.mark.parametrize("way", ["after", "hang after", "hang"])
 async def test_a_direct_write_of_unknown_outcome_leaves_nothing_stale_in_the_cache(way: Fault) -> None:
-    """The node repeats the write until the store answers, and then refreshes the cache."""
+    """The cache agrees with the store, whether the write was applied or not."""
     stage = Stage(with_queue=False)
     assert await fate_of(stage.service.put("key", b"old")) == "stored"
     assert (await stage.service.get("key")).cache == "hit"
@@ -113,39 +131,13 @@ async def test_a_direct_write_of_unknown_outcome_leaves_nothing_stale_in_the_cac
     await asyncio.sleep(1)
     found = await stage.service.get("key")
     assert found.entry == stage.store.entries["key"]
-    assert found.entry.value == b"new"
+    assert found.entry.value == (b"old" if way == "hang" else b"new")
 
 
 def patient_stage() -> Stage:
     """Return a stage without a queue, whose store may fail at any rate."""
     store = StoreSettings(backend="fake", failures=1_000_000)
     return Stage(with_queue=False, settings=settings_of(store=store))
-
-
-async def test_direct_writes_of_unknown_outcome_are_limited_in_number() -> None:
-    """Further writes are refused until the store works again."""
-    stage = patient_stage()
-    stage.fail(store="after")
-    fates = [await fate_of(stage.service.put(f"key {n}", b"1")) for n in range(300)]
-    assert fates.count("unknown") == 256
-    assert fates[-1] == "not-applied"
-    stage.heal()
-    await asyncio.sleep(60)  # of virtual time
-    assert await fate_of(stage.service.put("key", b"2")) == "stored"
-    assert len(stage.store.entries) == 257
-
-
-async def test_direct_writes_of_unknown_outcome_are_settled_in_bulk() -> None:
-    """A thousand writes cost the store a few calls, and delay others briefly."""
-    stage = Stage(with_queue=False)
-    stage.store.faults.planned.append("after")
-    fates = await asyncio.gather(*(fate_of(stage.service.put(f"key {n}", b"1")) for n in range(1000)))
-    assert set(fates) == {"unknown"}
-    assert await fate_of(stage.service.put("key", b"2")) == "not-applied"
-    stage.store.faults.calls.clear()
-    await asyncio.sleep(1)  # of virtual time
-    assert await fate_of(stage.service.put("key", b"2")) == "stored"
-    assert stage.store.faults.calls["apply"] <= 13
 
 
 @pytest.mark.parametrize("bug", [KeyError(), SystemExit(), asyncio.CancelledError()], ids=repr)

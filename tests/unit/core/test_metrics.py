@@ -14,7 +14,7 @@ import pytest
 from kvcore.backends import Ability, Message, PoolStats, QueueStats, Reserve
 from kvcore.config import resolve
 from kvcore.config.settings import StoreSettings
-from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.errors import KvcoreError
 from kvcore.model import PRESENT, ZERO, Entry, Mutation, version_at
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics import Metrics
@@ -151,19 +151,6 @@ async def test_a_write_is_counted_by_its_way(queue: str, fault: Fault | None, wa
         assert value(node.metrics, "writes_past_queue_total") == past_queue
 
 
-async def test_a_write_of_unknown_outcome_is_shown_until_it_is_settled() -> None:
-    """The gauge goes up when the store does not confirm a write, and down when it does."""
-    async with running() as node:
-        store = backend(node, "store")
-        await until(lambda: store.faults.calls["purge"])
-        store.faults.always = "after"
-        with pytest.raises(UnavailableError):
-            await OneByOne(node.service).put("key", b"value")
-        assert value(node.metrics, "writes_unsettled") == 1
-        store.faults.heal()
-        await until(lambda: value(node.metrics, "writes_unsettled") == 0)
-
-
 async def test_mutations_are_counted_by_their_verdict() -> None:
     """A write below a version from a faster clock is superseded, and is retried with a newer version."""
     async with running() as node:
@@ -260,13 +247,15 @@ async def test_a_worker_counts_what_it_applies() -> None:
     async with running(queue__backend="fake", worker__in_node="true") as node:
         again = [Message(Mutation(key, Entry(version_at(loop_ms()), b"value")), redelivered=True) for key in "ab"]
         backend(node, "queue")._put("writes", 0, again)
-        await OneByOne(node.service).put("key", b"value", ack="stored")
+        await OneByOne(node.service).put("key", b"value")
+        await until(lambda: backend(node, "queue").is_empty)
         assert value(node.metrics, "lag_seconds_count") == 3
         assert value(node.metrics, "redelivered_mutations_total") == 2
         assert counts(node.metrics, "mutations_total") == {"applied": 3}
         assert counts(node.metrics, "writes_total") == {"queue": 1}
         backend(node, "cache").faults.always = "before"
-        await OneByOne(node.service).put("key", b"value", ack="stored")
+        await OneByOne(node.service).put("key", b"value")
+        assert value(node.metrics, "writes_uncached_total") == 1
         await until(lambda: value(node.metrics, "refreshes_put_off_total") == 1)
 
 

@@ -46,7 +46,6 @@ async def test_a_failed_request_gets_its_answer_again() -> None:
     stage = Stage()
     async with stage.working():
         written = await stage.service.put("key", b"theirs", ack="stored")
-        stage.queue.faults.planned.append("after")  # its confirm is lost, so the store is asked too
         for _ in range(2):
             assert await answer_of(stage.service, ZERO) == ("failed", written.version)
             await stage.service.delete("key", ack="stored")
@@ -58,12 +57,22 @@ async def test_an_accepted_write_is_not_lost_to_a_condition_on_the_one_before() 
     stage = Stage()
     async with stage.working():
         etag = (await stage.service.put("key", b"old", ack="stored")).version
-    await stage.service.put("key", b"new", ack="accepted")
-    stage.queue.faults.planned.append("before")  # the request goes straight to the store
-    assert await answer_of(stage.service, etag) == ("failed", None)
+    accepted = await stage.service.put("key", b"new", ack="accepted")
+    assert await answer_of(stage.service, etag) == ("failed", accepted.version)
     async with stage.working():
         await stage.drained()
     assert stage.store.entries["key"].value == b"new"
+
+
+async def test_a_refusal_is_final_even_if_the_expected_version_arrives_later() -> None:
+    """A delayed copy of the request must not succeed after the client got 412."""
+    stage = Stage()
+    accepted = await stage.service.put("key", b"queued", ack="accepted")
+    stage.cache.slots.clear()
+    assert await answer_of(stage.service, accepted.version) == ("failed", None)
+    async with stage.working():
+        await stage.drained()
+    assert await answer_of(stage.node(), accepted.version) == ("failed", None)
 
 
 async def test_a_request_id_needs_a_condition_and_a_store_that_remembers_it() -> None:

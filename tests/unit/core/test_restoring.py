@@ -138,6 +138,16 @@ async def test_an_old_version_is_not_counted_as_lag() -> None:
     metrics = Metrics()
     async with stage.working(metrics=metrics, now_ms=loop_ms):
         restoring = stage.service.restore("old", Entry(OLD, b"value"))
-        await asyncio.gather(restoring, stage.service.put("new", b"value", ack="stored"))
+        await asyncio.gather(restoring, stage.service.put("new", b"value"))
+        await stage.drained()
     assert metrics.registry.get_sample_value("kvcore_lag_seconds_count") == 1
     assert (metrics.registry.get_sample_value("kvcore_lag_seconds_sum") or 0) < 1
+
+
+async def test_restoring_keeps_a_later_conditional_write() -> None:
+    """Its version has an old base, and sorts below that of the restored entry."""
+    stage = Stage()
+    created = await stage.service.put("key", b"created", expected=ZERO)
+    assert created.version < OLD
+    assert (await stage.service.restore("key", Entry(OLD, b"restored"))).what == "newer"
+    assert stage.store.entries["key"].value == b"created"

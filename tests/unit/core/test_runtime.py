@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 
@@ -84,11 +85,37 @@ async def test_health_depends_on_which_tiers_answer(down: str, status: str, of_w
             for kind, component in health.components.items():
                 is_down = kind.capitalize() in down
                 assert component.status == ("down" if is_down else "up")
-                assert bool(component.detail) is is_down
+                if kind == "cache" and not is_down:
+                    assert "cache.ttl_s" in component.detail  # this store has no change log
+                else:
+                    assert bool(component.detail) is is_down
             for backend in plugin.opened.values():
                 backend.faults.heal()
             assert (await instance.health()).status == "healthy"
         assert plugin.log == OPENED + CLOSED
+
+
+@pytest.mark.parametrize("bug", [KeyError, asyncio.CancelledError])
+async def test_a_background_task_that_crashes_is_restarted_and_shows_in_health(
+    bug: type[BaseException], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node is degraded after one crash, unhealthy if restarts do not help, and healthy when the task works again."""
+
+    async def crash() -> None:
+        raise bug
+
+    resolved, plugins, plugin = prepared()
+    async with open_node(resolved, plugins) as node:
+        monkeypatch.setattr(node.administration, "purge", crash)
+        await asyncio.sleep(1.5)  # of virtual time, as below
+        health = await node.health()
+        assert (health.status, "purge" in health.detail) == ("degraded", True)
+        await asyncio.sleep(3)
+        assert (await node.health()).status == "unhealthy"
+        monkeypatch.undo()
+        plugin.opened["FakeStore"].forgettable = 1
+        await asyncio.sleep(12)
+        assert ((await node.health()).status, node.metrics.purged.value) == ("healthy", 1)
 
 
 async def test_a_clock_that_was_set_back_stops_no_node_that_has_its_store_for_itself() -> None:

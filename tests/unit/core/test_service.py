@@ -23,10 +23,10 @@ from kvcore.errors import (
     ValueTooLargeError,
     VersionNotReachedError,
 )
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Version
+from kvcore.model import PRESENT, ZERO, Ack, Entry, Mutation, Outcome, Version
 from kvcore.node.service import Found
 from kvcore.slots import Lease
-from tests.unit.core.fakes import FakeStore
+from tests.unit.core.fakes import FakeStore, Fault
 from tests.unit.core.given_plugins import ForgetfulQueue, ForgetfulStore
 from tests.unit.core.stage import OneByOne, Stage, fate_of, settings_of
 
@@ -253,12 +253,10 @@ async def test_deleting_a_missing_key_succeeds() -> None:
     assert (await stage.service.get("key")).entry is None
 
 
-@pytest.mark.parametrize("conditional", [False, True])
-async def test_a_write_that_may_have_had_its_effect_is_not_repeated_over_a_newer_one(conditional: bool) -> None:
+async def test_a_write_that_may_have_had_its_effect_is_not_repeated_over_a_newer_one() -> None:
     """The confirm is lost, a worker applies the write, and another node overwrites it: the write must not come back."""
     stage = Stage()
-    async with stage.working():
-        before = await stage.service.put("key", b"0", ack="stored")
+    await stage.service.put("key", b"0", ack="stored")
     put = stage.queue._put
 
     def put_and_work(channel: Channel, place: int, messages: Sequence[Message]) -> None:
@@ -271,8 +269,7 @@ async def test_a_write_that_may_have_had_its_effect_is_not_repeated_over_a_newer
 
     stage.queue._put = put_and_work  # type: ignore[method-assign]  # a worker and another node act between two steps
     stage.queue.faults.planned.append("after")
-    expected = before.version if conditional else None
-    assert await fate_of(stage.service.put("key", b"1", expected=expected)) == "unknown"
+    assert await fate_of(stage.service.put("key", b"1")) == "unknown"
     assert [mutation.entry.value for mutation in stage.store.history] == [b"0", b"1", b"2"]
 
 
@@ -316,15 +313,11 @@ async def test_conditions_on_existence_count_accepted_writes(exists: bool) -> No
             await stage.service.put("key", b"first", ack="stored")
         await stage.service.delete("key", ack="accepted")
     holds, fails = (PRESENT, ZERO) if exists else (ZERO, PRESENT)
-    # Without a worker, nobody can tell whether the key exists.
-    assert await fate_of(stage.service.put("key", b"second", expected=holds)) == "not-applied"
-    stage.queue.faults.planned += ["before", "before"]  # both go straight to the store
-    refused = asyncio.ensure_future(stage.service.put("key", b"second", expected=fails))
-    await asyncio.sleep(0.05)  # of virtual time
+    with pytest.raises(ConditionFailedError):
+        await stage.service.put("key", b"second", expected=fails)
+    assert (await stage.service.put("key", b"third", expected=holds)).stored
     async with stage.working():
-        with pytest.raises(ConditionFailedError):
-            await refused
-        assert (await stage.service.put("key", b"third", expected=holds)).stored
+        await stage.drained()
     assert stage.store.entries["key"].value == b"third"
 
 
@@ -343,11 +336,42 @@ async def test_any_number_of_missing_keys_is_created_at_once() -> None:
 
 
 @pytest.mark.parametrize("request_id", [b"", b"r" * 32])
-async def test_a_condition_on_an_accepted_write_waits_for_the_worker(request_id: bytes) -> None:
+async def test_a_condition_on_an_accepted_write_needs_no_worker(request_id: bytes) -> None:
+    """The node stores the cached entry itself, and the conditional write never enters the queue."""
+    stage = Stage()
+    first = await stage.service.put("key", b"first", ack="accepted")
+    assert (await stage.service.put("key", b"second", expected=first.version, request_id=request_id)).stored
+    assert [message.mutation.version for message in stage.queue.waiting["writes"]] == [first.version]
+
+
+@pytest.mark.parametrize("condition", ["version", "present", "absent"])
+async def test_a_conditional_write_does_not_undo_a_write_that_it_has_not_seen(condition: str) -> None:
+    """The accepted write is still queued, and the cache has lost it."""
+    stage = Stage()
+    expected = ZERO if condition == "absent" else (await stage.service.put("key", b"old", ack="stored")).version
+    accepted = await (stage.service.put("key", b"plain") if condition == "absent" else stage.service.delete("key"))
+    stage.cache.slots.clear()
+    await stage.service.put("key", b"conditional", expected=PRESENT if condition == "present" else expected)
+    async with stage.working():
+        await stage.drained()
+    assert stage.store.entries["key"].version == accepted.version
+
+
+async def test_a_key_that_is_created_again_after_a_purge_gets_a_higher_version() -> None:
+    """This holds even if the node's clock is behind that of the node that purged."""
+    stage = Stage(with_queue=False)
+    deleted = await stage.service.delete("key")
+    await asyncio.sleep(stage.settings.store.tombstone_retention_s)  # of virtual time
+    stage.store.entries.clear()
+    assert (await stage.node(ahead_ms=-59_000).put("key", b"new", expected=ZERO)).version > deleted.version
+
+
+@pytest.mark.parametrize("request_id", [b"", b"r" * 32])
+async def test_a_condition_on_an_evicted_accepted_write_waits_for_the_worker(request_id: bytes) -> None:
     """A client may build on an accepted version that it has read, although the store does not have it yet."""
     stage = Stage()
     first = await stage.service.put("key", b"first", ack="accepted")
-    stage.queue.faults.planned.append("before")  # the condition reaches the store first
+    stage.cache.slots.clear()
     writing = asyncio.ensure_future(stage.service.put("key", b"second", expected=first.version, request_id=request_id))
     await asyncio.sleep(0.05)  # of virtual time
     async with stage.working():
@@ -355,16 +379,16 @@ async def test_a_condition_on_an_accepted_write_waits_for_the_worker(request_id:
     assert stage.store.entries["key"].value == b"second"
 
 
-async def test_a_condition_on_a_version_that_the_key_never_had_fails_at_once() -> None:
-    """The node waits for the store only if the cache shows that the expected version was accepted."""
-    stage = Stage()
-    async with stage.working():
-        await stage.service.put("key", b"1", ack="stored")
-        elsewhere = await stage.service.put("other", b"1", ack="stored")
-        asked = stage.queue.faults.calls["publish writes"]
-        with pytest.raises(ConditionFailedError):
-            await stage.service.put("key", b"2", expected=elsewhere.version)
-        assert stage.queue.faults.calls["publish writes"] == asked + 1
+@pytest.mark.parametrize("with_queue", [True, False])
+async def test_a_condition_on_a_version_that_the_key_never_had_fails(with_queue: bool) -> None:
+    """The node waits for it briefly, and only if it could be queued."""
+    stage = Stage(with_queue=with_queue)
+    await stage.service.put("key", b"1", ack="stored")
+    elsewhere = await stage.service.put("other", b"1", ack="stored")
+    began = asyncio.get_running_loop().time()
+    with pytest.raises(ConditionFailedError):
+        await stage.service.put("key", b"2", expected=elsewhere.version)
+    assert asyncio.get_running_loop().time() - began == pytest.approx(0.5 if with_queue else 0, abs=0.01)
 
 
 async def test_a_failed_condition_names_no_version_of_a_deleted_key() -> None:
@@ -390,6 +414,54 @@ async def test_a_write_without_an_answer_says_what_to_do(
     with pytest.raises(UnavailableError, match=advice) as raised:
         await stage.service.put("key", b"1", expected=expected, request_id=request_id)
     assert raised.value.outcome == "unknown"
+
+
+# --- deleting by prefix -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("evicted", [False, True])
+async def test_deleting_by_prefix_covers_queued_writes(evicted: bool) -> None:
+    """The keys are gone at once and stay gone. Other keys and later writes are kept."""
+    stage = Stage()
+    await stage.service.put("a/stored", b"0", ack="stored")
+    for key in ("a/stored", "a/queued", "a/created", "a/written", "b"):
+        await stage.service.put(key, b"before")
+    if evicted:
+        stage.cache.slots.clear()
+    await stage.service.many.delete_prefix("a/", limit=10)
+    assert [(await stage.service.get(key)).entry for key in ("a/stored", "a/queued")] == [None, None]
+    await stage.service.put("a/created", b"after", expected=ZERO)
+    await stage.service.put("a/written", b"after")
+    async with stage.working():
+        await stage.drained()
+    values = {key: entry.value for key, entry in stage.store.entries.items() if entry.value}
+    assert values == {"a/created": b"after", "a/written": b"after", "b": b"before"}
+
+
+@pytest.mark.parametrize(("ack", "evicted"), [("accepted", False), ("stored", False), ("stored", True)])
+async def test_a_write_after_a_deletion_by_prefix_is_not_lost_to_its_fence(ack: Ack, evicted: bool) -> None:
+    """The deletion came from a node whose clock is ahead."""
+    stage = Stage()
+    fast = stage.node(ahead_ms=500)
+    await fast.delete("a/key", ack="stored")
+    await asyncio.sleep(0.01)  # of virtual time
+    await fast.many.delete_prefix("a/", limit=10)
+    if evicted:
+        stage.cache.slots.clear()
+    await stage.service.put("a/key", b"value", ack=ack)
+    async with stage.working():
+        await stage.drained()
+    assert stage.store.entries["a/key"].value == b"value"
+
+
+@pytest.mark.parametrize(("tier", "fault", "outcome"), [("cache", "hang", "not-applied"), ("queue", "full", "unknown")])
+async def test_a_deletion_by_prefix_that_fails_says_whether_it_has_begun(tier: str, fault: Fault, outcome: str) -> None:
+    """Its fence may already stop queued writes."""
+    stage = Stage()
+    await stage.service.put("a/key", b"value")
+    stage.fail(**{tier: fault})
+    assert await fate_of(stage.service.many.delete_prefix("a/", limit=10)) == outcome
+    assert bool(stage.store.fences) is (outcome == "unknown")
 
 
 # --- limits -----------------------------------------------------------------------------------------------------------

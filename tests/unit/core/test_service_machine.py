@@ -15,7 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from kvcore.config.settings import WorkerSettings
 from kvcore.errors import ConditionFailedError, UnavailableError
-from kvcore.model import PRESENT, ZERO, Entry, Version, version_at
+from kvcore.model import PRESENT, ZERO, Entry, Version, version_at, version_stamp
 from kvcore.node.service import Ack
 from kvcore.slots import Slot
 from tests.unit.core.fakes import EPOCH_MS, Fault
@@ -63,7 +63,6 @@ class ServiceMachine(RuleBasedStateMachine):
         self.values = itertools.count(1)
         self.attempts: list[Attempt] = []
         self.seen: dict[str, Version] = {}
-        self.troubled: set[str] = set() if with_queue else {"queue"}
         self.working: asyncio.Task[None] | None = None
         self.run(self._start(with_queue))
 
@@ -149,17 +148,15 @@ class ServiceMachine(RuleBasedStateMachine):
     @rule(tier=TIERS, faults=st.lists(st.one_of(st.none(), FAULTS), min_size=1, max_size=3))
     def stumble(self, tier: str, faults: list[Fault | None]) -> None:
         """Let some of the next calls of a tier fail."""
-        self.troubled.add(tier)
         getattr(self.stage, tier).faults.planned.extend(faults)
 
     @rule(tier=TIERS, fault=FAULTS, seconds=st.sampled_from([0.0, 3.0]))
     def fail(self, tier: str, fault: Fault, seconds: float) -> None:
         """Let a tier fail until it is healed."""
-        self.troubled.add(tier)
         self.stage.fail(**{tier: fault})
         self.run(asyncio.sleep(seconds))
 
-    @rule(seconds=st.sampled_from([0.01, 0.6, 3.0, 40.0, 4000.0]), healed=st.booleans())
+    @rule(seconds=st.sampled_from([0.01, 0.6, 3.0, 40.0]), healed=st.booleans())
     def wait(self, seconds: float, healed: bool) -> None:
         """Let time pass, perhaps with all tiers working again."""
         if healed:
@@ -188,14 +185,12 @@ class ServiceMachine(RuleBasedStateMachine):
             entry = self.stage.store.entries.get(key, Entry(ZERO))
             self._check_history(key, entry)
             slot = self.run(self._slot(key))
-            # A node that writes to the store itself while the cache is down leaves it stale for a while, as documented.
-            if isinstance(slot, Entry) and not {"cache", "queue"} <= self.troubled:
+            if isinstance(slot, Entry):
                 assert slot == entry, "the cache differs from the store"
             self.evict(key)
             for node in self.nodes:
                 found = self.run(node.get(key, min_version=self.seen.get(key, ZERO))).entry
                 assert found == (None if entry.value is None else entry)
-        self.troubled = set() if self.stage.with_queue else {"queue"}
 
     async def _rest(self) -> None:
         await self._healed(60.0)
@@ -265,7 +260,8 @@ class ServiceMachine(RuleBasedStateMachine):
         except UnavailableError as error:
             kept.fate = error.outcome
             return
-        assert self.stage.store.entries[kept.key].version >= restored.version >= entry.version
+        assert self.stage.store.entries[kept.key].version >= restored.version
+        assert version_stamp(restored.version) >= entry.version
         if restored.what == "restored":
             kept.fate = "stored"
             self.seen[kept.key] = max(self.seen.get(kept.key, ZERO), entry.version)
@@ -299,16 +295,3 @@ def test_the_service_keeps_its_promises_whatever_fails(examples: int) -> None:
     """No acknowledged write is lost, no refused write is visible, and conditions hold."""
     size = settings(max_examples=examples, stateful_step_count=40, deadline=None)
     run_state_machine_as_test(ServiceMachine, settings=size)
-
-
-def test_a_condition_does_not_fail_while_its_queued_copy_can_succeed() -> None:
-    """No worker runs, so the write goes past the queue, to a store that does not have the expected version yet."""
-    machine = ServiceMachine()
-    machine.start(with_queue=True)
-    for condition in ("", "seen"):
-        machine.write(node=0, key="a", count=1, ack="accepted", delete=False, condition=condition, patience_s=None)
-        machine.evict(key="a")
-    machine.fail(tier="queue", fault="before", seconds=0)
-    machine.repeat(node=0, patience_s=None)
-    machine.teardown()
-    assert machine.attempts[-1].fate == "unknown"

@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 
 from kvcore.config.settings import LogSettings, StoreSettings
-from kvcore.errors import UnavailableError
 from kvcore.logs import LineHandler, hashed
 from kvcore.model import Mutation, Outcome
 from kvcore.node.tiers import Tier
@@ -161,24 +160,3 @@ async def test_a_write_that_the_store_rejects_always_has_a_line(caplog: pytest.L
         await stage.drained()
     (line,) = lines(caplog)
     assert (line["level"], line["key"], line["trace_id"]) == ("error", hashed("bad"), "c3" * 16)
-
-
-async def test_a_write_is_settled_in_its_own_trace(caplog: pytest.LogCaptureFixture) -> None:
-    """A write that the store did not confirm is tried again for its own request, and logged if it is given up."""
-    stage = Stage(with_queue=False)
-    seen = traces_in(stage)
-    stage.fail(store="after")
-    for key, traceparent in (("a", FIRST), ("b", SECOND)):
-        with pytest.raises(UnavailableError):
-            await put_for(stage, key, traceparent)
-    stage.heal()
-    del seen[:]
-    await asyncio.sleep(10)
-    assert sorted(seen) == [(FIRST,), (SECOND,)]
-    stage.fail(store="after")
-    with pytest.raises(UnavailableError):
-        await put_for(stage, "c", SECOND)
-    await asyncio.sleep(60)
-    (line,) = lines(caplog)
-    assert (line["level"], line["key"], line["trace_id"]) == ("error", hashed("c"), "c3" * 16)
-    await stage.service.many.aclose()

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from typing import ClassVar
+from collections.abc import Callable
 
 import pytest
 
-from kvcore.backends import Ability, Channel, Message
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version
+from kvcore.model import Entry, Mutation, Version
 from kvcore.node.metrics import Metrics
-from tests.unit.core.fakes import FakeDelivery, FakeQueue, Fault
-from tests.unit.core.stage import Stage, fate_of
+from tests.unit.core.fakes import Fault
+from tests.unit.core.stage import Stage
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -67,8 +64,8 @@ async def test_refreshes_are_put_off_while_the_cache_is_down(way: Fault) -> None
         await stage.drained()
         old = stage.cache.slot("key")
         stage.fail(cache=way)
-        await stage.service.put("key", b"new", ack="stored")
-        await until(lambda: not stage.queue.in_hand["writes"])
+        await stage.queue.publish("writes", [Mutation("key", Entry(Version("5" * 24), b"new"))])
+        await until(lambda: stage.store.entries["key"].value == b"new" and not stage.queue.in_hand["writes"])
         assert stage.cache.slot("key") is old is not None
         stage.heal()
         await stage.drained()
@@ -111,59 +108,23 @@ async def test_a_rejected_mutation_harms_no_others(kind: str, reason: str) -> No
 
 
 async def test_a_key_for_which_the_store_is_unavailable_stops_no_others() -> None:
-    """Its write is tried again until the store takes it, even if no client is waiting."""
+    """Its write is tried again until the store takes it."""
     stage = Stage()
     stage.store.stuck.add(b"stuck")
     async with stage.working():
-        waiting = asyncio.create_task(fate_of(stage.service.put("b", b"stuck", ack="stored")))
+        await stage.service.put("b", b"stuck")
         for n in range(20):
             await stage.service.put(f"key {n}", b"stuck" if n == 7 else b"good")
         await until(lambda: len(stage.store.entries) == 19)
-        assert await waiting == "unknown"
         assert stage.queue.dead == []
         stage.store.stuck.clear()
         await until(lambda: len(stage.store.entries) == 21)
         await stage.drained()
 
 
-class PrefetchingQueue(FakeQueue):
-    """Sends all messages ahead, and hands them over one by one."""
-
-    abilities: ClassVar = FakeQueue.abilities | {Ability.PREFETCHING}
-
-    @asynccontextmanager
-    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[FakeDelivery]]:
-        async with super().consume(channel, 1) as deliveries:
-            yield Received(self, channel, deliveries)
-
-
-class Received:
-    """The messages that were sent ahead to a consumer."""
-
-    def __init__(self, queue: FakeQueue, channel: Channel, deliveries: AsyncIterator[FakeDelivery]) -> None:
-        self._queue = queue
-        self._channel = channel
-        self._deliveries = deliveries
-        self._is_stopped = False
-
-    async def stop(self) -> None:
-        self._is_stopped = True
-
-    def __aiter__(self) -> Received:
-        return self
-
-    async def __anext__(self) -> FakeDelivery:
-        if self._is_stopped and not self._queue.waiting[self._channel]:
-            raise StopAsyncIteration
-        return await anext(self._deliveries)
-
-
-@pytest.mark.parametrize("queue", [FakeQueue, PrefetchingQueue])
-async def test_a_stopped_worker_finishes_the_messages_it_has_received(queue: type[FakeQueue]) -> None:
-    """Nothing needs to be delivered again, not even what the queue has sent ahead."""
+async def test_a_stopped_worker_finishes_the_messages_it_has_received() -> None:
+    """They need not be delivered again."""
     stage = Stage()
-    stage.queue = queue()
-    stage.service = stage.node()
     for number in range(3):
         await stage.service.put(str(number), b"value")
     async with stage.working() as worker:
@@ -197,33 +158,6 @@ async def test_a_stopped_worker_that_cannot_finish_gives_its_messages_back(hurri
     assert took_s == pytest.approx(0 if hurried else stage.settings.worker.shutdown_s, abs=0.1)
     (message,) = stage.queue.waiting["writes"]
     assert message.redelivered
-
-
-@pytest.mark.parametrize(
-    ("number", "expected", "request_id", "redelivered", "fault", "verdict"),
-    [
-        (6, ZERO, b"", False, None, Verdict.CONFLICT),
-        (6, ZERO, b"", True, None, Verdict.UNKNOWN),
-        (6, ZERO, b"", False, "before", Verdict.CONFLICT),
-        (6, ZERO, b"", False, "after", Verdict.UNKNOWN),
-        (6, ZERO, b"r" * 32, True, None, Verdict.CONFLICT),  # the store remembers the request
-        (4, None, b"", False, None, Verdict.SUPERSEDED),
-        (4, None, b"", True, None, Verdict.UNKNOWN),
-    ],
-)
-async def test_a_failed_mutation_that_may_have_been_applied_before_is_unknown(
-    number: int, expected: Version | None, request_id: bytes, redelivered: bool, fault: Fault | None, verdict: Verdict
-) -> None:
-    """A redelivered or repeated mutation may have been applied, and then overwritten by a newer one."""
-    stage = Stage()
-    await stage.store.apply([Mutation("key", Entry(Version("5" * 24), b"newer"))])
-    stage.store.faults.planned.append(fault)
-    mutation = Mutation("key", Entry(Version(str(number) * 24), b"value"), expected, request_id)
-    answer: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
-    stage.queue.submitted[mutation.version] = [answer]
-    stage.queue.waiting["writes"] = [Message(mutation, redelivered)]
-    async with stage.working():
-        assert (await answer).verdict is verdict
 
 
 @pytest.mark.parametrize("faults", [["after", "after", "before"], ["bug"] * 3, [None, "hang"]])

@@ -121,12 +121,13 @@ async def test_the_queue_shows_its_depth_and_lag() -> None:
 
 
 async def test_a_write_that_the_store_refuses_can_be_replayed() -> None:
-    """It is listed with its reason, shown with its value, and gone when it is stored."""
+    """Only a queued one is listed, with its reason and value. It is gone when it is stored."""
     async with running() as (node, client):
         store = node.tiers["store"].backend
         store.poison.add(b"[1]")
         refused = await client.put("/kv?ack=stored", json={"data": {"key": "key", "value": [1]}})
         assert problem_of(refused) == (400, "/problems/rejected-by-store")
+        await node.tiers["queue"].backend.probe(Mutation("key", Entry(OLD, b"[1]")))
         (line,) = (await client.get("/admin/dead-letters")).json()["data"]
         assert (line["key"], line["reason"], line["size"]) == ("key", "poison", 3)
         letter = (await client.get(f"/admin/dead-letters/{line['id']}")).json()["data"]

@@ -13,7 +13,7 @@ from kvcore.node.runtime import Node
 from tests.unit.core.given_plugins import FakePlugin
 from tests.unit.http.nodes import serving
 
-BULK_CALLS = {"read", "reserve", "install", "refresh", "publish writes", "get", "apply", "scan"}
+BULK_CALLS = {"read", "reserve", "install", "refresh", "publish writes", "get", "apply", "scan", "fence"}
 WRITES_BY_QUEUE = {
     "fake": Counter({"reserve": 1, "install": 1, "publish writes": 1}),
     "none": Counter({"reserve": 1, "refresh": 1, "apply": 1}),
@@ -60,10 +60,13 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
         for operation in ({"op": "put", "value": 1}, {"op": "delete"}):
             await run(client, *(operation | {"key": key} for key in names(200)))
             assert calls(node) == WRITES_BY_QUEUE[queue]
+        node.tiers["cache"].backend.slots.clear()
         store(node, names(201))
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted")
         assert page.json()["data"] == {"deleted": 200}
-        assert calls(node) == WRITES_BY_QUEUE[queue] + Counter(scan=1)
+        assert calls(node) == WRITES_BY_QUEUE[queue] + (
+            Counter(scan=1) if queue == "none" else Counter(scan=2, fence=2)
+        )
 
 
 async def test_many_reads_cost_the_bulk_calls_of_one() -> None:

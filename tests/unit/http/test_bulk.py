@@ -191,7 +191,7 @@ class Script(NamedTuple):
 SCRIPTS = st.builds(
     Script, st.lists(requests(), min_size=1, max_size=6), st.integers(1, 9), mostly("waits", ["eof", "lost"])
 )
-VARYING = re.compile(rb"[0-9a-f]{24}|\b[0-9a-f]{8}-[0-9a-f]+|(?<=\ndate: )[^\r]+")
+VARYING = re.compile(rb"[0-9a-f]{24,48}|\b[0-9a-f]{8}-[0-9a-f]+|(?<=\ndate: )[^\r]+")
 
 
 async def played(scripts: list[Script], settings: dict[str, str], *, store_fails: bool, bulk: bool) -> list[Any]:

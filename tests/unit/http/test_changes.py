@@ -12,6 +12,7 @@ import httpx
 import pytest
 
 from kvcore.backends import Ability, LogEnds, Record, RecordHead, RecordId
+from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.changelog import Log
 from kvcore.node.runtime import Node
@@ -19,6 +20,9 @@ from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, now_ms
 from kvcore_store_memory import MemoryStore
 from tests.unit.http.nodes import serving
+
+RECENT = int(version_at(now_ms()), 16)
+"""The node would purge tombstones with old versions at once."""
 
 
 class LaneStore(MemoryStore):
@@ -31,7 +35,7 @@ class LaneStore(MemoryStore):
         self.ends = [0, 0, 0]
         self.times = itertools.count(now_ms() * 1000)
         self.reads = 0
-        self.incomplete = ""
+        self.failure = ""
 
     def _append(self, record: Record) -> None:
         if record:
@@ -46,7 +50,9 @@ class LaneStore(MemoryStore):
 
     async def log_ends(self) -> LogEnds:
         """Return the ends."""
-        ends = LogEnds(epoch=self._epoch, numbers=tuple(self.ends), incomplete=self.incomplete)
+        if self.failure:
+            raise UnavailableError(self.failure)
+        ends = LogEnds(epoch=self._epoch, numbers=tuple(self.ends))
         return await asyncio.sleep(self.random.random() / 100, ends)  # virtual time
 
     async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
@@ -72,7 +78,7 @@ class Served(NamedTuple):
 
     async def write(self, *keys: str, value: bytes | None = b"1") -> None:
         """Write keys in one transaction, as another process would."""
-        await self.store.apply([Mutation(key, Entry(version(next(self.store.times)), value)) for key in keys])
+        await self.store.apply([Mutation(key, Entry(version(RECENT + next(self.store.times)), value)) for key in keys])
 
     async def page(self, **query: Any) -> Any:
         """Return a page or a problem."""
@@ -295,16 +301,16 @@ async def test_a_forged_cursor_is_refused(served: Served, after: str, status: in
     assert (await served.page(after=after))["status"] == status
 
 
-async def test_an_incomplete_log_is_not_served(served: Served) -> None:
-    """The answer says what to do. A reconnecting EventSource gets it as an event, so that it tries again."""
+async def test_an_unavailable_log_is_not_served(served: Served) -> None:
+    """The answer says why. A reconnecting EventSource gets it as an event, so that it tries again."""
     start = await served.now()
-    served.store.incomplete = "update the nodes"
+    served.store.failure = "the log is locked"
     problem = await served.page(after="beginning")
     assert (problem["status"], problem["outcome"]) == (503, "not-applied")
     answer = await served.client.get("/changes", headers={"Accept": "text/event-stream", "Last-Event-ID": start})
     assert answer.status_code == 200
     assert "event: problem" in answer.text
-    assert "update the nodes" in answer.text
+    assert "the log is locked" in answer.text
 
 
 async def test_the_feed_survives_a_bug_in_the_store(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -423,3 +423,24 @@ async def test_too_many_pipelined_requests_are_answered_in_part() -> None:
     assert wire.answers(200) == 100
     assert wire.written.count(CLOSE) == 1
     assert stage.counted("pipelined-requests")
+
+
+@pytest.mark.parametrize(("method", "refusals"), [(b"PUT", 1), (b"DELETE", 0)])
+async def test_a_delete_that_has_started_is_not_refused(method: bytes, refusals: int) -> None:
+    """It does not wait for its body, so "not-applied" could be false: the connection closes without a response."""
+    stage = Stage(waits=True)
+    protocol, wire = stage.connect(PUT.replace(b"PUT", method) % 5)
+    await stage.run()
+    protocol.give_way("connections")
+    assert (wire.is_half_closed, wire.written.count(b"not-applied")) == (True, refusals)
+    await stage.settled()
+
+
+async def test_a_crash_while_checking_one_connection_ends_only_that_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The crash is counted, and the other connections still time out."""
+    stage = Stage()
+    (_, broken), (_, slow) = stage.connect(), stage.connect(GET[:5])
+    monkeypatch.setattr(broken, "get_write_buffer_size", lambda: 1 // 0)
+    stage.connections.check(stage.clock.now_s + 10)
+    assert (broken.ending, slow.answers(408)) == ("aborted", 1)
+    assert stage.metrics.registry.get_sample_value("kvcore_task_crashes_total", {"task": "connections"}) == 1

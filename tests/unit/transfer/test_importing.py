@@ -202,6 +202,8 @@ def test_a_dry_run_refuses_what_a_node_would() -> None:
         replace(good, expires_at=datetime(2999, 1, 1, tzinfo=UTC)),
         replace(good, version="1"),
         replace(good, version="f" * 24),
+        replace(good, version="f" * 24 + OLD),
+        replace(good, version=OLD + "f" * 24),
     ]
     results = Checker(limits, keep_versions=True, now_s=NOW.timestamp)([good, *bad])
     assert results[0] == "written"

@@ -1,16 +1,22 @@
 -- kvcore.slots.install, for many slots.
 --
--- KEYS: the slots. ARGV: for each slot an entry, a token, and a lifetime in milliseconds.
+-- KEYS: the slots, then that of the fence. ARGV: for each slot an entry, a token, and a lifetime in milliseconds; then a
+-- string with a byte for each slot, which is 1 for an accepted entry.
+-- Returns for each slot 1 if it now has this version or a newer one, else 0.
 
-for i, slot in ipairs(KEYS) do
-  local entry, token, lifetime_ms = ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
-  local head = redis.call('GETRANGE', slot, '0', '25')
-  if string.byte(head) == 76 then -- "L"
-    if has_token(slot, head, token) then
-      put(slot, entry, lifetime_ms)
-    end
-  -- Text comparison is safe in every locale: versions are lowercase hex digits.
-  elseif head ~= '' and string.sub(head, 3) < string.sub(entry, 3, 26) then
-    put(slot, entry, lifetime_ms)
+local shown = {}
+local fence = redis.call('GET', KEYS[#KEYS])
+for i = 1, #KEYS - 1 do
+  local slot, entry, token, lifetime_ms = KEYS[i], ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
+  local head, held = head_of(slot)
+  if held and held >= version_in(entry) then
+    shown[i] = 1
+  elseif fence and string.byte(ARGV[#ARGV], i) == 1 and 'L' .. version_in(entry) < fence then
+    shown[i] = 0
+  elseif held or has_token(slot, head, token) then
+    shown[i] = put(slot, entry, lifetime_ms) and 1 or 0
+  else
+    shown[i] = 0
   end
 end
+return shown

@@ -1,19 +1,19 @@
 -- kvcore.slots.refresh, for many slots.
 --
 -- KEYS: the slots. ARGV: for each slot the version in the store, its entry or "", a token, and a lifetime in milliseconds.
+-- Returns for each slot 1 if it had an older entry, else 0.
 
+local stale = {}
 for i, slot in ipairs(KEYS) do
   local stored, entry, token, lifetime_ms = ARGV[4 * i - 3], ARGV[4 * i - 2], ARGV[4 * i - 1], ARGV[4 * i]
-  local head = redis.call('GETRANGE', slot, '0', '25')
-  local held = string.sub(head, 3)
-  local is_lease = string.byte(head) == 76 -- "L"
-  if is_lease and not has_token(slot, head, token) then
-    redis.call('DEL', slot)
-  elseif is_lease or head ~= '' and (held < stored or held == stored and entry ~= '') then
-    if entry == '' then
-      redis.call('DEL', slot)
-    else
-      put(slot, entry, lifetime_ms)
-    end
+  local head, held = head_of(slot)
+  local is_stale = held and held < stored
+  local is_lease = not held and head ~= ''
+  if entry ~= '' and (is_stale or held == stored or is_lease and has_token(slot, head, token)) then
+    put(slot, entry, lifetime_ms)
+  elseif is_stale or is_lease then
+    drop(slot)
   end
+  stale[i] = is_stale and 1 or 0
 end
+return stale

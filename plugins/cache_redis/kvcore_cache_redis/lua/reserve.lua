@@ -6,15 +6,14 @@
 local answers = {}
 for i, slot in ipairs(KEYS) do
   local token, caller, lifetime_ms = ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
-  local head = redis.call('GETRANGE', slot, '0', '25') -- Redis converts numbers slowly
-  local is_lease = string.byte(head) == 76 -- "L"
-  if head == '' or is_lease and caller == 'writer' then
-    redis.call('SET', slot, 'L' .. token, 'PX', lifetime_ms)
+  local head, held = head_of(slot)
+  if held then
+    answers[i] = held
+  elseif head == '' or caller == 'writer' then
+    put(slot, 'L' .. token, lifetime_ms) -- without memory, the lease counts as granted and evicted
     answers[i] = 1
-  elseif is_lease then
-    answers[i] = redis.call('GET', slot) == 'L' .. token and 1 or 0
   else
-    answers[i] = string.sub(head, 3)
+    answers[i] = has_token(slot, head, token) and 1 or 0
   end
 end
 return answers

@@ -28,7 +28,11 @@ def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
     folder = resources.files(__package__)
     own = folder.joinpath(f"{kind.lower()}/{name}.sql")
     text = (own if own.is_file() else folder.joinpath(f"{name}.sql")).read_text(encoding="utf-8")
-    return text.replace(_LOG, statement("log", kind)) if kind == "CockroachDB" and _LOG in text else text
+    if kind != "CockroachDB":
+        return text
+    # It is serializable, so a purge needs no locks. It finds the rows of IN by key, for which PostgreSQL needs an array.
+    text = text.replace("FOR UPDATE SKIP LOCKED", "").replace("= ANY (ARRAY(", "IN ((")
+    return text.replace(_LOG, statement("log", kind)) if _LOG in text else text
 
 
 class Texts(list[str]):

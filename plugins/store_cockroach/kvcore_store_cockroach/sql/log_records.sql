@@ -1,3 +1,3 @@
-SELECT id, keys, deletions
+SELECT id, keys, versions
 FROM changes
-WHERE id = ANY (%(ids)b::int8[]);
+WHERE id = ANY (%(ids)b::int8[]) AND versions IS NOT NULL;

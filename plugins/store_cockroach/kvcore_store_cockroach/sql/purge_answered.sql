@@ -1,12 +1,11 @@
--- Removes the first old rows of a range. They never change, so one condition is enough: compare purge_kv.sql.
+-- Removes the oldest outcomes. Returns a row for each.
 DELETE FROM answered
-WHERE request_id IN (
+WHERE request_id = ANY (ARRAY(
     SELECT request_id
     FROM answered
-    WHERE request_id > %(after)b::bytea
-        AND request_id <= %(until)b::bytea
-        AND at_ms < %(before_ms)b::int8
-    ORDER BY request_id
+    WHERE at_ms < %(before_ms)b::int8
+    ORDER BY at_ms
     LIMIT %(limit)b::int8
-)
-RETURNING request_id;
+    FOR UPDATE SKIP LOCKED
+))
+RETURNING true;

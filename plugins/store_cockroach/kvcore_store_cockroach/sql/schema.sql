@@ -5,13 +5,13 @@ CREATE TABLE kvcore_migrations (
     pinged_at TIMESTAMPTZ -- written by each ping, to check that the database accepts writes
 );
 
--- No secondary index: it would slow down each write.
 CREATE TABLE kv (
     key {text} PRIMARY KEY,
     version {text} NOT NULL,
     value BYTEA, -- NULL: a tombstone
     media_type {text} NOT NULL,
-    expires_at_ms INT8 -- Unix time in milliseconds
+    expires_at_ms INT8, -- Unix time in milliseconds
+    deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
 );
 
 -- Answers to conditional writes with an idempotency key. The ids are digests, so they are spread over all ranges.
@@ -27,5 +27,16 @@ CREATE TABLE changes (
     at_us INT8 NOT NULL, -- Unix time in microseconds
     size_bytes INT8 NOT NULL, -- of the keys
     keys TEXT[] NOT NULL,
-    deletions TEXT[] NOT NULL -- for each key, its version if it was deleted
+    versions TEXT[] -- the new version of each key
 );
+
+-- Deletions by prefix. A fence keeps older queued writes from creating keys with its prefix.
+CREATE TABLE kvcore_fences (
+    version {text} PRIMARY KEY,
+    prefix {text} NOT NULL
+);
+
+-- For the purge. No index mentions `value` or `version`, so PostgreSQL can overwrite a key without changing an index (HOT).
+CREATE INDEX kv_expiring ON kv (expires_at_ms) WHERE expires_at_ms IS NOT NULL AND deleted_at_ms IS NULL;
+CREATE INDEX kv_deleted ON kv (deleted_at_ms) WHERE deleted_at_ms IS NOT NULL;
+CREATE INDEX answered_at ON answered (at_ms);

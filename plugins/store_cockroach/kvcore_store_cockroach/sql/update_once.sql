@@ -1,5 +1,5 @@
--- As update.sql, for requests that were not answered before, with their answers: see upsert_once.sql.
-WITH mutation (key, version, value, media_type, expires_at_ms, expected, request_id, at_ms, outcome) AS (
+-- As update.sql, for requests that were not answered before, with their answers: see create_once.sql.
+WITH mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms, expected, request_id, at_ms, outcome) AS (
     SELECT *
     FROM unnest(
         %(keys)b::text[],
@@ -7,6 +7,7 @@ WITH mutation (key, version, value, media_type, expires_at_ms, expected, request
         %(values)b::bytea[],
         %(media_types)b::text[],
         %(expiries)b::int8[],
+        %(deletions)b::int8[],
         %(expected)b::text[],
         %(request_ids)b::bytea[],
         %(times_ms)b::int8[],
@@ -18,15 +19,17 @@ written AS (
     SET version = mutation.version,
         value = mutation.value,
         media_type = mutation.media_type,
-        expires_at_ms = mutation.expires_at_ms
+        expires_at_ms = mutation.expires_at_ms,
+        deleted_at_ms = mutation.deleted_at_ms
     FROM mutation
-    WHERE kv.key = mutation.key
+    WHERE kv.key = ANY (%(keys)b::text[]) -- a join alone may be planned as a full scan while the table is small
+        AND kv.key || '' = mutation.key -- keeps the planner from searching for all keys once per mutation
         AND kv.version < mutation.version
         AND (mutation.expected = '*' OR mutation.expected = kv.version)
         AND kv.value IS NOT NULL
         AND (kv.expires_at_ms IS NULL OR kv.expires_at_ms > %(now_ms)b::int8)
-        AND NOT EXISTS (SELECT 1 FROM answered WHERE answered.request_id = mutation.request_id)
-    RETURNING kv.key, CASE WHEN kv.value IS NULL THEN kv.version END AS deletion, true AS is_change
+        AND mutation.request_id NOT IN (SELECT request_id FROM answered WHERE request_id = ANY (%(request_ids)b::bytea[]))
+    RETURNING kv.key, kv.version
 ),
 remembered AS (
     INSERT INTO answered (request_id, at_ms, outcome)

@@ -1,21 +1,30 @@
--- Writes keys; with `create`, only those that do not exist. Returns the keys that were written.
+-- Writes keys, except those with a newer fence. Returns the keys that were written.
 WITH written AS (
-    INSERT INTO kv AS held (key, version, value, media_type, expires_at_ms)
+    INSERT INTO kv AS held (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT *
     FROM unnest(
         %(keys)b::text[],
         %(versions)b::text[],
         %(values)b::bytea[],
         %(media_types)b::text[],
-        %(expiries)b::int8[]
+        %(expiries)b::int8[],
+        %(deletions)b::int8[]
+    ) AS mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms)
+    WHERE NOT EXISTS (
+        SELECT 1
+        FROM kvcore_fences AS fence
+        WHERE fence.version > %(fences_after)b::text -- for the index
+            AND fence.version > mutation.version
+            AND left(mutation.key, length(fence.prefix)) = fence.prefix
     )
     ON CONFLICT (key) DO UPDATE
         SET version = excluded.version,
             value = excluded.value,
             media_type = excluded.media_type,
-            expires_at_ms = excluded.expires_at_ms
+            expires_at_ms = excluded.expires_at_ms,
+            deleted_at_ms = excluded.deleted_at_ms
         WHERE held.version < excluded.version
-            AND (NOT %(create)b::bool OR held.value IS NULL OR held.expires_at_ms <= %(now_ms)b::int8)
-    RETURNING key, CASE WHEN value IS NULL THEN version END AS deletion, true AS is_change
+            AND (NOT %(restored)b::bool OR right(held.version, 24) <= right(excluded.version, 24))
+    RETURNING key, version
 ) /* log */
 SELECT key FROM written;

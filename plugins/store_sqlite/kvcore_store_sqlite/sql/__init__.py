@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cache
 from importlib import resources
 
@@ -16,8 +17,8 @@ def statement(name: str, table: str = "kv") -> str:
 
 
 @cache
-def migrations() -> tuple[str, ...]:
-    """Return the migration scripts in order. The first upgrades an empty database to version 1."""
+def migrations() -> Mapping[int, str]:
+    """Return the migration scripts in order, by the version that they produce. The first needs an empty database."""
     folder = resources.files(__package__).joinpath("migrations")
     scripts = sorted((file for file in folder.iterdir() if file.name.endswith(".sql")), key=lambda file: file.name)
-    return tuple(script.read_text(encoding="utf-8") for script in scripts)
+    return {int(script.name[:4]): script.read_text(encoding="utf-8") for script in scripts}

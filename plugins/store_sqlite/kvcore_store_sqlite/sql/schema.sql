@@ -24,10 +24,11 @@ CREATE TABLE large_values ( -- values of more than 256 bytes
     value BLOB NOT NULL
 ) STRICT;
 
-CREATE INDEX kv_tombstones ON kv (version) WHERE size IS NULL;
-CREATE INDEX kv_expiring ON kv (expires_at) WHERE expires_at IS NOT NULL;
-CREATE INDEX kv_long_tombstones ON kv_long (version) WHERE size IS NULL;
-CREATE INDEX kv_long_expiring ON kv_long (expires_at) WHERE expires_at IS NOT NULL;
+-- What a purge looks for. The time of a tombstone is that of the last part of its version, or its expiry.
+CREATE INDEX kv_tombstones ON kv (max(substr(version, -24, 12), printf('%012x', max(expires_at, 0)))) WHERE size IS NULL;
+CREATE INDEX kv_expiring ON kv (expires_at) WHERE expires_at IS NOT NULL AND size IS NOT NULL;
+CREATE INDEX kv_long_tombstones ON kv_long (max(substr(version, -24, 12), printf('%012x', max(expires_at, 0)))) WHERE size IS NULL;
+CREATE INDEX kv_long_expiring ON kv_long (expires_at) WHERE expires_at IS NOT NULL AND size IS NOT NULL;
 
 -- A large value is deleted with its row.
 CREATE TRIGGER kv_replaced AFTER UPDATE ON kv WHEN old.large_id IS NOT NULL
@@ -51,8 +52,14 @@ CREATE INDEX answered_by_time ON answered (at);
 CREATE TABLE changes (
     number INTEGER PRIMARY KEY,
     at INTEGER NOT NULL, -- Unix time in microseconds
-    record BLOB NOT NULL -- JSON: the keys, each with its version if it was deleted
+    record BLOB NOT NULL -- JSON: the keys and their versions
 ) STRICT;
 
 -- One random number. A restore replaces it, so that older cursors expire.
 CREATE TABLE change_epoch (epoch INTEGER NOT NULL) STRICT;
+
+-- Deleted prefixes. They stop older writes that were still queued.
+CREATE TABLE fences (
+    version TEXT NOT NULL PRIMARY KEY,
+    prefix TEXT NOT NULL
+) STRICT;

@@ -67,21 +67,13 @@ export async function readEntry(key, { minVersion, ...options } = {}) {
  */
 export async function writeEntry({ key, value, media_type: mediaType, expires_at: expiresAt }, condition) {
   const ttl = expiresAt === null ? null : Math.max(1, Math.ceil((Date.parse(expiresAt) - Date.now()) / 1000));
-  const headers = conditionHeaders(condition);
   if (isDots(key))
-    return versionIn(
-      await request("/kv", { method: "PUT", headers, body: envelope(key, value, mediaType, ttl), scope: "write" }),
-    );
-  if (mediaType) headers["Content-Type"] = mediaType;
+    return versionIn(await write("/kv", condition, { method: "PUT", body: envelope(key, value, mediaType, ttl) }));
+  /** @type {Record<string, string>} */
+  const headers = mediaType ? { "Content-Type": mediaType } : {};
   const body = new Blob([/** @type {BlobPart} */ (value)]);
-  return versionIn(
-    await request(`${pathOf(key)}${ttl === null ? "" : `?ttl=${ttl}`}`, {
-      method: "PUT",
-      headers,
-      body,
-      scope: "write",
-    }),
-  );
+  const target = `${pathOf(key)}${ttl === null ? "" : `?ttl=${ttl}`}`;
+  return versionIn(await write(target, condition, { method: "PUT", headers, body }));
 }
 
 /**
@@ -92,7 +84,26 @@ export async function writeEntry({ key, value, media_type: mediaType, expires_at
  * @throws {Problem}
  */
 export async function deleteEntry(key, condition) {
-  await request(pathOf(key), { method: "DELETE", headers: conditionHeaders(condition), scope: "write" });
+  await write(pathOf(key), condition, { method: "DELETE" });
+}
+
+/**
+ * Send a write. Browsers silently retry on a lost connection, so a condition needs an idempotency key.
+ *
+ * @param {string} target
+ * @param {Condition} condition
+ * @param {import("./api.js").Options} options
+ */
+async function write(target, condition, options) {
+  const headers = { ...options.headers, ...conditionHeaders(condition) };
+  const send = (more = {}) => request(target, { ...options, headers: { ...headers, ...more }, scope: "write" });
+  if (condition.version === undefined && !condition.isNew) return send();
+  try {
+    return await send({ "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") });
+  } catch (error) {
+    if (error instanceof Problem && error.type === "/problems/unsupported") return send();
+    throw error;
+  }
 }
 
 /** @param {string} key */

@@ -93,12 +93,12 @@ function updateTime(shown) {
 }
 
 /**
- * Return when a version was written: its first 12 hexadecimal digits are Unix milliseconds.
+ * Return when a version was written: its last timestamp of 24 hex digits begins with the Unix milliseconds.
  *
  * @param {string} version
  */
 export function timeOf(version) {
-  return new Date(parseInt(version.slice(0, 12), 16));
+  return new Date(parseInt(version.slice(-24, -12), 16));
 }
 
 /** @param {Date} moment */

@@ -153,9 +153,8 @@ async function pollQueue() {
   if (queue === null) return true;
   const channels = /** @type {[string, Record<string, number | null>][]} */ (Object.entries(queue.channels));
   charts.queue.add(new Map(channels.map(([channel, { waiting }]) => [CHANNELS[channel], waiting])));
-  const idle = channels.filter(([, { consumers }]) => consumers === 0).map(([channel]) => channel);
-  if (idle.length > 0) {
-    charts.queue.say(`No worker takes the ${idle.join(" and ")}. Start one with “kvctl worker”.`, true);
+  if (queue.channels.writes.consumers === 0) {
+    charts.queue.say("No worker takes the writes. Start one with “kvctl worker”.", true);
     return true; // the measurement below would stay in the queue
   }
   if (queue.dead_letters) charts.queue.say(counted(queue.dead_letters, "dead letter"));

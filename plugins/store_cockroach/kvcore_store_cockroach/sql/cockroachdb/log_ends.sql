@@ -1,8 +1,5 @@
--- For each lane: the epoch, the last id, and whether all writers log. A restored table has another oid.
-SELECT
-    'changes'::regclass::oid::int8,
-    last_id,
-    EXISTS (SELECT 1 FROM kvcore_migrations WHERE name = '0005_feed_breaking')
+-- For each lane: two parts of the epoch, and the last id. There is only one timeline. A restored table has another oid.
+SELECT 1::int8, 'changes'::regclass::oid::int8, last_id
 FROM change_lanes
 WHERE lane >= 0 AND lane < 16
 ORDER BY lane;

@@ -1,4 +1,3 @@
--- No secondary index: it would slow down each write.
 CREATE TABLE IF NOT EXISTS kv (
     key {text} PRIMARY KEY,
     version {text} NOT NULL,

@@ -1,0 +1,63 @@
+"""Runs the background tasks of a process, and restarts those that crash."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Final
+
+from kvcore.node.metrics import Metrics
+
+__all__ = ("BackgroundTasks",)
+
+logger = logging.getLogger(__name__)
+
+_RESTART_DELAY_S: Final = 1.0
+_RECOVERY_S: Final = 10.0
+"""A task has recovered when it has run for this long."""
+_CRASH_LOOP: Final = 3
+"""This many crashes without a recovery make the process unhealthy."""
+
+
+class BackgroundTasks:
+    """The background tasks of a process, and their recent crashes."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._metrics = metrics
+        self._crashes: dict[str, int] = {}
+
+    @property
+    def problem(self) -> str:
+        """Which tasks have crashed and not recovered yet, or an empty text."""
+        return "; ".join(f"the {name} task crashed and was restarted: see the log" for name in self._crashes)
+
+    @property
+    def is_crash_looping(self) -> bool:
+        """Whether restarting a task does not help."""
+        return any(count >= _CRASH_LOOP for count in self._crashes.values())
+
+    @asynccontextmanager
+    async def running(self, name: str, run: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:
+        """Run an endless task inside the context, and cancel it at the end."""
+        task = asyncio.create_task(self._supervise(name, run), name=name)
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+
+    async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
+        counter = self._metrics.task_crashes.labels(name)
+        while True:
+            recovery = asyncio.get_running_loop().call_later(_RECOVERY_S, self._crashes.pop, name, None)
+            try:
+                # As a task of its own, so that a stray cancellation inside it counts as a crash too.
+                (error,) = await asyncio.gather(run(), return_exceptions=True)
+            finally:
+                recovery.cancel()
+            logger.critical("the %s task crashed, restarting it", name, exc_info=error)
+            counter.inc()
+            self._crashes[name] = self._crashes.get(name, 0) + 1
+            await asyncio.sleep(_RESTART_DELAY_S)  # a task that crashes at once must not take all CPU time

@@ -1,0 +1,211 @@
+"""Keeps the cache in step with the store's change log, and knows whether the cache can be trusted.
+
+Writers update the cache themselves. The invalidator repairs what they could not, because they crashed or were cut off. In
+each round it reads the ends of the log, and makes sure that the *checkpoint* in the cache has reached them. This confirms
+that the cache has nothing older than the store had when the round began.
+
+Every node and worker does this, and skips what another has done. So there is no leader, and clocks need not agree.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from kvcore.backends import Ability, Cache, LogEnds, Refresh, Store
+from kvcore.config.settings import CacheSettings
+from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
+from kvcore.node.changelog import Log, Position
+from kvcore.node.isolating import PROBE_KEY, isolated_refresh
+from kvcore.node.metrics import Metrics
+from kvcore.node.tiers import Tier
+
+__all__ = ("Invalidator", "follows_log")
+
+logger = logging.getLogger(__name__)
+
+_INTERVAL_S: Final = 0.25
+_CALL_TIMEOUT_S: Final = 1.0
+_CLEAR_TIMEOUT_S: Final = 60.0
+_MAX_CATCH_UP_S: Final = 10.0
+"""If it takes longer to read the log, clearing the cache is cheaper."""
+
+
+def follows_log(cache: Cache, store: Store) -> bool:
+    """Return True if invalidators always follow the log for this cache."""
+    return Ability.SHARED in cache.abilities and Ability.CHANGES in store.abilities
+
+
+class Invalidator:
+    """Repairs the cache while `run` runs.
+
+    If the cache ends with this process, only this process can leave it stale. The invalidator then sleeps until `suspect` is
+    called, and stays awake afterwards. It also sleeps if the store has no change log, and clears the cache after each `suspect`.
+
+    Attributes:
+        started: Set when the first round has ended, or none is needed.
+        store_is_down: The store did not respond in the last round.
+    """
+
+    def __init__(self, settings: CacheSettings, cache: Tier[Cache], store: Tier[Store], metrics: Metrics) -> None:
+        self._max_staleness_s = settings.max_staleness_s
+        self._interval_s = min(_INTERVAL_S, settings.max_staleness_s / 5)
+        self._metrics = metrics.invalidation
+        self._now_s = asyncio.get_running_loop().time
+        self._is_always_on = follows_log(cache.backend, store.backend)
+        # Background calls must neither open nor close the circuit breakers of requests.
+        cache = cache.with_own_breaker("the invalidator's cache")
+        store = store.with_own_breaker("the invalidator's store")
+        self._log = Log(store, _CALL_TIMEOUT_S) if Ability.CHANGES in store.backend.abilities else None
+        self._probe_store = store.guarded("versions", store.backend.versions, insists=True)
+        backend, timeout_s = cache.backend, max(_CALL_TIMEOUT_S, settings.deadline_s)
+        self._refresh = isolated_refresh(cache, deadline_s=timeout_s)
+        self._checkpoint = cache.guarded(
+            "checkpoint", lambda _: backend.checkpoint(), deadline_s=timeout_s, insists=True
+        )
+        self._save: Callable[[tuple[str, str]], Awaitable[bool]] = cache.guarded(
+            "save_checkpoint", lambda pair: backend.save_checkpoint(*pair), deadline_s=timeout_s
+        )
+        self._clear = cache.guarded("clear", lambda _: backend.clear(), deadline_s=_CLEAR_TIMEOUT_S, insists=True)
+        self._verified: tuple[str, LogEnds] | None = None
+        self._error = ""
+        self._suspicions = 0
+        self._confirmed_at = self._now_s()
+        self._trusted_until = math.inf
+        self._needed = asyncio.Event()
+        self.started = asyncio.Event()
+        self.store_is_down = False
+        if self._is_always_on:
+            self.suspect()
+        else:
+            self.started.set()
+        self._metrics.lag.set_function(self.lag_s)
+
+    def trusts_cache(self) -> bool:
+        """Return True if cached entries may be served without asking the store."""
+        return self._now_s() < self._trusted_until
+
+    def suspect(self) -> None:
+        """Do not trust the cache until a round that begins later has confirmed it."""
+        if not self._needed.is_set():
+            self._confirmed_at = self._now_s()
+        self._suspicions += 1
+        self._trusted_until = -math.inf
+        self._needed.set()
+
+    def expect_late_write(self) -> None:
+        """Prepare for a write that the store may apply without a response, so that nothing refreshes the cache."""
+        if not self._is_always_on:
+            self.suspect()
+
+    def lag_s(self) -> float:
+        """Return the seconds since the cache was last confirmed, or 0 while it needs no confirmation."""
+        return self._now_s() - self._confirmed_at if self._needed.is_set() else 0.0
+
+    @property
+    def problem(self) -> str:
+        """Why the cache was not confirmed within `cache.max_staleness_s`, or an empty text."""
+        if (lag_s := self.lag_s()) <= self._max_staleness_s:
+            return ""
+        reason = self._error or "the invalidator is behind"
+        return f"the cache was not confirmed for {lag_s:.0f} s, so reads need the store: {reason}"
+
+    @property
+    def limitation(self) -> str:
+        """Why `cache.max_staleness_s` does not hold for these backends, or an empty text."""
+        if self._log is None:
+            return "the store has no change log, so only cache.ttl_s limits how long a stale value is served"
+        return ""
+
+    async def run(self) -> None:
+        """Confirm the cache again and again, until cancelled."""
+        while True:
+            await self._needed.wait()
+            try:
+                await self._round()
+            except UnavailableError as error:
+                if not self._error:
+                    logger.warning("cannot confirm that the cache is up to date: %s", error)
+                self._error = str(error)
+                self.started.set()
+                with suppress(UnavailableError):
+                    await self._check_store()
+                await asyncio.sleep(self._interval_s)  # a failing server needs time to recover
+            else:
+                if self._error:
+                    logger.info("the cache is up to date again")
+                self._error = ""
+                self.started.set()
+
+    async def _round(self) -> None:
+        began_at, suspicions = self._now_s(), self._suspicions
+        if self._log is None:
+            await self._check_store()  # while the store is down, the cache is all that readers have
+            await self._clear_cache("it may have missed a write")
+        else:
+            ends = await self._log.ends()
+            self.store_is_down = False
+            if self.started.is_set():
+                await asyncio.sleep(self._interval_s)  # writers refresh the cache first, which keeps their keys cached
+            await self._catch_up(self._log, ends)
+        self._confirmed_at = began_at
+        if suspicions == self._suspicions:
+            self._trusted_until = began_at + self._max_staleness_s
+            if self._log is None:
+                self._trusted_until = math.inf
+                self._needed.clear()
+
+    async def _check_store(self) -> None:
+        try:
+            await self._probe_store([PROBE_KEY])
+        except UnavailableError as error:
+            self.store_is_down = not isinstance(error, OverloadedError)
+            raise
+        self.store_is_down = False
+
+    async def _catch_up(self, log: Log, ends: LogEnds) -> None:
+        """Return when the checkpoint has reached the ends."""
+        deadline_at = self._now_s() + _MAX_CATCH_UP_S
+        checkpoint = await self._read_checkpoint()
+        while (checkpoint, ends) != self._verified:
+            position = await self._repair(log, checkpoint, ends)
+            if position is None or (self._now_s() > deadline_at and not position.covers(ends)):
+                self._trusted_until = -math.inf
+                ends = await log.ends()  # before clearing: a later write may come after a fill
+                position = await log.position(ends)
+                await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
+                deadline_at = self._now_s() + _MAX_CATCH_UP_S
+            if str(position) == checkpoint or await self._save((checkpoint, str(position))):
+                checkpoint = str(position)
+                if position.covers(ends):
+                    self._verified = checkpoint, ends
+            else:
+                await asyncio.sleep(self._interval_s / 4)  # another process is doing the same work
+                checkpoint = await self._read_checkpoint()
+
+    async def _read_checkpoint(self) -> str:
+        try:
+            return await self._checkpoint(None)
+        except UnavailableError:
+            self.suspect()  # other writers may not reach the cache either
+            raise
+
+    async def _repair(self, log: Log, checkpoint: str, ends: LogEnds) -> Position | None:
+        """Refresh the next keys in the log. Return the position after them, or None if the log does not have the checkpoint."""
+        try:
+            versions, position = await log.versions(Position.parse(checkpoint), ends)
+        except (RequestError, CursorExpiredError):
+            return None
+        if versions:
+            were_stale = await self._refresh([Refresh(key, version, None, 1) for key, version in versions.items()])
+            self._metrics.repairs.inc(sum(were_stale))
+        return position
+
+    async def _clear_cache(self, reason: str) -> None:
+        await self._clear(None)
+        self._metrics.clears.inc()
+        logger.info("cleared the cache, because %s", reason)

@@ -1,0 +1,16 @@
+-- Comparing versions as text is safe in every locale: they are lowercase hex digits.
+local function version_in(entry)
+  -- In msgpack, 24 digits have a header of one byte, and 48 digits one of two ("str 8").
+  return string.byte(entry, 2) == 0xd9 and string.sub(entry, 4, 51) or string.sub(entry, 3, 26)
+end
+
+-- Returns the first 51 bytes of a slot, and the version of its entry. An empty slot or a lease has no version.
+local function head_of(slot)
+  local head = redis.call('GETRANGE', slot, '0', '50') -- Redis converts numbers slowly
+  return head, head ~= '' and string.byte(head) ~= 76 and version_in(head) -- "L"
+end
+
+-- Checks the token of a lease. Its head is usually all of it.
+local function has_token(slot, head, token)
+  return (#head < 51 and head or redis.call('GET', slot)) == 'L' .. token
+end

@@ -1,0 +1,14 @@
+-- Like refresh.lua without entries. It needs fewer arguments, and the invalidator runs it for every written key.
+--
+-- KEYS: the slots. ARGV: for each slot the version in the store.
+
+local stale = {}
+for i, slot in ipairs(KEYS) do
+  local head, held = head_of(slot)
+  local is_stale = held and held < ARGV[i]
+  if is_stale or not held and head ~= '' then
+    redis.call('DEL', slot)
+  end
+  stale[i] = is_stale and 1 or 0
+end
+return stale

@@ -1,0 +1,21 @@
+-- Continues a SCAN, and returns its cursor and the name and version of each slot with an entry.
+--
+-- ARGV: the cursor, the pattern, and a limit for the reply in bytes.
+
+local cursor, left, found = ARGV[1], tonumber(ARGV[3]), {}
+-- About 5,000 keys, in steps, since each may have 64 KB.
+for _ = 1, 20 do
+  local page = redis.call('SCAN', cursor, 'MATCH', ARGV[2], 'COUNT', '256')
+  cursor = page[1]
+  for _, slot in ipairs(page[2]) do
+    local _, held = head_of(slot)
+    if held and string.find(held, '^%x+$') then
+      found[#found + 1] = {slot, held}
+    end
+    left = left - #slot
+  end
+  if cursor == '0' or left < 0 then
+    break
+  end
+end
+return {cursor, found}

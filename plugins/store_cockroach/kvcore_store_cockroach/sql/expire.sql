@@ -1,0 +1,22 @@
+-- Turns entries into tombstones if they have expired by both clocks. Returns how many it changed, and how many it found.
+WITH due AS (
+    SELECT key, expires_at_ms, octet_length(key) + coalesce(octet_length(value), 0) AS size_bytes
+    FROM kv
+    WHERE expires_at_ms IS NOT NULL
+        AND deleted_at_ms IS NULL
+        AND expires_at_ms <= least(%(now_ms)b::int8, (extract(epoch FROM now()) * 1000)::int8)
+    ORDER BY expires_at_ms
+    LIMIT %(limit)b::int8
+    FOR UPDATE SKIP LOCKED
+),
+written AS (
+    UPDATE kv
+    SET value = NULL, deleted_at_ms = expires_at_ms
+    WHERE key = ANY (ARRAY(
+        SELECT key
+        FROM (SELECT key, (sum(size_bytes) OVER (ORDER BY expires_at_ms, key))::int8 - size_bytes AS bytes_before FROM due) AS sized
+        WHERE bytes_before < %(max_bytes)b::int8
+    ))
+    RETURNING key, version
+) /* log */
+SELECT (SELECT count(*) FROM written), (SELECT count(*) FROM due);

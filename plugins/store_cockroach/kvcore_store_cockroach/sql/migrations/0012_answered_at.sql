@@ -1,0 +1,1 @@
+CREATE INDEX IF NOT EXISTS answered_at ON answered (at_ms);

@@ -1,0 +1,1 @@
+ALTER TABLE changes DROP COLUMN IF EXISTS deletions;

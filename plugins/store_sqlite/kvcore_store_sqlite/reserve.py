@@ -1,0 +1,74 @@
+"""The file `<path>-reserve`. It has no data, and holds disk space for the time when the disk is full."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final
+
+__all__ = ("Reserve",)
+
+_BLOCK_BYTES: Final = 4096
+
+
+class Reserve:
+    """The reserve of a database that this process has locked."""
+
+    def __init__(self, database: Path) -> None:
+        self._path = Path(f"{database}-reserve")
+        self.size_bytes = 0
+        with suppress(OSError):
+            self.size_bytes = self._path.stat().st_size
+
+    def resize(self, size_bytes: int) -> None:
+        """Set the size, or get as near to it as the disk allows."""
+        if size_bytes == self.size_bytes == 0:
+            return
+        self.size_bytes = 0
+        with suppress(OSError):  # a full disk may even refuse an empty file
+            file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            try:
+                self.size_bytes = _resize(file, size_bytes)
+            finally:
+                os.close(file)
+
+    def grow_to(self, size_bytes: int) -> bool:
+        """Try to have at least this size, and return whether that worked."""
+        if self.size_bytes < size_bytes:
+            self.resize(size_bytes)
+        return self.size_bytes >= size_bytes
+
+    @contextmanager
+    def released(self, *, keep_bytes: int = 0) -> Iterator[None]:
+        """Give the space to the file system for a moment, then take back what is left."""
+        before = self.size_bytes
+        self.resize(keep_bytes)
+        try:
+            yield
+        finally:
+            self.resize(before)
+
+
+def _resize(file: int, wanted: int) -> int:
+    size = min(os.fstat(file).st_size, wanted)
+    step = wanted - size
+    while step := min(step, wanted - size):
+        try:
+            _allocate(file, size, step)
+            size += step
+        except OSError:
+            step = step // 2 if step > _BLOCK_BYTES else 0
+    os.ftruncate(file, size)
+    return size
+
+
+def _allocate(file: int, offset: int, length: int) -> None:
+    if sys.platform == "linux":
+        os.posix_fallocate(file, offset, length)
+    else:
+        end = offset + length
+        while offset < end:
+            offset += os.pwrite(file, bytes(min(end - offset, 1 << 20)), offset)

@@ -1,0 +1,3 @@
+SELECT version, prefix
+FROM fences
+WHERE version > :oldest;

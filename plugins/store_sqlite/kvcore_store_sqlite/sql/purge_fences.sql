@@ -1,0 +1,5 @@
+DELETE FROM fences
+WHERE version IN (
+    SELECT version FROM fences WHERE version < :before
+    LIMIT :limit
+);

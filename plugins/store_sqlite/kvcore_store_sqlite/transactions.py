@@ -1,0 +1,152 @@
+"""Runs the transactions of the writer, one at a time, also on a full disk: see `space`."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+import apsw
+
+from kvcore.errors import DiskFullError
+from kvcore_store_sqlite import changelog
+from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.disk_thread import DiskThread
+from kvcore_store_sqlite.translating import disk_full, unavailable, writing
+
+__all__ = ("Transactions",)
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Work = Callable[[], tuple[T, bool]]
+"""Writes in an open transaction. Returns a result, and whether there is anything to commit. May be called again."""
+
+_MAX_SHORTENINGS: Final = 32
+
+
+class Transactions:
+    """The transactions of an open database."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._writer = database.writer
+        self._space = database.space
+        self._thread = DiskThread()
+        self._closed = False
+        self._has_shortened = False
+        self.committed_at = float("-inf")
+        """The monotonic time of the last commit, unless the disk has failed or was full since."""
+
+    async def aclose(self) -> None:
+        """Close the database after a running commit. May be called again."""
+        if self._closed:
+            await self._thread.turn()
+            return
+        self._closed = True
+        self._database.reader.close()
+        try:
+            await self._thread.run(self._database.close)
+        finally:
+            self._thread.shutdown()
+
+    async def run(self, work: Work[T], *, frees: bool, in_thread: bool = False) -> T:
+        """Run a transaction, and return its result when it is on the disk. One that `frees` space may use up the reserve.
+
+        Raises:
+            DiskFullError: it does not fit.
+            UnavailableError: the database cannot be written.
+        """
+        await self._turn()
+        with suppress(DiskFullError):
+            if in_thread:
+                return await self._thread.run(partial(self._write_and_commit, work))
+            result = self._write(work, self._space.adjust_reserve)
+            if self._writer.in_transaction:
+                await self._thread.run(self._commit)
+            return result
+        await self._turn()
+        return await self._thread.run(partial(self._on_full_disk, work, frees=frees))
+
+    async def _turn(self) -> None:
+        await self._thread.turn()
+        if self._closed:
+            raise unavailable("not-applied")("it has been closed")
+
+    def _write(self, work: Work[T], fits: Callable[[], bool]) -> T:
+        """Write in a new transaction, and leave it open if there is anything to commit."""
+        stays_open = False
+        with writing("not-applied"):
+            try:
+                self._database.begin()
+                result, changed = work()
+                if changed and not fits():
+                    raise disk_full()
+                stays_open = changed
+            finally:
+                if not stays_open:
+                    self._roll_back()
+        return result
+
+    def _roll_back(self) -> None:
+        if self._writer.in_transaction:  # SQLite rolls back after some errors
+            self._writer.execute("ROLLBACK")
+
+    # --- on the writer's thread ---------------------------------------------------------------------------------------
+
+    def _write_and_commit(self, work: Work[T]) -> T:
+        result = self._write(work, self._space.adjust_reserve)
+        if self._writer.in_transaction:
+            self._commit()
+        return result
+
+    def _commit(self) -> None:
+        with writing("unknown"):
+            try:
+                self._writer.execute("COMMIT")
+            except BaseException as error:
+                self.committed_at = float("-inf")
+                self._roll_back()
+                if isinstance(error, apsw.IOError):  # this is how a full disk shows when the -shm file must grow
+                    self._database.empty_log()
+                raise
+        self.committed_at = time.monotonic()
+
+    def _on_full_disk(self, work: Work[T], *, frees: bool) -> T:
+        self._database.empty_log()
+        try:
+            for _ in range(_MAX_SHORTENINGS):
+                try:
+                    result = self._write(work, partial(self._space.may_borrow, frees=frees))
+                except DiskFullError:
+                    if not self._shorten_change_log():
+                        raise
+                else:
+                    self._commit_with_reserve()
+                    return result
+            raise disk_full()
+        finally:
+            self.committed_at = float("-inf")
+
+    def _commit_with_reserve(self) -> None:
+        if self._writer.in_transaction:
+            try:
+                with writing("not-applied"), self._space.borrowed():
+                    self._commit()
+            finally:
+                self._roll_back()
+                self._database.empty_log()
+
+    def _shorten_change_log(self) -> bool:
+        """Remove old records before their time, since no delete would free their space. Return False if there are none."""
+        self._write(lambda: (None, changelog.shorten(self._writer)), partial(self._space.may_borrow, frees=True))
+        if not self._writer.in_transaction:
+            return False
+        self._commit_with_reserve()
+        if not self._has_shortened:
+            self._has_shortened = True
+            logger.warning("the disk is full: removing old records of the change log early, so old cursors expire")
+        return True

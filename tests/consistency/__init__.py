@@ -1,0 +1,1 @@
+"""A consistency checker, and a deterministic simulation that uses it."""

@@ -1,0 +1,159 @@
+"""The disk space of a store and of a real node. Tests of a full disk need the right to mount a tmpfs."""
+
+from __future__ import annotations
+
+import itertools
+import random
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+
+import apsw
+import httpx
+import pytest
+
+from deploy.servers.nodes import running_node
+from deploy.servers.process import wait_until
+from kvcore.errors import DiskFullError
+from kvcore.model import ZERO, Entry, Mutation, version_at
+from kvcore.testing.samples import version
+from kvcore_store_sqlite import SqliteSettings, SqliteStore, open_sqlite
+from tests.api.calls import client_of
+
+pytestmark = pytest.mark.slow
+
+VALUE = bytes(50_000)
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Iterator[Path]:
+    """Yield the path of a database on a disk of 12 MiB."""
+    mount, unmount = ["mount", "-t", "tmpfs", "-o", "size=12m", "tmpfs"], ["umount", "--lazy"]
+    if subprocess.run([*mount, tmp_path], capture_output=True, check=False).returncode:
+        pytest.skip("this user cannot mount a tmpfs")
+    yield tmp_path / "kv.db"
+    subprocess.run([*unmount, tmp_path], check=True)
+
+
+def take_free_space(path: Path) -> None:
+    """Fill the disk with a foreign file."""
+    with path.with_name("foreign").open("ab", buffering=0) as file, suppress(OSError):
+        while True:
+            file.write(VALUE)
+
+
+async def fill_store(store: SqliteStore, prefix: str, value: bytes) -> list[str]:
+    """Write until the store refuses, and return the written keys."""
+    keys: list[str] = []
+    with suppress(DiskFullError):
+        while True:
+            batch = [f"{prefix}/{len(keys) + number:06}" for number in range(min(500, 200_000 // len(value)))]
+            await store.apply([Mutation(key, Entry(version(1), value)) for key in batch])
+            keys += batch
+    return keys
+
+
+@pytest.mark.parametrize("size_bytes", [250, 2000, 200_000])
+async def test_deletes_make_room_again_and_again(path: Path, size_bytes: int) -> None:
+    """Batches of scattered deletes work with no free byte on the disk, even if they are larger than the reserve."""
+    counts = []
+    for turn in range(3):
+        async with open_sqlite(SqliteSettings(path=str(path))) as store:
+            keys = await fill_store(store, f"{turn}", bytes(size_bytes))
+            counts.append(len(keys))
+            take_free_space(path)
+            with pytest.raises(DiskFullError):
+                await store.ping()
+            random.Random(1).shuffle(keys)
+            for start in range(0, len(keys), 1000):
+                await store.apply([Mutation(key, Entry(version(2))) for key in keys[start : start + 1000]])
+            await store.ping()
+        take_free_space(path)
+    assert all(later > earlier / 3 for earlier, later in itertools.pairwise(counts)), counts
+
+
+async def test_purging_tombstones_makes_room_after_tiny_values(store: SqliteStore, path: Path) -> None:
+    """These deletes need more space than they free, until their tombstones are removed."""
+    path.with_name("foreign").write_bytes(bytes(9 << 20))
+    keys = await fill_store(store, "old", b"1")
+    take_free_space(path)
+    for start in range(0, 5000, 1000):
+        await store.apply([Mutation(key, Entry(version(2))) for key in keys[start : start + 1000]])
+    while (await store.purge(version_at(1), 1000)).more:
+        pass
+    assert len(await fill_store(store, "new", b"1")) > 2500
+
+
+async def test_expiry_makes_room(store: SqliteStore, path: Path) -> None:
+    """The disk fills while all values are still in the write-ahead log."""
+    await store.apply([Mutation(f"{n}", Entry(version(1), bytes(3000), expires_at_ms=1)) for n in range(1000)])
+    take_free_space(path)
+    await fill_store(store, "old", VALUE)
+    take_free_space(path)
+    while (await store.purge(ZERO, 1000)).more:
+        pass
+    assert len(await fill_store(store, "new", VALUE)) > 60
+
+
+async def test_the_change_log_does_not_fill_the_disk(store: SqliteStore) -> None:
+    """A few keys that change often leave nothing to delete, so old records go."""
+    for number in range(1, 400):
+        await store.apply([Mutation(f"{key:0400}", Entry(version(number), b"")) for key in range(100)])
+    assert (await store.log_ends()).numbers == (399,)
+
+
+def fill_node(client: httpx.Client, prefix: str) -> list[str]:
+    """Write until the node refuses, and return the written keys."""
+    keys: list[str] = []
+    while (response := client.put(f"/kv/{prefix}{len(keys)}", content=VALUE)).is_success:
+        keys.append(f"{prefix}{len(keys)}")
+    assert (response.status_code, response.json()["outcome"]) == (503, "not-applied")
+    return keys
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) -> None:
+    """It reports the full disk, stays ready, and takes puts again after each kind of delete."""
+    settings = {"store.sqlite.path": str(path)}
+    with running_node(settings) as node, client_of(node) as client:
+        for number in range(60):
+            client.put(f"/kv/old/{number}", content=VALUE).raise_for_status()
+        take_free_space(path)
+        getattr(node, end)()
+    take_free_space(path)
+    with running_node(settings) as node, client_of(node) as client:
+        for way in ("single", "batch", "prefix"):
+            fill_node(client, way)
+            take_free_space(path)
+            health = client.get("/health").json()
+            assert health["status"] == "degraded"
+            assert "the disk is full" in health["components"]["store"]["detail"]
+            assert client.get("/health/ready").status_code == 200
+            assert client.get("/kv/old/59").content == VALUE
+            if way == "single":
+                assert all(client.delete(f"/kv/old/{number}").is_success for number in range(20))
+            elif way == "batch":
+                large = {"op": "put", "key": "large", "value": "x" * 900_000}
+                deletes = [{"op": "delete", "key": f"old/{number}"} for number in range(20, 30)]
+                results = client.post("/batch", json={"operations": [large, *deletes]}).json()["data"]
+                assert [result["status"] for result in results] == [503] + [200] * 10
+            else:
+                assert client.delete("/keys", params={"prefix": "old/"}).json()["data"]["deleted"] == 30
+            client.put(f"/kv/after/{way}", content=VALUE).raise_for_status()
+            assert client.get("/health").json()["status"] == "healthy"
+
+
+def test_expired_values_do_not_make_the_database_grow(tmp_path: Path) -> None:
+    """A node frees them by itself, and uses their space again."""
+    path = tmp_path / "kv.db"
+    with (
+        running_node({"store.sqlite.path": str(path)}) as node,
+        client_of(node) as client,
+        closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as reader,
+    ):
+        for turn in range(4):
+            for number in range(20):
+                client.put(f"/kv/{turn}/{number}?ttl=1", content=VALUE).raise_for_status()
+            wait_until(lambda: not reader.execute("SELECT count(size) FROM kv").get, within_s=30, what="the purge")
+        assert reader.pragma("page_count") * reader.pragma("page_size") < 30 * len(VALUE)

@@ -1,0 +1,163 @@
+"""Conditional writes are linearizable in every order of their steps, and are not without any one of their rules.
+
+The model has one key, clocks that agree, and a cache that loses nothing. The check uses values and time, not versions.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import pytest
+
+from kvcore.model import ZERO, Entry, Mutation, Verdict, Version, judge, successor, version_at
+
+FIRST = Entry(version_at(1), b"first")
+
+
+@dataclass(frozen=True)
+class Rules:
+    """How a node does a conditional write. Tests change one field to break a rule."""
+
+    version: Callable[[Version, Version], Version] = successor
+    applies_cached: bool = True
+    is_queued: bool = False
+
+
+class Operation(NamedTuple):
+    """What a client saw: the values that would explain its response, and what it wrote, if anything."""
+
+    start: int
+    end: int
+    allows: Callable[[bytes | None], bool] = lambda _: True
+    written: Entry | None = None
+
+
+class System:
+    """The store and the cache. Each writer is a generator that yields between its steps."""
+
+    def __init__(self, rules: Rules) -> None:
+        self.rules = rules
+        self.now = 1
+        self.stored = self.cached = FIRST
+        self.history: list[Operation] = []
+
+    def apply(self, entry: Entry, expected: Version | None = None) -> Verdict:
+        """Send a write to the store, and refresh the cache."""
+        verdict = judge(Mutation("key", entry, expected), self.stored, 0).verdict
+        if verdict is Verdict.APPLIED:
+            self.stored = entry
+            self.cached = max(self.cached, entry, key=lambda entry: entry.version)
+        return verdict
+
+    def read(self) -> Entry:
+        """Read the key for a client."""
+        entry = self.cached
+        self.history.append(Operation(self.now, self.now, lambda value: value == entry.value))
+        return entry
+
+    def delete(self) -> Iterator[str]:
+        """Delete with `ack=stored`."""
+        start, entry = self.now, Entry(version_at(self.now))
+        yield "stamped"
+        self.apply(entry)
+        self.history.append(Operation(start, self.now, written=entry))
+
+    def put(self) -> Iterator[str]:
+        """Write with `ack=accepted`. A worker gets the message twice."""
+        self.cached = entry = Entry(version_at(self.now), b"%d" % self.now)
+        self.history.append(Operation(self.now, self.now, written=entry))
+        yield "accepted"
+        self.apply(entry)
+        yield "stored"
+        self.apply(entry)
+
+    def update(self) -> Iterator[str]:
+        """Read the key, then write it if it is unchanged."""
+        seen = self.read()
+        yield "read"
+        yield from self._write_if(seen.version if seen.value else ZERO, seen.value)
+
+    def create(self) -> Iterator[str]:
+        """Write the key if it does not exist."""
+        return self._write_if(ZERO, None)
+
+    def _write_if(self, expected: Version, expected_value: bytes | None) -> Iterator[str]:
+        start = self.now
+        if self.rules.applies_cached:
+            self.apply(self.cached)
+        yield "prepared"
+        entry = Entry(self.rules.version(self.stored.version, version_at(self.now)), b"%d" % self.now)
+        holds = self.apply(entry, expected) is Verdict.APPLIED
+        self.history.append(
+            Operation(start, self.now, lambda value: (value == expected_value) == holds, entry if holds else None)
+        )
+        if self.rules.is_queued:
+            yield "answered"
+            self.apply(entry, expected)  # the queue delivers it again
+
+    def expire(self) -> Iterator[str]:
+        """Let the value expire. Its tombstone keeps the version."""
+        self.stored = self.cached = Entry(self.cached.version)
+        self.history.append(Operation(self.now, self.now, written=self.stored))
+        yield from ()
+
+
+Writer = Callable[[System], Iterator[str]]
+
+
+def is_linearizable(history: Sequence[Operation], value: bytes | None = FIRST.value) -> bool:
+    """Return True if a serial order that respects real time explains all responses."""
+    return not history or any(
+        is_linearizable([*history[:at], *history[at + 1 :]], first.written.value if first.written else value)
+        for at, first in enumerate(history)
+        if first.allows(value) and all(other.end >= first.start for other in history)
+    )
+
+
+def violation(writers: Sequence[Writer], rules: Rules) -> list[str] | None:
+    """Try every order of the writers' steps. Return the steps of one that is not linearizable."""
+    orders: list[tuple[int, ...]] = [()]
+    while orders:
+        order, system, trace = orders.pop(), System(rules), []
+        running = {number: writer(system) for number, writer in enumerate(writers)}
+        for number in order:
+            system.now += 1
+            step = next(running[number], "done")
+            trace.append(f"{writers[number].__name__} {number}: {step}")
+            if step == "done":
+                del running[number]
+        orders += [(*order, number) for number in running]
+        if not running:
+            system.now += 1
+            system.read()
+            if not is_linearizable(system.history):
+                return trace
+    return None
+
+
+RACES: dict[str, Sequence[Writer]] = {
+    "two updates and a delete": (System.update, System.update, System.delete),
+    "an update and two plain writes": (System.update, System.put, System.delete),
+    "a creation and two plain writes": (System.create, System.put, System.delete),
+    "two creations and an expiry": (System.create, System.create, System.expire),
+}
+BREAKS = {
+    "it sorts directly after what it replaces": ("two updates and a delete", Rules(version=lambda _, stamp: stamp)),
+    "it first applies the cached entry": ("an update and two plain writes", Rules(applies_cached=False)),
+    "it does not use the queue": ("two creations and an expiry", Rules(is_queued=True)),
+}
+
+
+@pytest.mark.parametrize("race", RACES)
+def test_conditional_writes_are_linearizable(race: str) -> None:
+    """No write is lost, and a refused write never happens."""
+    assert violation(RACES[race], Rules()) is None
+
+
+@pytest.mark.parametrize("name", BREAKS)
+def test_each_rule_of_a_conditional_write_is_needed(name: str) -> None:
+    """Without it, no serial order explains what the clients saw."""
+    race, rules = BREAKS[name]
+    assert violation(RACES[race], rules) is not None

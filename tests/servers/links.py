@@ -1,0 +1,136 @@
+"""A topology in which a single process can be cut off from a server. Each process connects through its own TCP relays."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Iterable
+from contextlib import ExitStack, asynccontextmanager, suppress
+from enum import Flag, auto
+from functools import partial
+from typing import Self
+
+from anyio.from_thread import start_blocking_portal
+
+from deploy.servers import Database, RabbitCluster, RedisServers, ServerProcess
+from deploy.servers.ports import HOST, free_port
+from tests.topology import Topology
+
+__all__ = ("Direction", "Link", "LinkedTopology")
+
+
+class Direction(Flag):
+    """The traffic that a cut holds back."""
+
+    NONE = 0
+    REQUESTS = auto()
+    RESPONSES = auto()
+    BOTH = REQUESTS | RESPONSES
+
+
+class Link:
+    """The connections of one process to the servers of one tier. Any thread may cut and heal it."""
+
+    def __init__(self, servers: Iterable[ServerProcess], *, sentinels: Iterable[ServerProcess] = ()) -> None:
+        self._ports = {server.port: free_port() for server in servers}
+        self._sentinels = {sentinel.port for sentinel in sentinels}
+        self._cut = Direction.NONE
+        self._drops = 0
+
+    def addresses(self, servers: Iterable[ServerProcess]) -> str:
+        """Return the addresses of the relays for these servers, as the value of a setting."""
+        return json.dumps([f"{HOST}:{self._ports[server.port]}" for server in servers])
+
+    def cut(self, direction: Direction = Direction.BOTH) -> None:
+        """Hold back traffic. Connections stay open, as when packets are lost."""
+        self._cut = direction
+
+    def heal(self, *, drop: bool = False) -> None:
+        """Deliver what was held back. With `drop`, discard it and close its connections."""
+        self._drops += drop
+        self._cut = Direction.NONE
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
+        """Relay connections while the block runs."""
+        relays: set[asyncio.Task[None]] = set()
+
+        def accept(port: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            relays.add(relay := asyncio.create_task(self._relay(port, reader, writer)))
+            relay.add_done_callback(relays.discard)
+
+        listeners = [await asyncio.start_server(partial(accept, far), HOST, near) for far, near in self._ports.items()]
+        try:
+            yield
+        finally:
+            for listener in listeners:
+                listener.close()
+            await asyncio.gather(*(relay for relay in relays if relay.cancel()), return_exceptions=True)
+
+    async def _relay(self, port: int, requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        with ExitStack() as stack, suppress(OSError):
+            stack.callback(client.transport.abort)
+            responses, server = await asyncio.open_connection(HOST, port)
+            stack.callback(server.transport.abort)
+            await asyncio.gather(
+                self._forward(requests, server, Direction.REQUESTS),
+                self._forward(responses, client, Direction.RESPONSES, redirect=port in self._sentinels),
+            )
+
+    async def _forward(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: Direction, *, redirect: bool = False
+    ) -> None:
+        with suppress(OSError):
+            while True:
+                data = await source.read(1 << 18)
+                drops = self._drops
+                while direction in self._cut:
+                    await asyncio.sleep(0.05)
+                if not data or drops != self._drops:
+                    break
+                sink.write(self._redirected(data) if redirect else data)
+                await sink.drain()
+        sink.close()
+
+    def _redirected(self, response: bytes) -> bytes:
+        """Make a Sentinel name the relay of the master. All ports have five digits, so lengths stay valid."""
+        for far, near in self._ports.items():
+            response = response.replace(b"\r\n%d\r\n" % far, b"\r\n%d\r\n" % near)
+        return response
+
+
+class LinkedTopology(Topology):
+    """A topology with `links` by process and tier, such as `links["node-1", "cache"]`."""
+
+    def __init__(self, redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str) -> None:
+        self.links: dict[tuple[str, str], Link] = {}
+        self._relays = ExitStack()
+        super().__init__(redis, rabbit, database, name=name, flags=self._add_links)
+
+    def __enter__(self) -> Self:
+        with ExitStack() as stack:
+            portal = stack.enter_context(start_blocking_portal())
+            for link in self.links.values():
+                stack.enter_context(portal.wrap_async_context_manager(link.serving()))
+            self._relays = stack.pop_all()
+        return super().__enter__()
+
+    def restore(self) -> None:
+        """Heal all links, and restore all processes."""
+        for link in self.links.values():
+            link.heal()
+        super().restore()
+
+    def _stop(self) -> None:
+        with self._relays:
+            super()._stop()
+
+    def _add_links(self, process: str) -> list[str]:
+        cache = self.links[process, "cache"] = Link(self.redis.processes, sentinels=self.redis.sentinels)
+        queue = self.links[process, "queue"] = Link(self.rabbit.nodes)
+        store = self.links[process, "store"] = Link(self.database.nodes)
+        return [
+            f"--set=cache.redis.sentinels={cache.addresses(self.redis.sentinels)}",
+            f"--set=queue.rabbitmq.hosts={queue.addresses(self.rabbit.nodes)}",
+            f"--set=store.cockroach.hosts={store.addresses(self.database.nodes)}",
+        ]

@@ -1,0 +1,89 @@
+"""Fences that are added while writes are running."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvcore.errors import ClockSkewError
+from kvcore.model import FENCED, ZERO, Entry, Mutation, Outcome, Verdict, successor
+from kvcore.testing import eventually
+from kvcore.testing.samples import version
+from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import Connection, connect
+from kvcore_store_cockroach.store import CockroachStore
+from tests.servers.store_cockroach.calls import postgresql_only, put
+
+BLOCKED = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+
+@postgresql_only
+async def test_a_fence_waits_for_writes_that_cannot_see_it(
+    own: CockroachSettings, store: CockroachStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A listing after the fence finds their keys; the fence blocks no other write, and does not wait for a dump."""
+    run = Connection.run
+    statements: list[str] = []
+
+    async def recording(connection: Connection, name: str, parameters: Any = None) -> Any:
+        statements.append(name)
+        return await run(connection, name, parameters)
+
+    async def is_blocked() -> bool:
+        return bool(await (await blocker.execute(BLOCKED)).fetchall())
+
+    async def has_polled() -> bool:
+        return fence.done() or statements.count("writers") > 2
+
+    monkeypatch.setattr(Connection, "run", recording)
+    await store.apply([put("a")])
+    async with (
+        await connect(own, own.hosts[0]) as blocker,
+        await connect(own, own.hosts[0]) as dump,
+        asyncio.timeout(30),
+    ):
+        await dump.execute("BEGIN; LOCK TABLE kv, kvcore_fences IN ACCESS SHARE MODE")
+        await blocker.execute("BEGIN; SELECT FROM kv FOR UPDATE")
+        write = asyncio.create_task(store.apply([put("a", 2), put("p/early", 2)]))
+        await eventually(is_blocked)
+        fence = asyncio.create_task(store.fence("p/", version(5)))
+        await eventually(has_polled)
+        outcomes = await store.apply([put("p/late", 2), put("other", 2)])
+        assert [outcome.verdict for outcome in outcomes] == [Verdict.SUPERSEDED, Verdict.APPLIED]
+        assert not fence.done()
+        await blocker.execute("COMMIT")
+        await fence
+        assert [line.key for line in (await store.scan("p/", None, 10)).listed] == ["p/early"]
+        await write
+
+
+@pytest.mark.parametrize("meanwhile", ["deletion", "write", "fence"])
+async def test_a_write_passes_a_fence_only_in_the_state_that_was_judged(
+    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, meanwhile: str
+) -> None:
+    """It is judged again if the key or its fences change before it is written."""
+    held, newer = successor(version(1), version(6)), successor(version(1), version(9))
+    await store.apply([Mutation("key", Entry(held, b""), ZERO)])
+    await store.fence("k", version(8))
+    run = Connection.run
+
+    async def interfering(connection: Connection, name: str, parameters: Any = None) -> Any:
+        if name == "overwrite" and meanwhile == "fence":
+            await store.fence("k", version(5))
+        elif name == "overwrite":
+            await store.apply([Mutation("key", Entry(newer, b"" if meanwhile == "write" else None), held)])
+        return await run(connection, name, parameters)
+
+    monkeypatch.setattr(Connection, "run", interfering)
+    assert await store.apply([put("key", 2)]) == [
+        Outcome(Verdict.SUPERSEDED, version(8), meanwhile != "deletion", FENCED)
+    ]
+
+
+async def test_a_fence_from_the_future_is_refused(store: CockroachStore) -> None:
+    """It would stop the writes of all nodes whose clocks are right."""
+    with pytest.raises(ClockSkewError):
+        await store.fence("", version(2**95))
+    assert [outcome.verdict for outcome in await store.apply([put("key", 1)])] == [Verdict.APPLIED]
