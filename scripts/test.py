@@ -28,7 +28,7 @@ LOGS: Final = ROOT / ".test"
 PARTS: Final = {  # in the order of their start
     "servers": ["pytest tests/servers"],
     "types": ["mypy kvcore deploy tests bench examples docs scripts plugins"],
-    "unit": ["pytest tests/unit tests/plugins tests/protocol tests/docs examples"],
+    "unit": ["pytest tests/unit tests/plugins tests/protocol tests/consistency tests/docs examples"],
     "api": ["pytest tests/api"],
     "browser": ["pytest tests/browser"],
     "deployment": ["pytest tests/deployment"],

@@ -1,0 +1,162 @@
+"""Links from simulated processes to backends that they share. A link delays, loses and repeats messages."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Literal, TypeVar
+
+from kvcore.backends import Ability, Channel, Delivery, Message
+from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.model import Mutation, Outcome
+
+__all__ = ("SERVER", "Cut", "Link", "Network", "QueueLink", "at_once")
+
+SERVER = frozenset({Ability.SHARED, Ability.DURABLE})
+
+Cut = Literal["refused", "requests lost", "responses lost"]
+T = TypeVar("T")
+
+
+def at_once(call: Coroutine[Any, Any, T]) -> T:
+    """Return the result of a call to an in-memory backend, which never waits."""
+    try:
+        call.send(None)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    raise AssertionError("an in-memory backend has waited")
+
+
+@dataclass
+class Network:
+    """What all links share. `rates` has the probability of each fault per message. `arrived` sees every call."""
+
+    rng: random.Random
+    rates: dict[str, float]
+    arrived: Callable[[str, str, Sequence[Any], Any], None]
+    in_flight: int = 0
+    """Requests that will still change the queue or the store."""
+
+    def happens(self, fault: str) -> bool:
+        """Return True if a fault hits this message."""
+        return fault in self.rates and self.rng.random() < self.rates[fault]
+
+    def delay_s(self) -> float:
+        """Return the time that a message takes. Without faults, a round trip is below every timeout."""
+        if self.happens("delay"):
+            return self.rng.uniform(0, self.rng.choice((0.2, 0.2, 2.0)))
+        return 0.0001 + 0.04 * self.rng.random() ** 6
+
+
+class Link:
+    """A backend as one process sees it. A request that was sent takes effect even if its caller has given up or crashed."""
+
+    def __init__(self, name: str, backend: Any, network: Network) -> None:
+        self.name = name
+        self.backend = backend
+        self.network = network
+        self.abilities = backend.abilities | SERVER
+        self.cut: Cut | None = None
+        self.crashed = False
+
+    def __getattr__(self, name: str) -> Any:
+        member = getattr(self.backend, name)
+        return partial(self.call, member) if callable(member) else member
+
+    async def call(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
+        """Send a request and wait for its response."""
+        loop, network = asyncio.get_running_loop(), self.network
+        if self.crashed or self.cut == "refused":
+            await asyncio.sleep(0.001)
+            raise UnavailableError("connection refused", outcome="not-applied")
+        response: asyncio.Future[T | UnavailableError] = loop.create_future()
+        writes = method.__name__ in ("apply", "publish", "fence")
+
+        def respond(result: T | UnavailableError) -> None:
+            if not response.done():
+                response.set_result(result)
+
+        def arrive() -> None:
+            network.in_flight -= writes
+            result: T | UnavailableError
+            try:
+                result = at_once(method(*arguments, **options))
+            except UnavailableError as error:
+                result = error
+            network.arrived(self.name, method.__name__, arguments, result)
+            if self.cut != "responses lost":
+                loop.call_later(network.delay_s(), respond, result)
+
+        if self.cut != "requests lost":
+            network.in_flight += writes
+            loop.call_later(network.delay_s(), arrive)
+        if network.happens("reset"):
+            loop.call_later(network.delay_s(), respond, UnavailableError("connection reset"))
+        if isinstance(received := await response, UnavailableError):
+            raise received
+        return received
+
+
+@dataclass
+class _Delivery:
+    link: Link
+    delivery: Delivery
+
+    @property
+    def messages(self) -> Sequence[Message]:
+        return self.delivery.messages
+
+    async def settle(self, outcomes: Sequence[Outcome]) -> None:
+        await self.link.call(self.delivery.settle, outcomes)
+
+
+@dataclass
+class _Deliveries:
+    link: Link
+    channel: Channel
+    deliveries: AsyncIterator[Delivery]
+
+    def __aiter__(self) -> _Deliveries:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        network = self.link.network
+        delivery = await anext(self.deliveries)
+        # Other consumers overtake this one meanwhile, which reorders the writes.
+        is_late = self.channel == "writes" and network.happens("backlog")
+        await asyncio.sleep(network.rng.uniform(0, 2) if is_late else network.delay_s())
+        if self.link.crashed or self.link.cut or network.happens("reset"):
+            raise UnavailableError("connection lost")
+        return _Delivery(self.link, delivery)
+
+
+class QueueLink(Link):
+    """A link to the queue, which may also be full, lag, or deliver a message again much later."""
+
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        network = self.network
+        if network.happens("full queue"):
+            await asyncio.sleep(network.delay_s())
+            raise OverloadedError("the queue is full")
+        await self.call(self.backend.publish, channel, mutations)
+
+        def repeat() -> None:
+            network.in_flight -= 1
+            with suppress(OverloadedError):
+                at_once(self.backend.publish(channel, mutations))
+
+        if network.happens("duplicate"):
+            network.in_flight += 1
+            asyncio.get_running_loop().call_later(network.rng.uniform(0, 1), repeat)
+
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
+        if self.crashed or self.cut:
+            raise UnavailableError("connection refused", outcome="not-applied")
+        async with self.backend.consume(channel, limit) as deliveries:
+            yield _Deliveries(self, channel, deliveries)

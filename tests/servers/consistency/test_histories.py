@@ -1,0 +1,41 @@
+"""Histories of real nodes pass the consistency checker. `python -m tests.servers.consistency` records many more."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from random import Random
+
+import pytest
+
+from tests.consistency.checker import Write, check
+from tests.servers.consistency.faults import MakeFault, partition
+from tests.servers.consistency.rounds import MAX_STALENESS_S, Round
+from tests.servers.feed.faults import inject
+from tests.servers.links import Direction, LinkedTopology
+from tests.servers.test_faults import redis_master_killed
+from tests.topology import Topology
+
+
+async def test_without_faults(topology: Topology, seed: int) -> None:
+    """Every write gets a definite result, and no read or condition misses what it must see."""
+    history = await Round(topology.urls, Random(seed)).record(None, operations=600)
+    assert check(history, faults=False).violations == []
+    assert {write.result for write in history if isinstance(write, Write)} == {"ok", "condition-failed"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "make",
+    [
+        partition("node-1 cache", "node-1 queue", ending="killed"),
+        partition("node-1 cache", "worker-1 cache", "worker-2 cache", direction=Direction.REQUESTS),
+        partition("node-1 store", direction=Direction.RESPONSES, ending="dropped"),
+        redis_master_killed,
+    ],
+)
+async def test_with_a_fault(linked: LinkedTopology, make: MakeFault, seed: int) -> None:
+    """No guarantee is broken by a fault that lasts longer than the cache may be stale."""
+    fault = partial(inject, linked, make, Counter[str](), lasts_s=2 * MAX_STALENESS_S)
+    history = await Round(linked.urls, Random(seed)).record(fault)
+    assert check(history, faults=True, max_staleness_s=MAX_STALENESS_S).violations == []
