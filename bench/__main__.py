@@ -31,6 +31,7 @@ _PARTS: Final[dict[str, Callable[[Lab, ExitStack, range], Iterator[Sample]]]] = 
     "systems": comparisons.systems,
     "ycsb": comparisons.ycsb,
     "connections": comparisons.connections,
+    "writes": comparisons.writes,
     "stores": comparisons.stores,
     "changes": changes.changes,
     "values": comparisons.values,  # last, because it leaves the backends with much to clean up

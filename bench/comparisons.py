@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import json
+import secrets
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from itertools import product
 from typing import Final
 
-from bench.client import wrk
+from bench.client import Operation, wrk
 from bench.data import KEY_TEMPLATE, VALUE_BYTES
 from bench.lab import Lab
 from bench.measure import HOT_KEYS, Method, Sample, complete_load, full_load, half_load, reads, repeat, settle
-from bench.systems import SYSTEMS, Bare, Embedded, Production, System, start_available
+from bench.systems import SYSTEMS, Bare, Embedded, Kvcore, Production, System, start_available
 from bench.ycsb import READ_SHARES, RECORD_BYTES, Workloads
 from deploy.servers import ServerError
 
@@ -52,6 +55,31 @@ def connections(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
 
     counts = (1, 4096) if lab.quick else (1, 64, 4096)
     return _take_turns(_start(lab, stack), turn, product(runs, counts, _METHODS))
+
+
+def writes(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """Accepted, stored and conditional writes in production, at 1, 8 and 64 connections."""
+    for node in start_available([Production(lab, stack)]):
+        node.load(HOT_KEYS)
+        for run, count in product(runs, (1, 8, 64)):
+            cases = {"accepted": repeat(node.put), "stored": repeat(node.put_stored), "conditional": _updates(node)}
+            for case, operations in cases.items():
+                yield complete_load(node, operations, count).of(node, f"PUT {case}", run, count)
+
+
+def _updates(node: Kvcore) -> Iterator[Operation]:
+    """Return endless writes that each expect the current version of their key."""
+    idle: deque[tuple[str, bytes]] = deque()
+
+    def update() -> Operation:
+        key, condition = idle.popleft() if idle else (secrets.token_hex(8), b"If-None-Match: *")
+        status, body = yield node.put_stored(key).wire.replace(b"\r\n", b"\r\n%s\r\n" % condition, 1)
+        if succeeded := status in (200, 201):
+            idle.append((key, b'If-Match: "%s"' % json.loads(body)["data"]["version"].encode()))
+        return succeeded
+
+    while True:
+        yield update()
 
 
 def ycsb(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:

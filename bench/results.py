@@ -29,7 +29,7 @@ FIGURES: Final = {
     "cpu_growth_percent": "CPU growth %",
     "memory_growth_mb": "memory growth MB",
 }
-AXES: Final = {"values": "value bytes", "connections": "connections", "stores": "keys"}
+AXES: Final = {"values": "value bytes", "connections": "connections", "writes": "connections", "stores": "keys"}
 
 
 class Result(msgspec.Struct):

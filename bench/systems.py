@@ -75,12 +75,9 @@ class System(ABC):
         self.size = size
 
         def write_and_read(key: str) -> Operation:
-            for _ in range(10):  # a busy system can refuse a write or show it late
-                yield self.put(key).wire
-                status, body = yield self.get(key).wire
-                if status == 200 and len(body) >= size:
-                    return True
-            return False
+            yield self.put(key).wire
+            status, body = yield self.get(key).wire
+            return status == 200 and len(body) >= size
 
         operations = (write_and_read(key_of(number)) for number in range(keys))
         loaded = drive(self.port, operations, connections=min(64, keys // 16)).succeeded
