@@ -139,6 +139,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         traceparent: The trace of the write, or nothing. See `kvcore.tracing`.
         restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
             written later, even if that has a lower base.
+        token: The token of the writer's lease in the cache, if it has one. A worker that is faster than the writer fills it.
     """
 
     key: str
@@ -147,6 +148,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     request_id: bytes = b""
     traceparent: str = ""
     restored: bool = False
+    token: str = ""
 
     @property
     def version(self) -> Version:

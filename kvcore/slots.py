@@ -85,8 +85,8 @@ def install(slot: Slot, entry: Entry, token: str) -> Slot:
 def refresh(slot: Slot, stored: Version, entry: Entry | None = None, token: str = "") -> Slot:
     """Update a slot: the store has the version `stored`.
 
-    `entry` is the entry of that version, if the caller has it. `token` is that of a writer that has written to the store
-    itself, and turns its lease into the entry. Other leases are dropped, since their holders may have read an older value.
+    `entry` is the entry of that version, if the caller has it. `token` is that of the writer of this
+    version, and turns its lease into the entry. Other leases are dropped, since their holders may have read an older value.
     """
     if isinstance(slot, Entry):
         if slot.version > stored:

@@ -19,7 +19,6 @@ from kvcore.tracing import Origin, joined
 
 __all__ = (
     "Apply",
-    "LeasedMutation",
     "Lifetimes",
     "WriteReport",
     "about_mutation",
@@ -32,13 +31,6 @@ __all__ = (
 logger = logging.getLogger(__name__)
 
 Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[Outcome]]]
-
-
-class LeasedMutation(msgspec.Struct, frozen=True, gc=False):
-    """A mutation, and the token of the lease that its writer has in the cache, if any."""
-
-    mutation: Mutation
-    token: str = ""
 
 
 class Lifetimes:
@@ -127,15 +119,15 @@ def answer_to(mutation: Mutation, outcome: Outcome, *, repeated: bool) -> Outcom
     return outcome
 
 
-def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes) -> list[Refresh]:
+def refreshes(mutations: Sequence[Mutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes) -> list[Refresh]:
     """Return what to tell the cache after an apply: for each key the highest version that the store is known to have.
 
     The cache may have a rejected mutation, since it was accepted. A refresh with a version just above drops it, and keeps
     newer ones.
     """
     found: dict[str, Refresh] = {}
-    for write, outcome in zip(writes, outcomes, strict=True):
-        mutation, stored, entry = write.mutation, outcome.version, None
+    for mutation, outcome in zip(mutations, outcomes, strict=True):
+        stored, entry = outcome.version, None
         if outcome.verdict is Verdict.REJECTED:
             stored = max(stored, successor(mutation.version, ZERO))
         elif stored == mutation.entry.version and not mutation.restored:
@@ -143,7 +135,7 @@ def refreshes(writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lif
             entry = mutation.entry
         known = found.get(mutation.key)
         if known is None or known.version < stored or (known.version == stored and known.entry is None):
-            found[mutation.key] = Refresh(mutation.key, stored, entry, lifetimes.entry_ms(entry), write.token)
+            found[mutation.key] = Refresh(mutation.key, stored, entry, lifetimes.entry_ms(entry), mutation.token)
     return list(found.values())
 
 

@@ -57,7 +57,7 @@ from kvcore.model import (
     version_ms,
     version_stamp,
 )
-from kvcore.node.applying import LeasedMutation, Lifetimes, WriteReport
+from kvcore.node.applying import Lifetimes, WriteReport
 from kvcore.node.bounds import Bounds
 from kvcore.node.clock import HybridClock
 from kvcore.node.invalidator import Invalidator
@@ -509,11 +509,11 @@ class KeyValueService:
             sent = await self._stamped(rest, caller, began_ms, until_s)
             rest = [one for one in rest if one.result is None]
             outcomes = await send(sent, until_s)
-            for one, leased, outcome in zip(rest, sent, outcomes, strict=True):
+            for one, mutation, outcome in zip(rest, sent, outcomes, strict=True):
                 if isinstance(outcome, Outcome):
-                    one.result = self._decided(one, leased.mutation, outcome)
+                    one.result = self._decided(one, mutation, outcome)
                 else:
-                    one.result = outcome or Written(leased.mutation.entry.version, stored=False)
+                    one.result = outcome or Written(mutation.entry.version, stored=False)
             tried, rest = rest, [one for one in rest if one.result is None]
             if rest:
                 for one in tried:
@@ -523,9 +523,7 @@ class KeyValueService:
                 await asyncio.sleep(pause_s)  # other writers need time to finish
                 pause_s = min(pause_s + _FIRST_POLL_S, _MAX_RETRY_DELAY_S)
 
-    async def _stamped(
-        self, writes: list[_Pending], caller: str, began_ms: int, until_s: float
-    ) -> list[LeasedMutation]:
+    async def _stamped(self, writes: list[_Pending], caller: str, began_ms: int, until_s: float) -> list[Mutation]:
         """Reserve the keys in the cache, and return the mutations to send. Writes that cannot be sent get an error."""
         tokens = [self._new_token() for _ in writes]
         reservations = await self._write_path.reserve([pending.write.key for pending in writes], tokens)
@@ -534,7 +532,7 @@ class KeyValueService:
         if conditional := [pending for pending in writes if pending.write.expected is not None and not pending.refused]:
             await self._prepare_conditions(conditional, until_s)
         traceparent, now_ms = ORIGIN.get().traceparent, self._clock.now_ms()
-        sent: list[LeasedMutation] = []
+        sent: list[Mutation] = []
         for pending, token, reservation in zip(writes, tokens, reservations, strict=True):
             if pending.result is not None:
                 continue
@@ -547,11 +545,10 @@ class KeyValueService:
             expires_at_ms = None if write.ttl_s is None else began_ms + 1000 * write.ttl_s
             entry = Entry(version, write.value, write.media_type, expires_at_ms)
             condition = NEVER if pending.refused else write.expected
-            mutation = Mutation(
-                write.key, entry, condition, _request_id(write, caller), write.traceparent or traceparent
-            )
             # A request that timed out may create its lease much later, when the entry is out of date.
-            sent.append(LeasedMutation(mutation, token if reservation.granted else ""))
+            lease = token if reservation.granted else ""
+            trace = write.traceparent or traceparent
+            sent.append(Mutation(write.key, entry, condition, _request_id(write, caller), trace, token=lease))
         return sent
 
     def _new_version(self, pending: _Pending, now_ms: int) -> Version:
@@ -609,9 +606,9 @@ class KeyValueService:
             ]
             async for step in self._read_path.cached(ahead):
                 entries = [(key, _unwrap(entry)) for key, entry in step if entry is not None]
-                writes = [LeasedMutation(Mutation(key, entry)) for key, entry in entries if entry.version > stored[key]]
+                writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
                 for write, outcome in zip(writes, await self._write_path.store(writes, until_s), strict=True):
-                    stored[write.mutation.key] = _unwrap(outcome).version
+                    stored[write.key] = _unwrap(outcome).version
         return stored
 
     def _decided(self, pending: _Pending, mutation: Mutation, outcome: Outcome) -> Written | KvcoreError | None:
@@ -722,7 +719,7 @@ class KeyValueService:
             else:
                 results[key] = Restored(entry.version, "expired")
         until_s = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
-        outcomes = await self._write_path.store(list(map(LeasedMutation, sent)), until_s)
+        outcomes = await self._write_path.store(sent, until_s)
         for mutation, outcome in zip(sent, outcomes, strict=True):
             if isinstance(outcome, KvcoreError):
                 results[mutation.key] = outcome

@@ -19,7 +19,6 @@ from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, successor
 from kvcore.node.applying import (
-    LeasedMutation,
     Lifetimes,
     WriteReport,
     about_mutation,
@@ -226,7 +225,7 @@ class Worker:
 
     async def _refresh_or_put_off(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome]) -> None:
         """Refresh the cache or, if it is down, publish the refreshes. Each try starts with the cache, since the queue may be full."""
-        missed = refreshes([LeasedMutation(mutation) for mutation in mutations], outcomes, self._lifetimes)
+        missed = refreshes(mutations, outcomes, self._lifetimes)
         pairs = list(zip(mutations, outcomes, strict=True))
         try:
             if rejected := [mutation.version for mutation, outcome in pairs if outcome.verdict is Verdict.REJECTED]:

@@ -15,7 +15,7 @@ from typing import Any, Final
 from kvcore.backends import Cache, Install, Queue, Reserve, Store
 from kvcore.errors import DiskFullError, KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import FENCED, Mutation, Outcome, Version
-from kvcore.node.applying import LeasedMutation, Lifetimes, WriteReport, answer_to, apply_all, refreshes
+from kvcore.node.applying import Lifetimes, WriteReport, answer_to, apply_all, refreshes
 from kvcore.node.batching import Batcher
 from kvcore.node.invalidator import Invalidator
 from kvcore.node.isolating import isolated_apply, isolated_refresh
@@ -60,9 +60,7 @@ class WritePath:
             weigh=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
             observe=batches("cache", "install"),
         )
-        self._store = store.batcher(
-            self._apply_what_fits, weigh=lambda write: write.mutation.size_bytes, observe=batches("store", "apply")
-        )
+        self._store = store.batcher(self._apply_what_fits, weigh=_size_of, observe=batches("store", "apply"))
         self._batchers: list[Batcher[Any, Any]] = [self._reserve, self._install, self._store]
         if queue is not None:
             publish = queue.guarded("publish", partial(queue.backend.publish, "writes"))
@@ -82,18 +80,18 @@ class WritePath:
         ]
         return [slot if isinstance(slot, Reservation) else TAKEN for slot in await self._reserve.many(asked)]
 
-    async def store(self, writes: Sequence[LeasedMutation], until_s: float) -> list[Outcome | KvcoreError]:
+    async def store(self, writes: Sequence[Mutation], until_s: float) -> list[Outcome | KvcoreError]:
         """Apply mutations to the store. Return an outcome or an error for each. `until_s` is a time of the event loop."""
         return await self._store.many(writes, until_s)
 
-    async def accept(self, writes: Sequence[LeasedMutation], until_s: float) -> list[Outcome | KvcoreError | None]:
+    async def accept(self, writes: Sequence[Mutation], until_s: float) -> list[Outcome | KvcoreError | None]:
         """Put plain mutations on the queue or, if it is down, `store` them. None: the queue has accepted the mutation."""
-        errors = await self._publish.many([write.mutation for write in writes], until_s)
+        errors = await self._publish.many(writes, until_s)
         results: list[Outcome | KvcoreError | None] = list(errors)
         queued = [write for write, error in zip(writes, errors, strict=True) if error is None]
         self._metrics.ways["queue"].inc(len(queued))
         if hidden := await self._show(queued, until_s):
-            results = [hidden.get(write.mutation.version, error) for write, error in zip(writes, errors, strict=True)]
+            results = [hidden.get(write.version, error) for write, error in zip(writes, errors, strict=True)]
         if len(queued) == len(writes) or asyncio.get_running_loop().time() >= until_s:
             return results
         failed = {
@@ -106,24 +104,21 @@ class WritePath:
             may_be_queued = error.outcome == "unknown"
             if isinstance(outcome, Outcome):
                 self._metrics.past_queue.inc()
-                results[position] = answer_to(writes[position].mutation, outcome, repeated=may_be_queued)
+                results[position] = answer_to(writes[position], outcome, repeated=may_be_queued)
             elif isinstance(outcome, UnavailableError):
                 results[position] = outcome.after(may_have_applied=may_be_queued)
             else:
                 results[position] = outcome
         return results
 
-    async def _show(self, writes: Sequence[LeasedMutation], until_s: float) -> dict[Version, Outcome | KvcoreError]:
+    async def _show(self, writes: Sequence[Mutation], until_s: float) -> dict[Version, Outcome | KvcoreError]:
         """Make accepted writes visible to the next read: in the cache, or else in the store.
 
         Return the results of those that must not get 202, by version: a fence has stopped them, or the store is overloaded.
         """
         lifetime_ms = self._lifetimes.pending_ms
         installed = await self._install.many(
-            [
-                Install(write.mutation.key, write.mutation.entry, write.token, lifetime_ms(), accepted=True)
-                for write in writes
-            ]
+            [Install(write.key, write.entry, write.token, lifetime_ms(), accepted=True) for write in writes]
         )
         # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the write.
         now_s = asyncio.get_running_loop().time()
@@ -139,26 +134,25 @@ class WritePath:
         hidden: dict[Version, Outcome | KvcoreError] = {}
         for (write, shown), outcome in zip(rest, outcomes, strict=True):
             if shown is False and isinstance(outcome, Outcome) and outcome.reason == FENCED:
-                hidden[write.mutation.version] = outcome
+                hidden[write.version] = outcome
             elif shown is not True and isinstance(outcome, OverloadedError):
-                hidden[write.mutation.version] = outcome.after(may_have_applied=True)
+                hidden[write.version] = outcome.after(may_have_applied=True)
         return hidden
 
-    async def _apply_what_fits(self, writes: Sequence[LeasedMutation]) -> Sequence[Outcome | KvcoreError]:
+    async def _apply_what_fits(self, writes: Sequence[Mutation]) -> Sequence[Outcome | KvcoreError]:
         """Apply a batch. On a full disk, its puts must not fail the deletes that would make room."""
         try:
             return await self._apply_and_refresh(writes)
         except DiskFullError as error:
-            deletes = [write for write in writes if write.mutation.entry.value is None]
+            deletes = [write for write in writes if write.entry.value is None]
             if error.outcome == "unknown" or len(deletes) in (0, len(writes)):
                 raise
             outcomes = iter(await self._apply_and_refresh(deletes))
-            return [next(outcomes) if write.mutation.entry.value is None else copy.copy(error) for write in writes]
+            return [next(outcomes) if write.entry.value is None else copy.copy(error) for write in writes]
 
-    async def _apply_and_refresh(self, writes: Sequence[LeasedMutation]) -> Sequence[Outcome]:
-        mutations = [write.mutation for write in writes]
+    async def _apply_and_refresh(self, writes: Sequence[Mutation]) -> Sequence[Outcome]:
         try:
-            outcomes = await apply_all(self._apply, mutations)
+            outcomes = await apply_all(self._apply, writes)
         except UnavailableError as error:
             if error.outcome == "unknown":
                 self._invalidator.expect_late_write()
@@ -168,7 +162,7 @@ class WritePath:
         except UnavailableError:
             self._invalidator.suspect()
         self._metrics.ways["store"].inc(len(writes))
-        self._report.add(mutations, outcomes)
+        self._report.add(writes, outcomes)
         return outcomes
 
 

@@ -76,7 +76,7 @@ def test_with_conditions_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
 
     async def store_and_queue(self: Any, writes: Any, until_s: float) -> Any:
         outcomes = await store(self, writes, until_s)
-        await self._publish.many([write.mutation for write in writes if write.mutation.expected], until_s)
+        await self._publish.many([write for write in writes if write.expected], until_s)
         return outcomes
 
     monkeypatch.setattr(WritePath, "store", store_and_queue)

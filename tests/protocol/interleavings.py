@@ -22,7 +22,7 @@ from kvcore import slots
 from kvcore.backends import Refresh
 from kvcore.config.settings import CacheSettings
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, version_at, version_base, version_ms
-from kvcore.node.applying import LeasedMutation, Lifetimes, refreshes
+from kvcore.node.applying import Lifetimes, refreshes
 from kvcore.slots import Reservation, Slot
 
 __all__ = ("ACCEPTED", "AMBIGUOUS", "DIRECT", "EARLY", "PROMPT", "QUEUED", "Fault", "Rules", "Setting", "explore")
@@ -385,7 +385,7 @@ class _Model:
 
     def _what_is_told(self, number: int, stored: int, token: str) -> Refresh:
         verdict = Verdict.REJECTED if number == self._setting.rejected else Verdict.APPLIED
-        write = LeasedMutation(Mutation("key", _entry(number)), token)
+        write = Mutation("key", _entry(number), token=token)
         (refresh,) = self._rules.refreshes([write], [Outcome(verdict, _version(stored))], _LIFETIMES)
         return refresh
 

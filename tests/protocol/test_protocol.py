@@ -9,7 +9,7 @@ import pytest
 from kvcore import slots
 from kvcore.backends import Refresh
 from kvcore.model import Entry, Mutation, Outcome, Verdict, Version
-from kvcore.node.applying import LeasedMutation, Lifetimes
+from kvcore.node.applying import Lifetimes
 from kvcore.slots import Lease, Slot
 from tests.protocol.interleavings import ACCEPTED, AMBIGUOUS, DIRECT, EARLY, PROMPT, QUEUED, Rules, Setting, explore
 
@@ -87,14 +87,14 @@ def _refresh_installs(slot: Slot, stored: Version, entry: Entry | None, token: s
 
 
 def _refreshes_by_message(
-    writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes
+    writes: Sequence[Mutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes
 ) -> list[Refresh]:
     del outcomes, lifetimes
     return [Refresh(w.mutation.key, w.mutation.version, w.mutation.entry, 1, w.token) for w in writes]
 
 
 def _refreshes_ignore_rejection(
-    writes: Sequence[LeasedMutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes
+    writes: Sequence[Mutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes
 ) -> list[Refresh]:
     del lifetimes
     return [Refresh(w.mutation.key, o.version, None, 1, w.token) for w, o in zip(writes, outcomes, strict=True)]

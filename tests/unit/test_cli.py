@@ -107,7 +107,7 @@ def test_plugins_are_listed_with_their_abilities(monkeypatch: pytest.MonkeyPatch
     abilities = {
         one["name"]: one["abilities"] for plugin in found for one in plugin["backends"] if one["kind"] == "store"
     }
-    assert abilities["sqlite"] == ["changes", "durable", "idempotency", "listing"]
+    assert abilities["sqlite"] == ["changes", "durable", "fences", "idempotency", "listing"]
     monkeypatch.setattr(plugins, "entry_points", lambda group: [EntryPoint("broken", "kvcore_missing", plugins.GROUP)])
     result = kvctl("plugins", "--json")
     [broken] = json.loads(result.stdout)["broken"]

@@ -92,15 +92,16 @@ class MemoryCache:
 
     async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
         now_s = self._clock_s()
+        shown = []
         for fill in installs:
-            if fill.accepted and fill.entry.version < self._fence:
-                continue
             before = self._slot(fill.key, now_s)
-            after = slots.install(before, fill.entry, fill.token)
+            is_fenced = fill.accepted and fill.entry.version < self._fence
+            after = before if is_fenced else slots.install(before, fill.entry, fill.token)
             if after is not before:
                 self._put(fill.key, after, now_s, fill.lifetime_ms)
+            shown.append(slots.shows(after, fill.entry.version))
         self._make_room(now_s, len(installs))
-        return [slots.shows(self._slot(fill.key, now_s), fill.entry.version) for fill in installs]
+        return [is_shown and fill.key in self._held for fill, is_shown in zip(installs, shown, strict=True)]
 
     async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
         now_s = self._clock_s()

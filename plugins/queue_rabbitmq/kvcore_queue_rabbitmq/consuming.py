@@ -257,7 +257,7 @@ class Counting:
                 with translated("not-applied"):
                     asking = Outgoing(b"", correlation_id=question, reply_to=REPLIES)
                     await self._workers.publish(asking, "", mandatory=False)
-                # By channel: a node that has just begun to consume "refreshes" must not stand in for a worker.
+                # By channel: a node that has just begun to consume "refreshes" must not count as a worker.
                 while Counter(consumers) - Counter(channel for channel, _ in found):
                     found += await answers.get()
         except TimeoutError:

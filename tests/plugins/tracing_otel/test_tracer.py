@@ -147,8 +147,8 @@ async def test_the_sdk_can_be_disabled(collector: Collector, monkeypatch: pytest
     assert collector.spans == []
 
 
-@pytest.mark.parametrize(("ack", "publishes"), [("accepted", "queue.publish"), ("stored", "queue.submit")])
-async def test_a_write_is_one_trace(collector: Collector, ack: str, publishes: str) -> None:
+@pytest.mark.parametrize(("ack", "steps"), [("accepted", ["queue.publish", "writes process"]), ("stored", [])])
+async def test_a_write_is_one_trace(collector: Collector, ack: str, steps: list[str]) -> None:
     """Request, queue, worker and store belong to the trace of the caller; background work makes no spans."""
     plugins = load_plugins()
     async with open_node(resolve(plugins, environment={}, flags=flags(collector.endpoint)), plugins) as node:
@@ -159,15 +159,15 @@ async def test_a_write_is_one_trace(collector: Collector, ack: str, publishes: s
         assert answer.is_success
 
         async def complete() -> bool:
-            return {"PUT", publishes, "writes process", "store.apply"} <= {span.name for span in list(collector.spans)}
+            return {"PUT", *steps, "store.apply"} <= {span.name for span in list(collector.spans)}
 
         await eventually(complete, within_s=60, what="the spans of the write")
     spans = {span.name: span for span in collector.spans}
-    request, worker = spans["PUT"], spans["writes process"]
+    request = spans["PUT"]
     assert {span.trace_id.hex() for span in collector.spans} == {"a1" * 16}
     assert request.parent_span_id.hex() == "b2" * 8
-    assert spans[publishes].parent_span_id == worker.parent_span_id == request.span_id
-    assert spans["store.apply"].parent_span_id == worker.span_id
+    assert all(spans[step].parent_span_id == request.span_id for step in steps)
+    assert spans["store.apply"].parent_span_id == spans[steps[-1] if steps else "PUT"].span_id
     assert collector.resources[0]["service.name"] == "kvcore"
     assert collector.resources[0]["service.instance.id"] == node.tag
 

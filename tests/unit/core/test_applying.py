@@ -9,7 +9,7 @@ import pytest
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version
-from kvcore.node.applying import LeasedMutation, Lifetimes, apply_all, refreshes
+from kvcore.node.applying import Lifetimes, apply_all, refreshes
 from tests.unit.core.fakes import FakeStore
 
 LIFETIMES = Lifetimes(
@@ -109,7 +109,7 @@ def test_the_cache_learns_the_highest_version_that_the_store_holds(
 ) -> None:
     """There is one refresh for each key, with the entry if it is known; rejected entries are dropped."""
     other = (m("b", 1), Outcome(APPLIED, v(1)))
-    writes = [LeasedMutation(mutation) for mutation, _ in [*pairs, other]]
+    writes = [mutation for mutation, _ in [*pairs, other]]
     told, of_other = refreshes(writes, [outcome for _, outcome in [*pairs, other]], LIFETIMES)
     assert (told.key, told.version, told.entry, told.lifetime_ms) == ("a", version, entry, 11_000)
     assert (of_other.key, of_other.version) == ("b", v(1))
