@@ -90,14 +90,14 @@ def _refreshes_by_message(
     writes: Sequence[Mutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes
 ) -> list[Refresh]:
     del outcomes, lifetimes
-    return [Refresh(w.mutation.key, w.mutation.version, w.mutation.entry, 1, w.token) for w in writes]
+    return [Refresh(w.key, w.version, w.entry, 1, w.token) for w in writes]
 
 
 def _refreshes_ignore_rejection(
     writes: Sequence[Mutation], outcomes: Sequence[Outcome], lifetimes: Lifetimes
 ) -> list[Refresh]:
     del lifetimes
-    return [Refresh(w.mutation.key, o.version, None, 1, w.token) for w, o in zip(writes, outcomes, strict=True)]
+    return [Refresh(w.key, o.version, None, 1, w.token) for w, o in zip(writes, outcomes, strict=True)]
 
 
 def _unguarded(mutation: Mutation, held: Entry | None, now_ms: int) -> Outcome:
