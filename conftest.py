@@ -7,6 +7,8 @@ import signal
 import hypothesis
 import pytest
 
+from kvcore import secret
+
 pytest_plugins = ["tests.fixtures"]
 
 # No test depends on the speed of the machine.
@@ -24,3 +26,9 @@ def pytest_configure() -> None:
 def anyio_backend() -> tuple[str, dict[str, object]]:
     """Run asynchronous tests on asyncio with uvloop, as a node does."""
     return "asyncio", {"use_uvloop": True}
+
+
+@pytest.fixture(autouse=True)
+def _forget_passwords() -> None:
+    """Keep the passwords of one test from being hidden in the messages of the next."""
+    secret._known.clear()  # noqa: SLF001 - a process never forgets one

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs a node on the embedded profile at 127.0.0.1:8000, in the foreground: SQLite, nothing else to install.
-# `./start.sh production` is something else: the whole production topology in Docker; `./start.sh production down` ends it.
+# `./start.sh production` starts the whole production stack in Docker instead: docs/deployment/compose.md
 #
 # Makes .venv beside this file first, when that is not there or not up to date. Arguments are those of `kvctl serve`.
 # KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the place of the data, as does any other setting.
@@ -35,6 +35,20 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "$wanted" ] || ! "$venv/bin/python" -P -c 
         -e plugins/store_sqlite >&2) || fail "the installation failed, see above"
     echo "$wanted" >"$stamp"
 fi
+
+# The drivers of the servers are installed when they are first needed.
+settings="$* $(env | grep '^KVCORE_' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
+case $settings in
+*://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
+    if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$wanted" ]; then
+        echo "start.sh: installing the plugins for PostgreSQL, Redis and RabbitMQ" >&2
+        (cd "$here" && "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt \
+            -e plugins/cache_redis -e plugins/queue_rabbitmq -e plugins/store_cockroach >&2) ||
+            fail "the installation failed, see above"
+        echo "$wanted" >"$stamp-servers"
+    fi
+    ;;
+esac
 
 # The data stay beside this file wherever it is started from, unless somebody has said where they are.
 if [ -z "${KVCORE_STORE__SQLITE__PATH:-}${KVCORE_CONFIG:-}" ] && [ ! -e kvcore.toml ]; then

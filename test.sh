@@ -21,7 +21,7 @@ needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postg
 case "$*" in
 "") ;;
 "-e lint"* | "-e types"*) needed= ;;
-*) needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck wrk:wrk" ;;
+*) needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck wrk:wrk pgbouncer:pgbouncer" ;;
 esac
 prepare_environment "$needed"
 

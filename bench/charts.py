@@ -16,7 +16,7 @@ from bench.results import AXES, FIGURES, Result, number
 from bench.systems import SYSTEMS
 
 # The Okabe-Ito palette suits readers with color blindness.
-_PALETTE: Final = ("#888888", "#56b4e9", "#0072b2", "#009e73", "#e69f00", "#cc79a7", "#d55e00")
+_PALETTE: Final = ("#888888", "#56b4e9", "#000000", "#0072b2", "#009e73", "#e69f00", "#cc79a7", "#d55e00")
 _COLORS: Final = {kind.name: color for kind, color in zip(SYSTEMS.values(), _PALETTE, strict=True)}
 _SHOWN: Final = {"systems": ("per_s", "cpu_us", "p99_ms"), "ycsb": ("per_s",)}
 

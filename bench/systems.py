@@ -183,27 +183,51 @@ class Embedded(Kvcore):
         service.start()
 
 
-class Production(Kvcore):
-    """kvcore with Redis, RabbitMQ, PostgreSQL, a worker and a token."""
+class OnPostgres(Kvcore):
+    """kvcore with a database of its own and a token."""
 
-    name = "kvcore production"
     store = "PostgreSQL"
 
-    def start(self) -> None:
-        shared, name = self.lab.backends, f"bench{secrets.token_hex(2)}"
+    def _create_database(self) -> str:
+        shared = self.lab.backends
         database = shared.postgres.create_database()
         self._stack.callback(shared.postgres.execute, f"DROP DATABASE {database} WITH (FORCE)")
         self.database_url = shared.database_url(database)
-        self.backends, self.queue, self.token = shared.processes, f"{name}.writes", new_token()
+        return database
+
+    def _start_with(self, settings: Mapping[str, SettingValue], workers: int = 0) -> None:
+        self.token = new_token()
         tokens, digest = self.folder / "tokens.toml", digest_of(self.token).hex()
         tokens.write_text(f'[[tokens]]\nname = "bench"\nsha256 = "{digest}"\nscopes = ["read", "write", "admin"]\n')
-        settings = connection_settings(*shared.groups, name=name, database_name=database)
-        cache = {"cache.ttl_s": 0.001} if self._cold else {}
-        service = self._service({**settings, "auth.file": str(tokens), **cache}, workers=1)
+        service = self._service({**settings, "auth.file": str(tokens)}, workers)
         migrate(service.config)
         if self.keys:
             fill_postgresql(self.database_url, self.keys)
         service.start()
+
+
+class PostgresAlone(OnPostgres):
+    """kvcore without a cache and a queue."""
+
+    name = "kvcore PostgreSQL"
+
+    def start(self) -> None:
+        self._create_database()
+        self.backends = self.lab.backends.postgres.processes
+        self._start_with({"store": self.database_url})
+
+
+class Production(OnPostgres):
+    """kvcore with Redis, RabbitMQ and a worker."""
+
+    name = "kvcore production"
+
+    def start(self) -> None:
+        shared, name = self.lab.backends, f"bench{secrets.token_hex(2)}"
+        self.backends, self.queue = shared.processes, f"{name}.writes"
+        settings = connection_settings(*shared.groups, name=name, database_name=self._create_database())
+        cache = {"cache.ttl_s": 0.001} if self._cold else {}
+        self._start_with({**settings, **cache}, workers=1)
 
 
 class Rival(System):
@@ -294,6 +318,7 @@ class Webdis(System):
 SYSTEMS: Final[dict[str, type[System]]] = {
     "asgi": Bare,
     "embedded": Embedded,
+    "postgres": PostgresAlone,
     "production": Production,
     "fastapi": Rival,
     "etcd": Etcd,

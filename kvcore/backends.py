@@ -60,6 +60,7 @@ __all__ = (
     "Purged",
     "Queue",
     "QueueStats",
+    "ReadCounts",
     "Record",
     "RecordHead",
     "RecordId",
@@ -68,6 +69,7 @@ __all__ = (
     "Scanned",
     "Store",
     "StoreStats",
+    "Warnings",
     "record_of",
     "require",
 )
@@ -102,8 +104,12 @@ class Ability(StrEnum):
     """A store remembers the outcome of a request: see `Store.apply`."""
     CHANGES = "changes"
     """A store logs which keys have changed: see `ChangeLog`."""
+    READ_COUNTS = "read-counts"
+    """A shared cache adds up the hits and misses of all nodes: see `ReadCounts`."""
     POOL = "pool"
     """A backend reports its connections: see `Pooled`."""
+    WARNINGS = "warnings"
+    """A backend reports dangerous settings of its server: see `Warnings`."""
 
 
 # --- cache ------------------------------------------------------------------------------------------------------------
@@ -232,6 +238,14 @@ class Cache(Protocol):
         Raises:
             UnavailableError: the server cannot read and write.
         """
+        ...
+
+
+class ReadCounts(Protocol):
+    """The ability READ_COUNTS of a cache. Only a node knows which calls of `read` are for clients."""
+
+    async def count_reads(self, hits: int, misses: int) -> None:
+        """Add to the hits and misses in `Cache.stats`, which then counts nothing else. A busy node calls this every second."""
         ...
 
 
@@ -565,6 +579,17 @@ class Pooled(Protocol):
         ...
 
 
+class Warnings(Protocol):
+    """The ability WARNINGS of a backend."""
+
+    def warnings(self) -> Sequence[str]:
+        """Return the server settings that void a guarantee, as last seen, each with a remedy. Do no I/O.
+
+        `/health` calls this after `ping`. With any warning, the node is degraded.
+        """
+        ...
+
+
 # --- factories --------------------------------------------------------------------------------------------------------
 
 B = TypeVar("B", Cache, Queue, Store)
@@ -603,6 +628,8 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
         diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
         migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it has
             applied. Several may run at once.
+        schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its setting
+            `url`, a `Secret`.
     """
 
     name: str
@@ -611,6 +638,7 @@ class Factory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
     open: Callable[[Any], AbstractAsyncContextManager[B]]
     diagnose: Callable[[Any], Coroutine[Any, Any, Diagnosis]] | None = None
     migrate: Callable[[Any], Coroutine[Any, Any, Sequence[str]]] | None = None
+    schemes: tuple[str, ...] = ()
 
     @property
     def abilities(self) -> frozenset[Ability]:

@@ -29,7 +29,9 @@ URL_VARIABLE: Final = "KVCORE_URL"
 """The URL of the node that `kvctl` uses."""
 TOKEN_VARIABLE: Final = "KVCORE_TOKEN"  # noqa: S105 - the name of a variable, not a token
 """The token that `kvctl` sends."""
-NOT_SETTINGS: Final = (CONFIG_VARIABLE, URL_VARIABLE, TOKEN_VARIABLE)
+_OF_COMPOSE: Final = ("ADDRESS", "DATABASE", "NETWORK", "NGINX_OPTIONS", "TLS_NAME", "TLS_PORT", "TRANSPORT", "VERSION")
+"""The variables of deploy/compose. KVCORE_PORT stays an error, since it is a likely mistake for `http.port`."""
+NOT_SETTINGS: Final = (CONFIG_VARIABLE, URL_VARIABLE, TOKEN_VARIABLE, *(SETTING_PREFIX + name for name in _OF_COMPOSE))
 
 LOCAL_URL: Final = "http://127.0.0.1:8000"
 """The default URL of a node on this machine."""

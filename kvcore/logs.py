@@ -19,6 +19,7 @@ import structlog
 from structlog.typing import Processor
 
 from kvcore.config.settings import LogSettings
+from kvcore.secret import redact
 from kvcore.tracing import ORIGIN, trace_id_of
 
 __all__ = ("LineHandler", "about", "announce", "configure", "hashed", "line_handler", "name_node", "speaks_json")
@@ -118,7 +119,7 @@ class LineHandler(logging.Handler):
                     structlog.stdlib.add_logger_name,
                     structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
                 ],
-                processors=[self._add_fields, structlog.processors.format_exc_info, render],
+                processors=[self._add_fields, structlog.processors.format_exc_info, _redacted, render],
             )
         )
 
@@ -172,6 +173,10 @@ class LineHandler(logging.Handler):
         if sent:
             self._is_torn = sent < len(data)
         return sent == len(data)
+
+
+def _redacted(_: Any, __: str, line: MutableMapping[str, Any]) -> dict[str, Any]:
+    return {**line, **{name: redact(line[name]) for name in ("message", "exception") if name in line}}
 
 
 def _record(message: str) -> logging.LogRecord:

@@ -1,16 +1,38 @@
-"""Passwords and keys, which must not appear in logs."""
+"""Passwords and keys, which must not appear in messages, logs and pages.
+
+Arguments and settings pass `remember` on their way in. Messages pass `redact` on their way out.
+"""
 
 from __future__ import annotations
 
+import json
 import re
+from collections.abc import Iterator
 from typing import Any, Final
+from urllib.parse import unquote
 
 import msgspec
 
-__all__ = ("HIDDEN", "Secret", "as_secret", "without_value")
+__all__ = ("HIDDEN", "Secret", "as_secret", "has_password", "redact", "redact_all", "remember", "without_value")
 
 HIDDEN: Final = "******"
 _QUOTED: Final = re.compile(r"(?<=Invalid enum value) .*?(?= - at `[^`]*`$|$)", re.DOTALL)
+_PARAMETER: Final = re.compile(
+    r"""((?:password|passwd|\bpwd|\bpass|secret)(?: ?= ?|["']: ?))("""
+    r"""'(?:\\.|[^'\\]){0,2000}'|"(?:\\.|[^"\\]){0,2000}"|(?:\\ |(?!&\w{1,40}=)\S)+)""",
+    re.IGNORECASE,
+)
+"""A password in a query, a connection string or JSON."""
+_URL_IN_MESSAGE: Final = re.compile(r"://[^\s:/\[]{0,200}:(?=.)|(?:redis|valkey)s?://(?=[^:]+$)", re.IGNORECASE)
+"""What precedes the password, in a word that is cut at its last @."""
+_UP_TO_AT: Final = re.compile(r"(?<!\S)\S+(?=@)")
+_PASSWORD_ONLY: Final = re.compile(r"(?:redis|valkey)s?://([^:]+)@", re.IGNORECASE)
+_URL_IN_INPUT: Final = re.compile(r"""(?:://?|^|[="'])[\w.%@+$-]*:(?!//)(?!\d+/[^@]*\?\w+=)(.+)@""", re.DOTALL)
+"""In a single value, the scheme may be missing, and the password may have any character."""
+_QUERY: Final = re.compile(r"@[^@]*\?\w+=.*", re.DOTALL)
+_WORD: Final = re.compile(r"[a-z]{0,10}|.{0,5}")
+"""A password such as "postgres". Hiding it in every sentence would give it away."""
+_known: dict[str, re.Pattern[str]] = {}
 
 
 class Secret:
@@ -54,3 +76,73 @@ def as_secret(type_: type, value: Any) -> Any:
 def without_value(error: msgspec.MsgspecError) -> str:
     """Return the message of an error without the wrong value, which may be a secret."""
     return _QUOTED.sub("", str(error))
+
+
+def has_password(value: object) -> bool:
+    """Return True if a text, list or table has a URL or connection string with a password."""
+    return any(
+        _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text) or _PARAMETER.search(text) for text in _texts(value)
+    )
+
+
+def remember(value: object) -> None:
+    """Let `redact` hide the passwords in a `Secret`, text, list or table, also if a driver quotes only a part of them."""
+    if isinstance(value, Secret):
+        value = value.reveal()
+        if "://" not in value:
+            _remember_password(value)
+            return
+    for text in _texts(value):
+        for parameter in _PARAMETER.finditer(text):
+            _remember_password(parameter[2].strip("\"'"))
+        if url := _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text):
+            password = _QUERY.sub("", url[1])
+            _remember_password(password)
+            # A parser takes what surrounds a delimiter for the host, the port or the database.
+            if re.search(r"[@/?#\[\]\s]", password):
+                for part in re.findall(r"[^@/?#\[\]\s:,&=]{3,}", password):
+                    _hide(part)
+
+
+def redact(text: str) -> str:
+    """Return a message without the remembered passwords, and without any in URLs and connection strings."""
+    for known in sorted(_known, key=len, reverse=True):
+        text = _known[known].sub(HIDDEN, text)
+    return _PARAMETER.sub(rf"\1{HIDDEN}", _UP_TO_AT.sub(_without_password, text))
+
+
+def _without_password(word: re.Match[str]) -> str:
+    start = _URL_IN_MESSAGE.search(word[0])
+    return word[0][: start.end()] + HIDDEN if start else word[0]
+
+
+def redact_all(value: Any) -> Any:
+    """Return a copy of a Struct, list or table in which every text is redacted."""
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.replace(value, **redact_all(msgspec.structs.asdict(value)))
+    if isinstance(value, dict):
+        return {name: redact_all(item) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return type(value)(map(redact_all, value))
+    return redact(value) if isinstance(value, str) else value
+
+
+def _texts(value: object) -> Iterator[str]:
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, list | tuple | dict):
+        for item in value.values() if isinstance(value, dict) else value:
+            yield from _texts(item)
+
+
+def _remember_password(password: str) -> None:
+    if not _WORD.fullmatch(password):
+        _hide(password)
+    elif password:
+        _known[f":{password}@"] = re.compile(f"(?<=:){re.escape(password)}(?=@)")
+
+
+def _hide(text: str) -> None:
+    forms = {text, unquote(text), repr(text)[1:-1], repr(f'"{text}')[2:-1], json.dumps(text)[1:-1]}
+    for form in forms:
+        _known[form] = re.compile(rf"(?<![a-z0-9]){re.escape(form)}(?![a-z0-9])", re.IGNORECASE)

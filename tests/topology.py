@@ -18,9 +18,9 @@ from kvcore.backends import Queue
 from kvcore.config import resolve
 from kvcore.config.plugins import load_plugins
 
-__all__ = ("Topology",)
+__all__ = ("SETTINGS", "Topology", "proxy_of")
 
-_SETTINGS: Final[dict[str, SettingValue]] = {
+SETTINGS: Final[dict[str, SettingValue]] = {
     "http.trusted_proxies": [HOST],
     "log.requests": True,
     # For a machine whose cores are all busy. NGINX waits longer than these.
@@ -57,15 +57,8 @@ class Topology:
         self.database = database
         self.database_name = database.create_database()
         settings = connection_settings(redis, rabbit, database, name=name, database_name=self.database_name)
-        self.service = Service(settings | _SETTINGS, nodes=2, workers=2, flags=flags)
-        port = free_port()
-        proxy = Proxy(
-            nodes=tuple(node.address for node in self.service.nodes),
-            listen=(f"{HOST}:{port}",),
-            access_log="access.log",
-            maintenance_file="maintenance",
-        )
-        self.proxy = NginxProxy(render(proxy), port=port)
+        self.service = Service(settings | SETTINGS, nodes=2, workers=2, flags=flags)
+        self.proxy = proxy_of(self.service)
 
     def __enter__(self) -> Self:
         try:
@@ -119,3 +112,15 @@ def _applied(url: str) -> int:
     with urllib.request.urlopen(f"{url}/metrics", timeout=30) as answer:
         lines = answer.read().decode().splitlines()
     return sum(int(float(line.split()[-1])) for line in lines if line.startswith("kvcore_mutations_total{"))
+
+
+def proxy_of(service: Service) -> NginxProxy:
+    """Return NGINX in front of the nodes, not started yet."""
+    port = free_port()
+    proxy = Proxy(
+        nodes=tuple(node.address for node in service.nodes),
+        listen=(f"{HOST}:{port}",),
+        access_log="access.log",
+        maintenance_file="maintenance",
+    )
+    return NginxProxy(render(proxy), port=port)

@@ -18,6 +18,7 @@ from deploy.servers.cockroachdb import CockroachCluster
 from deploy.servers.database import Database
 from deploy.servers.group import MissingServerError, ServerGroup
 from deploy.servers.nginx import NginxProxy
+from deploy.servers.pgbouncer import PgBouncer
 from deploy.servers.postgresql import PostgresServer
 from deploy.servers.process import ServerError, ServerProcess
 from deploy.servers.rabbitmq import RabbitCluster
@@ -29,6 +30,7 @@ __all__ = (
     "Database",
     "MissingServerError",
     "NginxProxy",
+    "PgBouncer",
     "PostgresServer",
     "RabbitCluster",
     "RedisServers",

@@ -38,6 +38,11 @@ class Database(ServerGroup):
         """The node addresses, such as ["127.0.0.1:5432"]."""
         return [node.address for node in self.nodes]
 
+    def url(self, database: str | None = None) -> str:
+        """Return the URL of a database, with the password."""
+        login = self.user if self.password is None else f"{self.user}:{self.password}"
+        return f"{self.kind}://{login}@{','.join(self.hosts)}/{database or self.database}"
+
     def create_database(self) -> str:
         """Create an empty database and return its unique name.
 

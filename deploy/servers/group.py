@@ -28,6 +28,8 @@ def find_executable(name: str, *, package: str, first: str = "", last: str = "")
     Raises:
         MissingServerError: the executable was not found.
     """
+    if newest := os.environ.get("NEWEST_SERVERS"):  # see scripts/newest_servers.sh
+        first = f"{newest}/bin"
     places = os.pathsep.join(place for place in (first, os.environ.get("PATH", os.defpath), last) if place)
     found = shutil.which(name, path=places)
     if found is None:

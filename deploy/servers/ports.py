@@ -11,6 +11,7 @@ __all__ = ("HOST", "free_port", "is_free")
 HOST = "127.0.0.1"
 
 _LOWEST = 10_000
+_END = 65_536
 _TRIES = 1_000
 _given: set[int] = set()
 
@@ -18,26 +19,33 @@ _given: set[int] = set()
 def free_port() -> int:
     """Return a free TCP port of 127.0.0.1. Never returns the same port twice in one process.
 
-    The port is below the ephemeral range. Otherwise an outgoing connection could take the port of a killed server and prevent its
-    restart. A client could even connect to itself.
+    The port is outside the ephemeral range, if that leaves enough ports.
+    Otherwise an outgoing connection could take the port of a killed server and prevent its restart.
+    A client could even connect to itself.
 
     Raises:
         OSError: none was found.
     """
-    end = _first_outgoing_port()
+    ports = _candidates(*_ephemeral_range())
     for _ in range(_TRIES):
-        port = random.randrange(_LOWEST, end)
+        port = random.choice(ports)
         if port not in _given and is_free(port):
             _given.add(port)
             return port
-    raise OSError(f"found no free port of {HOST} from {_LOWEST} to {end - 1}")
+    raise OSError(f"found no free port of {HOST} from {ports[0]} to {ports[-1]}")
 
 
-def _first_outgoing_port() -> int:
+def _candidates(first: int, last: int) -> range:
+    outside = max(range(_LOWEST, first), range(max(_LOWEST, last + 1), _END), key=len)
+    return outside if len(outside) >= _TRIES else range(_LOWEST, _END)
+
+
+def _ephemeral_range() -> tuple[int, int]:
     try:
-        return int(Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()[0])
+        first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
     except FileNotFoundError:
-        return 32_768
+        return 32_768, 65_535
+    return int(first), int(last)
 
 
 def is_free(port: int) -> bool:

@@ -14,14 +14,13 @@ from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, group_of, run_tool
 
-__all__ = ("PostgresServer",)
+__all__ = ("PostgresServer", "server_user")
 
 _SETTINGS = {
     "listen_addresses": HOST,
     "unix_socket_directories": "",
     "max_connections": "200",
     "shared_buffers": "64MB",
-    "fsync": "on",
     "log_min_messages": "warning",
 }
 
@@ -39,7 +38,7 @@ class PostgresServer(Database):
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__(folder)
         self.password: str = secrets.token_hex(16)
-        self._owner = _unprivileged_user() if os.geteuid() == 0 else None
+        self._owner = server_user()
         self.processes = self.nodes = (self._node(self.folder / "postgresql", free_port()),)
 
     @property
@@ -113,6 +112,9 @@ class PostgresServer(Database):
         )
 
 
-def _unprivileged_user() -> str:
+def server_user() -> str | None:
+    """Return the user for a server that refuses to run as root, or None if the current user will do."""
+    if os.geteuid() != 0:
+        return None
     names = {user.pw_name for user in pwd.getpwall()}
     return "postgres" if "postgres" in names else "nobody"

@@ -51,7 +51,9 @@ def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
         (kind, tier.status, tier.backend, f"{tier.ping_ms:g} ms", tier.detail)
         for kind, tier in found.components.items()
     ]
-    show(found, f"{head}\n{table(rows)}", as_json=as_json)
+    remarks = [f"warning: {kind}: {text}" for kind, tier in found.components.items() for text in tier.warnings]
+    remarks += [found.detail] if found.detail else []
+    show(found, "\n".join([head, table(rows), *map(in_line, remarks)]), as_json=as_json)
     if found.status == "unhealthy":
         raise typer.Exit(ExitCode.FAILED)
 

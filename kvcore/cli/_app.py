@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cached_property
+from itertools import pairwise
 from typing import Annotated, Any
 
 import typer
@@ -17,8 +20,22 @@ from kvcore.cli._arguments import FreeText
 from kvcore.cli._output import AsJson, ExitCode, note, show
 from kvcore.environment import own_variables
 from kvcore.errors import ConditionFailedError, KvcoreError, PluginError
+from kvcore.secret import Secret, redact, remember
 
 __all__ = ("app",)
+
+
+@contextmanager
+def _redacting_usage_errors(ctx: Any) -> Iterator[None]:
+    """Hide passwords in the errors that typer prints itself, which quote arguments."""
+    try:
+        yield
+    except Exception as error:
+        if hasattr(error, "format_message") and hasattr(error, "message"):
+            error.message = redact(error.message)
+            if ctx.meta.get("kvcore.may_have_password") and "unexpected extra argument" in error.message:
+                error.message = "Got unexpected extra arguments. They may have a password, so they are not shown."
+        raise
 
 
 class Root(TyperGroup):
@@ -41,10 +58,21 @@ class Root(TyperGroup):
             sys.exit(ExitCode.USAGE)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Refuse arguments that are not valid UTF-8."""
+        """Remember the passwords in the arguments, and refuse arguments that are not valid UTF-8."""
+        remember(own_variables(os.environ))
+        if args and not isinstance(self.commands.get(args[0]), FreeText):  # a key may look like user:name@host
+            for previous, text in pairwise(["", *args]):
+                remember(Secret(text) if previous.endswith(("password", "password=")) else text)
+        ctx.meta["kvcore.may_have_password"] = any("://" in text or "password" in text for text in args)
         for text in args:
             text.encode()
-        return super().parse_args(ctx, args)
+        with _redacting_usage_errors(ctx):
+            return super().parse_args(ctx, args)
+
+    def invoke(self, ctx: Any) -> Any:
+        """Run the subcommand."""
+        with _redacting_usage_errors(ctx):
+            return super().invoke(ctx)
 
     def list_commands(self, ctx: Any) -> list[str]:
         """Return the names of all commands."""

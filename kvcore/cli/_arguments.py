@@ -10,6 +10,8 @@ import typer
 from typer.core import TyperCommand
 from typer.exceptions import TyperException
 
+from kvcore.secret import redact
+
 __all__ = ("FreeText", "Yes", "confirm", "seconds_of")
 
 _LONG_OPTION: Final = re.compile(r"--[a-z][\w-]*(=.*)?", re.ASCII | re.IGNORECASE | re.DOTALL)
@@ -36,7 +38,7 @@ def confirm(question: str, *, yes: bool) -> None:
         return
     if not _has_terminal():
         raise typer.BadParameter("there is no terminal to ask for confirmation: add --yes", param_hint="--yes")
-    typer.confirm(question, abort=True, err=True)
+    typer.confirm(redact(question), abort=True, err=True)
 
 
 def _has_terminal() -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvcore.cli._output import AsJson, note, show, table
-from kvcore.cli.settings import ConfigFile, Overrides, Profile, read
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, read
 from kvcore.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -29,7 +29,13 @@ app = typer.Typer(
 
 @app.command("show")
 def show_settings(
-    profile: Profile = None, config: ConfigFile = None, overrides: Overrides = None, as_json: AsJson = False
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    as_json: AsJson = False,
 ) -> None:
     """Show all settings as TOML, and where each value comes from.
 
@@ -37,7 +43,7 @@ def show_settings(
     kvctl config show
     kvctl config show --profile production --json | jq '."http.port"'
     """
-    resolved, _ = read(profile, config, overrides)
+    resolved, _ = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     found = {
         path: {"value": value, "source": resolved.sources.get(path, "default")}
         for path, value in resolved.flat().items()
@@ -51,7 +57,13 @@ def show_settings(
 
 @app.command()
 def check(
-    profile: Profile = None, config: ConfigFile = None, overrides: Overrides = None, as_json: AsJson = False
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    as_json: AsJson = False,
 ) -> None:
     """Check the configuration, including tokens and key files, without starting a node.
 
@@ -59,7 +71,7 @@ def check(
     """
     from kvcore.auth.authentication import refuse_exposure
 
-    resolved, plugins = read(profile, config, overrides)
+    resolved, plugins = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     refuse_exposure(resolved)
     asyncio.run(_open_authenticator(resolved, plugins))
     settings = resolved.settings

@@ -9,7 +9,8 @@ import typer
 
 from kvcore.cli._connection import TokenFile, token_of
 from kvcore.cli._output import AsJson, ExitCode, note, show, visible
-from kvcore.cli.settings import ConfigFile, Overrides, Profile, read
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, read
+from kvcore.secret import redact_all
 
 if TYPE_CHECKING:
     from kvcore.cli._findings import Looked
@@ -28,6 +29,9 @@ def doctor(
         ),
     ] = None,
     token_file: TokenFile = None,
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
     profile: Profile = None,
     config: ConfigFile = None,
     overrides: Overrides = None,
@@ -39,7 +43,7 @@ def doctor(
     does not change any data, and no node has to run.
 
     With --url it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
-    writes reach the store. With a token of the scope admin it checks more. Add --profile, --config or --set to check the
+    writes reach the store. With a token of the scope admin it checks more. Add --store, --profile, --config or --set to check the
     servers too.
 
     \b
@@ -48,10 +52,10 @@ def doctor(
     kvctl doctor --url http://10.0.0.1:8000 --url http://10.0.0.2:8000 --url http://10.0.0.3:8001
     """
     parts: list[Examined | Looked] = []
-    if not url or profile or config or overrides:
+    if not url or profile or config or overrides or store or cache or queue:
         from kvcore.node.doctor import examine
 
-        resolved, plugins = read(profile, config, overrides)
+        resolved, plugins = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
         note("checking the servers of cache, queue and store")
         parts += asyncio.run(examine(resolved, plugins))
     if url:
@@ -60,6 +64,7 @@ def doctor(
 
         note("checking nodes and workers")
         parts += judged(asyncio.run(take_snapshots(url, token_of(token_file))))
+    parts = redact_all(parts)
     show(parts, visible("\n".join(map(_text, parts))), as_json=as_json)
     errors = sum(finding.level == "error" for part in parts for finding in part.findings)
     if errors:
@@ -83,13 +88,19 @@ def _text(part: Examined | Looked) -> str:
 
 @store.command()
 def migrate(
-    profile: Profile = None, config: ConfigFile = None, overrides: Overrides = None, as_json: AsJson = False
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    as_json: AsJson = False,
 ) -> None:
     """Update the schema of the store. Run this before the first start and after each update of kvcore.
 
     Nodes can run meanwhile. If the schema is up to date, nothing happens.
     """
-    resolved, plugins = read(profile, config, overrides)
+    resolved, plugins = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     name = resolved.settings.store.backend
     migrate = plugins.choose("store", name).migrate
     applied = list(asyncio.run(migrate(resolved.backends["store"]))) if migrate else []

@@ -75,12 +75,14 @@ def _health(snapshot: Snapshot) -> Iterator[Finding]:
         yield Finding(level="ok", about="health", what=f"{name}, is healthy")
         return
     down = [f"{tier} ({one.backend}): {one.detail}" for tier, one in health.components.items() if one.status != "up"]
+    down += [f"{kind} ({tier.backend}): {text}" for kind, tier in health.components.items() for text in tier.warnings]
+    down += [health.detail] if health.detail else []
     yield Finding(
         level="error" if health.status == "unhealthy" else "warning",
         about="health",
         what=f"{name}, is {health.status}",
         evidence="; ".join(down) or "all tiers are up again",
-        remedy="check the servers of the tier: run `kvctl doctor` with the settings of the node",
+        remedy="read the log of the node, and run `kvctl doctor` with its settings to check the servers",
     )
 
 
@@ -247,7 +249,7 @@ def _workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
             about="workers",
             what="no worker reads the queue",
             evidence=waiting,
-            remedy="start workers (kvctl worker); until then, writes wait in the queue and are not lost",
+            remedy="run `kvctl worker` with the settings of the nodes; until then, writes wait in the queue and are not lost",
         )
     elif consumers and max(consumers) < len(workers):
         yield Finding(
@@ -277,7 +279,7 @@ def _dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
             about="dead letters",
             what="the store has rejected writes",
             evidence=_listed(_by_value(counts)),
-            remedy="see the reasons with `kvctl dead-letters list`, then replay or discard them",
+            remedy=f"see the reasons with `kvctl dead-letters list --url {next(iter(counts))}`, then replay or discard them",
         )
 
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvcore.cli._output import ExitCode
-from kvcore.cli.settings import ConfigFile, Overrides, Profile, read
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, read
 from kvcore.errors import KvcoreError, SettingsError
 
 if TYPE_CHECKING:
@@ -22,6 +22,9 @@ __all__ = ("serve", "worker")
 def serve(
     host: Annotated[str | None, typer.Option(help="The address to listen on (http.host).")] = None,
     port: Annotated[int | None, typer.Option(help="The port to listen on, or 0 for any free one (http.port).")] = None,
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
     profile: Profile = None,
     config: ConfigFile = None,
     overrides: Overrides = None,
@@ -31,16 +34,21 @@ def serve(
 ) -> None:
     """Run a node, which serves the HTTP API.
 
-    SIGTERM and Ctrl-C stop it after the current requests.
+    SIGTERM and Ctrl-C stop it after the current requests. With --queue, it also runs a worker, except in the profile
+    production.
 
     \b
     kvctl serve
+    kvctl serve --store postgres://shop@db/shop --cache redis://cache
     kvctl serve --profile memory --port 9000
     kvctl serve --config /etc/kvcore.toml --set cache.ttl_s=60
     """
     options = {
         "http.host": host,
         "http.port": port,
+        "store": store,
+        "cache": cache,
+        "queue": queue,
         "worker.in_node": "true" if with_worker else None,
     }
     resolved, plugins = read(profile, config, overrides, options)
@@ -55,6 +63,9 @@ def worker(
     port: Annotated[
         int | None, typer.Option(help="The port for /health and /metrics, or 0 for any free one (worker.port).")
     ] = None,
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
     profile: Profile = None,
     config: ConfigFile = None,
     overrides: Overrides = None,
@@ -68,8 +79,18 @@ def worker(
     kvctl worker --profile production
     kvctl worker --config /etc/kvcore.toml --port 0 --set worker.batch=500
     """
-    resolved, plugins = read(profile, config, overrides, {"worker.host": host, "worker.port": port})
+    resolved, plugins = read(
+        profile,
+        config,
+        overrides,
+        {"worker.host": host, "worker.port": port, "store": store, "cache": cache, "queue": queue},
+    )
     _check_queue(resolved, plugins)
+    if resolved.sources.get("cache.backend", "").startswith("default with"):
+        raise SettingsError(
+            "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"
+            " or use --cache none if they have none"
+        )
     with _logging(resolved):
         from kvcore.http.server.run import run_worker
 
@@ -85,8 +106,8 @@ def _check_queue(resolved: Resolved, plugins: Plugins) -> None:
     if name == NO_QUEUE or Ability.SHARED not in plugins.choose("queue", name).abilities:
         source = resolved.sources.get("queue.backend", "default")
         raise SettingsError(
-            f"queue.backend = {name!r} ({source}): a worker needs a queue that it shares with the nodes. With the queue"
-            " memory, run the worker in the node: kvctl serve --with-worker"
+            f"queue.backend = {name!r} ({source}): a worker needs a queue that it shares with the nodes. Name it with --queue."
+            " With the queue memory, run the worker in the node: kvctl serve --with-worker"
         )
 
 

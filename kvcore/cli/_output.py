@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvcore.errors import SettingsError
+from kvcore.secret import redact
 
 if TYPE_CHECKING:
     from kvcore.client import Value
@@ -92,8 +93,8 @@ def json_line(result: Any) -> str:
 
 
 def note(message: str) -> None:
-    """Print a message on stderr, with control characters escaped."""
-    typer.echo(f"kvctl: {visible(message)}", err=True)
+    """Print a message on stderr, with control characters escaped and passwords hidden."""
+    typer.echo(f"kvctl: {visible(redact(message))}", err=True)
 
 
 def visible(text: str) -> str:

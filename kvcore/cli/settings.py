@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -14,7 +15,7 @@ if TYPE_CHECKING:
     from kvcore.config import Resolved
     from kvcore.config.plugins import Plugins
 
-__all__ = ("ConfigFile", "Overrides", "Profile", "read")
+__all__ = ("CacheUrl", "ConfigFile", "Overrides", "Profile", "QueueUrl", "StoreUrl", "read")
 
 Profile = Annotated[
     str | None, typer.Option("--profile", help="The profile: memory, embedded (default) or production.")
@@ -34,6 +35,20 @@ Overrides = Annotated[
         metavar="PATH=VALUE",
         help="Override a setting, such as --set cache.ttl_s=60. Can be repeated.",
     ),
+]
+StoreUrl = Annotated[
+    str | None,
+    typer.Option(
+        "--store", metavar="URL", help="The database, such as postgres://user@host/name. Default: KVCORE_STORE."
+    ),
+]
+CacheUrl = Annotated[
+    str | None,
+    typer.Option("--cache", metavar="URL", help="The cache, such as redis://host, or none. Default: KVCORE_CACHE."),
+]
+QueueUrl = Annotated[
+    str | None,
+    typer.Option("--queue", metavar="URL", help="The queue, such as amqp://user@host, or none. Default: KVCORE_QUEUE."),
 ]
 
 
@@ -57,6 +72,7 @@ def read(
 
 def _pair(text: str) -> tuple[str, str]:
     path, equals, value = text.partition("=")
-    if not equals:
-        raise typer.BadParameter(f"{text!r} is not PATH=VALUE, such as http.port=9000", param_hint="--set")
+    if not equals or not re.fullmatch(r"[\w.-]+", path):
+        # Do not repeat the text: it may have a password.
+        raise typer.BadParameter("expected PATH=VALUE, such as http.port=9000", param_hint="--set")
     return path, value

@@ -17,7 +17,7 @@ import httpx
 from kvcore.client._retrying import Attempt
 from kvcore.environment import is_loopback
 from kvcore.errors import RequestError, SettingsError, UnavailableError
-from kvcore.secret import Secret
+from kvcore.secret import Secret, has_password
 
 __all__ = ("Endpoint", "proxy_for")
 
@@ -108,7 +108,8 @@ def _checked_url(url: str) -> httpx.URL:
     if parsed.userinfo:
         raise RequestError("the URL of a node must not have a password: pass a token instead")
     if parsed.scheme not in ("http", "https") or not parsed.host or parsed.query or parsed.fragment:
-        raise RequestError(f"{url!r} is not the URL of a node, such as http://127.0.0.1:8000")
+        shown = "a text with a password" if has_password(url) else repr(url)
+        raise RequestError(f"{shown} is not the URL of a node, such as http://127.0.0.1:8000")
     if parsed.path.rstrip("/").endswith("/kv"):  # the key `a` would become `kv/a`
         raise RequestError(f"{url!r} is the URL of the keys, not of the node: remove /kv")
     return parsed

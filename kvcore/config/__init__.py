@@ -16,9 +16,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kvcore.config._combinations import refuse_combinations, refuse_wrong_networks
-from kvcore.config._layers import merged
+from kvcore.config._layers import read_layers
 from kvcore.config._resolved import Resolved, build
 from kvcore.config._schema import Setting, describe, schema_of
+from kvcore.config._tiers import merged
 from kvcore.config._values import checked
 from kvcore.config.plugins import Plugins
 
@@ -45,7 +46,7 @@ def resolve(
         PluginError: the chosen backend is not installed.
     """
     schema = schema_of(plugins)
-    values = merged(file, os.environ if environment is None else environment, flags or {})
+    values = merged(plugins, read_layers(file, os.environ if environment is None else environment, flags or {}))
     tree, sources = checked(schema, values)
     resolved = build(plugins, tree, sources)
     refuse_wrong_networks(resolved)

@@ -9,7 +9,7 @@ from operator import attrgetter
 from kvcore.backends import Ability
 from kvcore.config._resolved import Resolved
 from kvcore.config.plugins import Plugins
-from kvcore.config.settings import NO_QUEUE, Settings
+from kvcore.config.settings import NO_CACHE, NO_QUEUE, Settings
 from kvcore.errors import SettingsError
 
 __all__ = ("refuse_combinations", "refuse_wrong_networks")
@@ -52,11 +52,12 @@ def _named(resolved: Resolved, paths: Iterable[str]) -> str:
 
 
 def _clashes_of_backends(plugins: Plugins, settings: Settings) -> Iterator[Clash]:
-    cache = plugins.choose("cache", settings.cache.backend).abilities
+    has_cache = settings.cache.backend != NO_CACHE
+    cache = plugins.choose("cache", settings.cache.backend).abilities if has_cache else frozenset({Ability.SHARED})
     store = plugins.choose("store", settings.store.backend).abilities
     if Ability.SHARED in store and Ability.SHARED not in cache:
         yield (
-            "several nodes can use this store, so they need a cache that they share",
+            "several nodes can use this store, so they need a cache that they share, or none",
             ("cache.backend", "store.backend"),
         )
     shared = cache & store

@@ -14,8 +14,9 @@ from kvcore.config._schema import Where
 from kvcore.config.settings import DEFAULT_PROFILE, PROFILES
 from kvcore.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, own_variables, text_of
 from kvcore.errors import SettingsError
+from kvcore.secret import remember
 
-__all__ = ("Value", "leaves", "merged")
+__all__ = ("Value", "leaves", "read_layers")
 
 DEFAULT_FILE: Final = "kvcore.toml"
 
@@ -28,19 +29,19 @@ class Value(msgspec.Struct, frozen=True):
     text: bool = False
 
 
-def merged(file: Path | None, environment: Mapping[str, str], flags: Mapping[str, str]) -> dict[Where, Value]:
-    """Return the value of each setting that is set anywhere. For `file` see `resolve`.
+def read_layers(
+    file: Path | None, environment: Mapping[str, str], flags: Mapping[str, str]
+) -> list[dict[Where, Value]]:
+    """Return the values of the profile, the file, the environment and the flags. For `file` see `resolve`.
 
     Raises:
         SettingsError: the file cannot be read or is not TOML, or the profile does not exist.
     """
     variables = own_variables(environment)
     layers = [_file_values(file, variables), _variable_values(variables), _flag_values(flags)]
+    remember([(path, value.raw) for layer in layers for path, value in layer.items()])
     profile = next((layer[("profile",)] for layer in reversed(layers) if ("profile",) in layer), None)
-    values: dict[Where, Value] = {}
-    for layer in (_profile_values(profile), *layers):
-        values |= layer
-    return values
+    return [_profile_values(profile), *layers]
 
 
 def leaves(path: Where, tree: Mapping[str, Any]) -> Iterator[tuple[Where, Any]]:
@@ -80,6 +81,7 @@ def _toml_values(text: str, source: str) -> dict[Where, Value]:
     try:
         tree = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
+        remember(str(error))  # it may quote a key
         raise SettingsError(f"{source} is not valid TOML: {error}") from None
     return {path: Value(raw, source) for path, raw in leaves((), tree)}
 

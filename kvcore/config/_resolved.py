@@ -10,9 +10,9 @@ from kvcore.backends import Kind
 from kvcore.config._layers import leaves
 from kvcore.config._schema import Where
 from kvcore.config.plugins import KINDS, Plugins
-from kvcore.config.settings import NO_QUEUE, OPEN, OWN_TOKENS, AuthSettings, Settings
+from kvcore.config.settings import NO_CACHE, NO_QUEUE, OPEN, OWN_TOKENS, AuthSettings, Settings
 from kvcore.errors import SettingsError
-from kvcore.secret import as_secret
+from kvcore.secret import HIDDEN, as_secret, redact_all
 
 __all__ = ("Resolved", "build")
 
@@ -47,7 +47,10 @@ class Resolved(msgspec.Struct, frozen=True):
         found: dict[Where, Any] = {}
         for path, table in tables.items():
             found |= leaves(path, msgspec.to_builtins(table, enc_hook=str))
-        return {".".join(path): value for path, value in found.items()}
+        for path, value in found.items():
+            if path[-1].endswith("username") and isinstance(value, str) and ":" in value:
+                found[path] = f"{value.partition(':')[0]}:{HIDDEN}"
+        return {".".join(path): redact_all(value) for path, value in found.items()}
 
 
 def build(plugins: Plugins, tree: Tree, sources: dict[str, str]) -> Resolved:
@@ -81,7 +84,7 @@ def _backends(plugins: Plugins, tree: Tree, settings: Settings) -> dict[Kind, ms
     return {
         kind: _own(tree, kind, name, plugins.choose(kind, name).settings, "the backend requires it")
         for kind, name in chosen.items()
-        if not (kind == "queue" and name == NO_QUEUE)
+        if (kind, name) not in (("cache", NO_CACHE), ("queue", NO_QUEUE))
     }
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import os
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, get_args
@@ -13,7 +14,7 @@ from kvcore.config._layers import Value, leaves
 from kvcore.config._schema import Where, may_be, secret_of
 from kvcore.environment import text_of, variable_of
 from kvcore.errors import SettingsError
-from kvcore.secret import HIDDEN, Secret, as_secret, without_value
+from kvcore.secret import HIDDEN, Secret, as_secret, has_password, remember, without_value
 
 __all__ = ("checked",)
 
@@ -36,6 +37,7 @@ def checked(schema: dict[str, Any], values: Mapping[Where, Value]) -> tuple[dict
                     f" (from {values[secret].source} and {source})"
                 )
             path, content, source = secret, _read_secret(".".join(given), content, source), f"{content}, by {source}"
+        remember(content)
         if content != {}:
             _put(tree, path, content)
         sources[".".join(path)] = source
@@ -58,6 +60,11 @@ def _converted(schema: dict[str, Any], path: Where, value: Value) -> Any:
         # Do not repeat the value: it may have secrets.
         raise SettingsError(f"{dotted}: this is a table; set {_named(node)} in it (from {value.source})")
     is_secret = may_be(Secret, node.type)
+    if not _may_hide(node.type) and _is_misplaced_password(path, value):
+        raise SettingsError(
+            f"{dotted}: this setting must not contain a password; give the URL of a server with --store, --cache or --queue,"
+            f" or in the setting `url` of its backend (from {value.source})"
+        )
     raw = value.raw.strip() if value.text and not is_secret else value.raw
     try:
         if value.text and not may_be(str, node.type) and not is_secret and raw[:1] in ("[", "{"):
@@ -68,6 +75,12 @@ def _converted(schema: dict[str, Any], path: Where, value: Value) -> Any:
         shown, what = (HIDDEN, without_value(error)) if _may_hide(node.type) else (repr(value.raw), str(error))
         hint = """; a list is written as JSON: '["a", "b"]'""" if "`array`" in str(error) and value.text else ""
         raise SettingsError(f"{dotted}: {what}; got {shown} (from {value.source}){hint}") from None
+
+
+def _is_misplaced_password(path: Where, value: Value) -> bool:
+    """Return True for a password that a driver would take for a name, and send to DNS or to the log of a server."""
+    may_look_like_one = path[0] == "auth" or path[-1].endswith(("url", "urls", "endpoint"))
+    return not may_look_like_one and has_password(value.raw)
 
 
 def _may_hide(type_: Any) -> bool:
@@ -82,7 +95,11 @@ def _read_secret(path: str, file: str, source: str) -> Secret:
     try:
         text = text_of(Path(file).read_bytes())
     except (OSError, ValueError) as error:
-        raise SettingsError(f"{path}: the file {file!r} cannot be read: {error} (from {source})") from None
+        # Unless it names a folder that exists, the value may be the secret itself.
+        folder = file.rpartition("/")[0]
+        shown = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - this one never raises
+        reason = error.strerror if isinstance(error, OSError) else "it is not text"
+        raise SettingsError(f"{path}: the file{shown} cannot be read: {reason} (from {source})") from None
     return Secret(text.removesuffix("\n").removesuffix("\r"))
 
 

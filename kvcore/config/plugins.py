@@ -19,6 +19,17 @@ __all__ = ("GROUP", "Plugins", "load_plugins")
 
 GROUP = "kvcore.plugins"
 KINDS: tuple[Kind, ...] = get_args(Kind)
+_FOLDERS = {
+    "cache_rediss": "cache_redis",
+    "cache_unix": "cache_redis",
+    "cache_redis": "cache_redis",
+    "queue_amqp": "queue_rabbitmq",
+    "queue_amqps": "queue_rabbitmq",
+    "store_cockroachdb": "store_cockroach",
+    "store_postgres": "store_cockroach",
+    "store_postgresql": "store_cockroach",
+}
+"""The folders of the plugins that come with kvcore, by kind and URL scheme. Only for the hint how to install them."""
 
 Chosen = TypeVar("Chosen", Factory[Any], Authentication, Tracing)
 
@@ -55,6 +66,20 @@ class Plugins:
             message = f"the {kind} backend {name!r} is not installed; installed: {there};"
             raise PluginError(message + self._what_to_do(f"{kind}_{name}")) from None
 
+    def by_scheme(self, kind: Kind, scheme: str) -> Factory[Any]:
+        """Return the factory of the backend for a URL scheme.
+
+        Raises:
+            PluginError: no plugin has it. The message lists the installed ones.
+        """
+        known = {name: factory for factory in self.factories[kind].values() for name in factory.schemes}
+        if scheme in known:
+            return known[scheme]
+        there = ", ".join(sorted(known)) or "none"
+        message = f"no installed {kind} backend has the URL scheme {scheme!r}; installed: {there}"
+        name = f"{kind}_{scheme}"
+        raise PluginError(f"{message};{self._what_to_do(name)}" if name in _FOLDERS else message)
+
     def authentication(self, name: str) -> Authentication:
         """Return a way to authenticate.
 
@@ -89,7 +114,7 @@ class Plugins:
         )
         return (
             " choose one of these, or install the plugin. If it comes with kvcore, run in its repository:"
-            f" `pip install -e plugins/{folder}`{broken}"
+            f" `pip install -e plugins/{_FOLDERS.get(folder, folder)}`{broken}"
         )
 
     def listing(self) -> list[Plugin]:

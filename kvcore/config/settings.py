@@ -15,6 +15,7 @@ from kvcore.secret import Secret
 
 __all__ = (
     "DEFAULT_PROFILE",
+    "NO_CACHE",
     "NO_QUEUE",
     "OPEN",
     "OWN_TOKENS",
@@ -36,6 +37,8 @@ __all__ = (
 
 PROFILES: Final = ("memory", "embedded", "production")
 DEFAULT_PROFILE: Final = "embedded"
+NO_CACHE: Final = "none"
+"""`cache.backend` of a node without a cache."""
 NO_QUEUE: Final = "none"
 """`queue.backend` of a node without a queue."""
 OPEN: Final = "none"
@@ -284,7 +287,7 @@ class TierSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
 
 class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The cache."""
+    """The cache. With the backend "none", every read goes to the store."""
 
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.1
     failures: Annotated[Count, Meta(description="Failed calls in a row that open the circuit breaker.")] = 1
@@ -316,6 +319,12 @@ class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The store."""
 
+    auto_migrate: Annotated[
+        bool,
+        Meta(
+            description="Update the schema at the start, as `kvctl store migrate` does. Off in the profile production."
+        ),
+    ] = True
     tombstone_retention_s: Annotated[
         Seconds,
         Meta(

@@ -17,6 +17,7 @@ from kvcore.errors import (
     ValueTooLargeError,
 )
 from kvcore.http.answers import CLOSE, Answer, answer_with
+from kvcore.secret import redact
 from kvcore.wire.problems import PROBLEMS, ProblemName, name_of
 
 __all__ = (
@@ -66,9 +67,10 @@ def problem(name: str, detail: str, fields: bytes = b"", **members: Any) -> Answ
 def problem_of(error: KvcoreError) -> Answer:
     """Return the answer to an error."""
     name = error.problem if isinstance(error, InvalidRequestError) else name_of(error)
-    fields = b""
+    detail, fields = str(error), b""
     members: dict[str, Any] = {}
     if isinstance(error, UnavailableError):
+        detail = redact(detail)  # it may quote a driver
         members["outcome"] = error.outcome
         fields = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
     elif isinstance(error, UnauthenticatedError):
@@ -80,4 +82,4 @@ def problem_of(error: KvcoreError) -> Answer:
     elif isinstance(error, ConditionFailedError) and error.version is not None:
         members["version"] = error.version  # a batch has no ETag for each operation
         fields = b'etag: "%s"\r\n' % error.version.encode()
-    return problem(name, str(error), fields, **members)
+    return problem(name, detail, fields, **members)

@@ -28,6 +28,7 @@ from kvcore.config.settings import Settings
 from kvcore.errors import Reading, UnavailableError, UnsupportedError
 from kvcore.model import NEVER, Entry, Mutation, version_at
 from kvcore.node.batching import Batcher
+from kvcore.node.cache_stats import CacheStatistics
 from kvcore.node.clock import HybridClock
 from kvcore.node.isolating import PROBE_KEY
 from kvcore.node.metrics import Metrics
@@ -43,6 +44,7 @@ _PURGE_ROWS: Final = 1000
 """The maximum number of rows that one purge removes."""
 _SLOW_OPERATION_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
+_NO_CACHE: Final = "this node has no cache (cache.backend): it reads straight from the store"
 _PROBE_S: Final = 5.0
 _MAX_WAITING: Final = 1000
 """The maximum number of requests that may wait for the same operation."""
@@ -58,10 +60,9 @@ class Administration:
         self._clock = clock
         self._queue: Tier[Queue] | None = tiers.get("queue")
         self._purged = metrics.purged
-        cache: Tier[Cache] = tiers["cache"]
+        self._cache: Tier[Cache] | None = tiers.get("cache")
+        self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
         store: Tier[Store] = tiers["store"]
-        self._cache_stats = cache.guarded("stats", lambda _: cache.backend.stats())
-        self._clear = cache.patient("clear", _SLOW_OPERATION_S, lambda _: cache.backend.clear())
         store = store.with_own_breaker("the purge")  # it runs every second, and says nothing about requests
         self._purge = store.patient("purge", _SLOW_OPERATION_S, partial(store.backend.purge, limit=_PURGE_ROWS))
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
@@ -74,18 +75,24 @@ class Administration:
         """Return the statistics of the cache backend.
 
         Raises:
+            UnsupportedError: there is no cache.
             UnavailableError: the cache does not answer.
         """
+        if self.cache_statistics is None:
+            raise UnsupportedError(_NO_CACHE)
         with Reading():
-            return await self._cache_stats(None)
+            return await self.cache_statistics.read()
 
     async def clear_cache(self) -> None:
         """Clear the cache, for all nodes that share it.
 
         Raises:
+            UnsupportedError: there is no cache.
             UnavailableError: the cache does not answer, or has not finished: it may be cleared in part.
         """
-        await self._clear(None)
+        if (cache := self._cache) is None:
+            raise UnsupportedError(_NO_CACHE)
+        await cache.patient("clear", _SLOW_OPERATION_S, lambda _: cache.backend.clear())(None)
 
     async def purge(self) -> Purged:
         """Free some expired values, and remove some old deletes from the store (`store.tombstone_retention_s`).

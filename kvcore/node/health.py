@@ -7,6 +7,7 @@ import logging
 import time
 from typing import Any
 
+from kvcore.backends import Ability
 from kvcore.errors import DiskFullError, UnavailableError
 from kvcore.node.tiers import Tier
 from kvcore.wire.health import ComponentHealth
@@ -33,6 +34,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
     except Exception as error:  # a bug in the backend
         logger.exception("%s raised an unexpected error", tier.name)
         detail = type(error).__name__
+    warnings = tier.backend.warnings() if Ability.WARNINGS in tier.backend.abilities else ()
     return ComponentHealth(
         status="down" if detail and not is_full else "up",
         backend=tier.settings.backend,
@@ -40,4 +42,5 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         breaker=tier.breaker.state,
         ping_ms=round((time.perf_counter() - began) * 1000, 3),
         detail=detail,
+        warnings=tuple(warnings),
     )

@@ -29,9 +29,12 @@ from kvcore.node.feed import Feed
 from kvcore.node.health import ping
 from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
+from kvcore.node.migrating import Migration
+from kvcore.node.no_cache import NoCache
 from kvcore.node.service import KeyValueService
 from kvcore.node.tiers import BreakerState, Tier
 from kvcore.node.worker import Worker
+from kvcore.secret import redact, redact_all
 from kvcore.tracing import Tracer
 from kvcore.wire.health import ComponentHealth, Health
 
@@ -42,6 +45,7 @@ logger = logging.getLogger(__name__)
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
 """How far the clock may be wrong if no other node uses the store."""
 _FIRST_ROUND_TIMEOUT_S: Final = 2.0
+_FIRST_MIGRATION_TIMEOUT_S: Final = 5.0
 
 Phase = Literal["starting", "ready", "draining"]
 
@@ -55,6 +59,9 @@ class Parts(NamedTuple):
     tracer: Tracer | None
     tasks: BackgroundTasks
     invalidator: Invalidator
+    migration: Migration
+    cache: Tier[Cache]
+    """The cache in `tiers`, or else a `NoCache`."""
 
 
 class Instance:
@@ -67,7 +74,9 @@ class Instance:
         self.resolved = resolved
         self.settings = resolved.settings
         self.tag = tag
-        self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self.invalidator = parts
+        self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self.invalidator, self._migration, _ = (
+            parts
+        )
         self.phase: Phase = "starting"
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.
@@ -109,20 +118,21 @@ class Instance:
         up = {kind for kind, one in zip(self.tiers, pings, strict=True) if one.status == "up"}
         if "cache" in up:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
-        full_disk = components["store"].detail if "store" in up else ""
-        detail = "; ".join(filter(None, (self.detail, full_disk, self.tasks.problem, self.invalidator.problem)))
+        store_problem = components["store"].detail if "store" in up else self._migration.problem
+        detail = "; ".join(filter(None, (self.detail, store_problem, self.tasks.problem, self.invalidator.problem)))
         can_work = self.can_work(up) and not self.tasks.is_crash_looping
         is_healthy = not detail and all(
-            one.status == "up" and one.breaker == BreakerState.CLOSED for one in components.values()
+            one.status == "up" and one.breaker == BreakerState.CLOSED and not one.warnings
+            for one in components.values()
         )
         health = Health(
             status="healthy" if is_healthy else "degraded" if can_work else "unhealthy",
-            components=components,
+            components=redact_all(components),
             version=__version__,
             node=self.tag,
             profile=self.settings.profile,
             limits=self.limits,
-            detail=detail,
+            detail=redact(detail),
         )
         return [health] * len(asked)
 
@@ -195,7 +205,7 @@ async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock 
     async with AsyncExitStack() as stack:
         parts = await _open_parts(stack, resolved, plugins, clock.tag)
         tiers, metrics, running = parts.tiers, parts.metrics, parts.tasks.running
-        cache, queue, store = tiers["cache"], tiers.get("queue"), tiers["store"]
+        cache, queue, store = parts.cache, tiers.get("queue"), tiers["store"]
         feed = Feed(settings, store, metrics) if Ability.CHANGES in store.backend.abilities else None
         if feed is not None:
             await stack.enter_async_context(running("change feed", feed.poll))
@@ -212,11 +222,14 @@ async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock 
             applied=applied,
         )
         stack.push_async_callback(service.aclose)
-        if queue is not None:
+        if queue is not None and (settings.worker.in_node or "cache" in tiers):
             worker = Worker(settings, cache=cache, queue=queue, store=store, metrics=metrics, applied=applied)
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(running("worker", consume))
         administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
+        if administration.cache_statistics and Ability.READ_COUNTS in cache.backend.abilities:
+            stack.push_async_callback(administration.cache_statistics.send)
+            await stack.enter_async_context(running("cache statistics", administration.cache_statistics.run))
         purge = partial(_purge, administration, settings.store.purge_interval_s)
         await stack.enter_async_context(running("purge", purge))
         yield Node(resolved, parts, clock=clock, service=service, administration=administration, feed=feed)
@@ -240,7 +253,7 @@ async def open_worker(resolved: Resolved, plugins: Plugins) -> AsyncIterator[Wor
         tiers = parts.tiers
         worker = Worker(
             settings,
-            cache=tiers["cache"],
+            cache=parts.cache,
             queue=tiers["queue"],
             store=tiers["store"],
             metrics=parts.metrics,
@@ -259,10 +272,16 @@ async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugin
     if exporter is not None:
         tracer = await stack.enter_async_context(plugins.tracing(exporter).open(resolved.tracing, tag))
     settings = resolved.settings
+    tasks, migration = BackgroundTasks(metrics), Migration()
+    if settings.store.auto_migrate and (migrate := plugins.choose("store", settings.store.backend).migrate):
+        run = partial(migration.run, partial(migrate, resolved.backends["store"]))
+        await stack.enter_async_context(tasks.running("migration", run))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(migration.attempted.wait(), _FIRST_MIGRATION_TIMEOUT_S)
     chosen: dict[Kind, TierSettings] = {"store": settings.store, "cache": settings.cache, "queue": settings.queue}
     opened: dict[Kind, Tier[Any]] = {}
     for kind, tier in chosen.items():
-        if tier.backend == NO_QUEUE:
+        if kind not in resolved.backends:
             continue
         factory = plugins.choose(kind, tier.backend)
         backend: Cache | Queue | Store = await stack.enter_async_context(factory.open(resolved.backends[kind]))
@@ -277,12 +296,14 @@ async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugin
         )
         metrics.tiers.watch(opened[kind])
     tiers = {kind: opened[kind] for kind in ("cache", "queue", "store") if kind in opened}
-    tasks, invalidator = BackgroundTasks(metrics), Invalidator(settings.cache, tiers["cache"], tiers["store"], metrics)
-    await stack.enter_async_context(tasks.running("invalidator", invalidator.run))
+    cache: Tier[Any] = tiers.get("cache") or Tier("cache", NoCache(), settings.cache)
+    invalidator = Invalidator(settings.cache, cache, tiers["store"], metrics)
+    if "cache" in tiers:
+        await stack.enter_async_context(tasks.running("invalidator", invalidator.run))
     with suppress(TimeoutError):
         async with asyncio.timeout(_FIRST_ROUND_TIMEOUT_S):
             await invalidator.started.wait()  # so that the first requests can use the cache
-    return Parts(tiers, metrics, authenticator, tracer, tasks, invalidator)
+    return Parts(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, cache)
 
 
 def _observers(plugins: Plugins, feed: Feed | None = None) -> Callable[[Sequence[Mutation]], None]:

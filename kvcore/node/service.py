@@ -22,7 +22,7 @@ from typing import Final, Literal, TypeVar
 import msgspec
 
 from kvcore.backends import Ability, Cache, CachePage, Fences, Listing, Queue, Scanned, Store, require
-from kvcore.config.settings import Settings
+from kvcore.config.settings import NO_CACHE, Settings
 from kvcore.errors import (
     AnswerTooLargeError,
     CircuitOpenError,
@@ -189,6 +189,7 @@ class KeyValueService:
             "accepted" if queue is not None and Ability.DURABLE in queue.backend.abilities else "stored"
         )
         lifetimes = Lifetimes(settings.cache)
+        self._has_cache = cache.settings.backend != NO_CACHE
         self._invalidator = invalidator
         self._cache_may_lead = self.accepts or Ability.SHARED in cache.backend.abilities
         self._read_path = ReadPath(cache, store, lifetimes=lifetimes, new_token=self._new_token, metrics=metrics)
@@ -266,7 +267,7 @@ class KeyValueService:
             yield invalid
             keys = [key for key in keys if key not in invalid]
         rest: dict[str, CacheUse] = {}
-        if from_store:
+        if from_store or not self._has_cache:
             self._reads["bypass"].inc(len(keys))
             rest = dict.fromkeys(keys, "bypass")
         elif self._invalidator.trusts_cache():

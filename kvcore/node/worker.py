@@ -15,7 +15,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from kvcore.backends import Cache, Channel, Delivery, Queue, Refresh, Store
-from kvcore.config.settings import Settings
+from kvcore.config.settings import NO_CACHE, Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, successor
 from kvcore.node.applying import (
@@ -104,6 +104,7 @@ class Worker:
         self._refresh = isolated_refresh(cache, deadline_s=cache_timeout_s)
         self._refresh_late = isolated_refresh(cache, deadline_s=cache_timeout_s, insists=True)
         self._fence = cache.guarded("fence", cache.backend.fence, deadline_s=cache_timeout_s)
+        self._has_cache = cache.settings.backend != NO_CACHE
         self._follows_log = follows_log(cache.backend, store.backend)
         self._hurried = asyncio.Event()
         self._tracer = queue.tracer
@@ -116,7 +117,8 @@ class Worker:
         """Consume both channels."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._consume("writes", self._handle_writes))
-            group.create_task(self.consume_refreshes())
+            if self._has_cache:
+                group.create_task(self.consume_refreshes())
             group.create_task(self._watch())
 
     async def consume_refreshes(self) -> None:
@@ -225,6 +227,8 @@ class Worker:
 
     async def _refresh_or_put_off(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome]) -> None:
         """Refresh the cache or, if it is down, publish the refreshes. Each try starts with the cache, since the queue may be full."""
+        if not self._has_cache:
+            return
         missed = refreshes(mutations, outcomes, self._lifetimes)
         pairs = list(zip(mutations, outcomes, strict=True))
         try:

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvcore.backends import Cache, Install, Queue, Reserve, Store
+from kvcore.config.settings import NO_CACHE
 from kvcore.errors import DiskFullError, KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import FENCED, Mutation, Outcome, Version
 from kvcore.node.applying import Lifetimes, WriteReport, answer_to, apply_all, refreshes
@@ -45,6 +46,7 @@ class WritePath:
         self._lifetimes = lifetimes
         self._metrics = metrics.writes
         self._invalidator = invalidator
+        self._has_cache = cache.settings.backend != NO_CACHE
         self._report = report
         self._apply = isolated_apply(store)
         # Other nodes still read the cache while this node's circuit breaker is open, so writes always try to reach it.
@@ -74,6 +76,8 @@ class WritePath:
 
     async def reserve(self, keys: Sequence[str], tokens: Sequence[str]) -> list[Reservation]:
         """Announce writes to the cache, with a token for each. If the cache does not respond, no lease is granted."""
+        if not self._has_cache:
+            return [TAKEN] * len(keys)
         lease_ms = self._lifetimes.lease_ms
         asked = [
             Reserve(key, token, reader=False, lifetime_ms=lease_ms) for key, token in zip(keys, tokens, strict=True)
@@ -154,11 +158,12 @@ class WritePath:
         try:
             outcomes = await apply_all(self._apply, writes)
         except UnavailableError as error:
-            if error.outcome == "unknown":
+            if error.outcome == "unknown" and self._has_cache:
                 self._invalidator.expect_late_write()
             raise
         try:
-            await self._refresh(refreshes(writes, outcomes, self._lifetimes))
+            if self._has_cache:
+                await self._refresh(refreshes(writes, outcomes, self._lifetimes))
         except UnavailableError:
             self._invalidator.suspect()
         self._metrics.ways["store"].inc(len(writes))

@@ -10,7 +10,7 @@ from typing import ClassVar, Final
 import msgspec
 import pytest
 
-from kvcore.backends import Ability, Cache, CacheStats, Factory, Install, Refresh, Reserve
+from kvcore.backends import Ability, Cache, CacheStats, Factory, Install, Refresh, Reserve, require
 from kvcore.model import ZERO, Entry, Version, successor
 from kvcore.slots import Lease, Reservation, Slot
 from kvcore.testing.backend import BackendConformance
@@ -367,6 +367,8 @@ class CacheConformance(BackendConformance):
         before = await cache.stats()
         await _fill(cache, {f"{prefix}{n}": FIVE for n in range(5)})
         await cache.read([f"{prefix}{n}" for n in range(9)])
+        if Ability.READ_COUNTS in cache.abilities:
+            await require(cache, Ability.READ_COUNTS).count_reads(5, 4)
         after = await cache.stats()
         assert isinstance(after, CacheStats)
         assert after.keys_count >= 5

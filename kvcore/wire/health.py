@@ -16,7 +16,8 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     """The health of the cache, queue or store.
 
     `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is the
-    state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed.
+    state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed. `warnings` are settings of the
+    server that void a guarantee.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["up", "down"]})]
@@ -25,13 +26,14 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     breaker: str = ""
     ping_ms: float
     detail: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of a node or worker, and of its cache, queue and store, by name.
 
-    `healthy`: everything works. `degraded`: a component is down or recovering, but the process can do its work. `unhealthy`:
-    it cannot; a node still answers reads from its cache. `detail` says what is wrong with the process itself.
+    `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do its work.
+    `unhealthy`: it cannot; a node still answers reads from its cache. `detail` says what is wrong with the process itself.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]

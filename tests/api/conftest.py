@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 
 import httpx
 import pytest
 
+from deploy.servers import Database, Service
 from deploy.servers.nodes import NodeProcess, running_node
+from deploy.servers.pgbouncer import PgBouncer
 from tests.api.calls import Endpoint, client_of
+from tests.fixtures import required
 from tests.picky_node import PickyNode, picky_node
-from tests.topology import Topology
+from tests.topology import SETTINGS, Topology, proxy_of
 
 
 @pytest.fixture(scope="session")
@@ -28,17 +32,54 @@ def queued(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PickyNode]:
 
 
 @pytest.fixture
-def production(request: pytest.FixtureRequest, topology: Topology) -> Endpoint:
-    """Give NGINX in front of the nodes, or one of them to a test that is about a single process."""
-    if request.node.get_closest_marker("one_process"):
-        return topology.service.nodes[0]
-    return topology.proxy
+def production(topology: Topology) -> tuple[Endpoint, Endpoint]:
+    """Give NGINX and one of the nodes behind it."""
+    return topology.proxy, topology.service.nodes[0]
 
 
-@pytest.fixture(params=["embedded", pytest.param("production", marks=pytest.mark.slow)])
+@contextmanager
+def _two_nodes(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
+    """Start two nodes at once on an empty database. Yield NGINX and one of them."""
+    url = (
+        f"{database.kind}://{database.user}:{database.password or ''}@{database.hosts[0]}/{database.create_database()}"
+    )
+    with (
+        Service(SETTINGS, nodes=2, flags=lambda _: ("--store", url)) as service,
+        required(lambda: proxy_of(service)) as proxy,
+    ):
+        yield proxy, service.nodes[0]
+
+
+@pytest.fixture(scope="session")
+def database_alone(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
+    """Give nodes without a cache and a queue."""
+    with _two_nodes(database) as endpoints:
+        yield endpoints
+
+
+@pytest.fixture(scope="session")
+def pgbouncer(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
+    """Give such nodes behind PgBouncer in transaction mode."""
+    if database.kind != "postgresql":
+        pytest.skip("needs PostgreSQL")
+    with required(lambda: PgBouncer(database)) as pooler, _two_nodes(pooler) as endpoints:
+        yield endpoints
+
+
+@pytest.fixture(
+    params=[
+        "embedded",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("production", "database_alone", "pgbouncer")),
+    ]
+)
 def node(request: pytest.FixtureRequest) -> Endpoint:
-    """Give the embedded node, and in the long run the production topology too."""
-    running: Endpoint = request.getfixturevalue(request.param)
+    """Give the embedded node, and in the long run each topology: its NGINX, or a node if the test is about one process."""
+    if request.param in ("database_alone", "pgbouncer") and request.node.get_closest_marker("needs_cache"):
+        pytest.skip("these nodes have no cache")
+    running: Endpoint | tuple[Endpoint, Endpoint] = request.getfixturevalue(request.param)
+    if isinstance(running, tuple):
+        proxy, process = running
+        return process if request.node.get_closest_marker("one_process") else proxy
     return running
 
 

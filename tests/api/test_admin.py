@@ -72,6 +72,7 @@ def test_the_largest_restore(client: httpx.Client, key: str) -> None:
     assert problem_of(too_large) == (413, "body-too-large")
 
 
+@pytest.mark.needs_cache
 def test_a_cleared_cache_is_filled_again(client: httpx.Client, key: str) -> None:
     """A hit becomes a miss with the same answer."""
     put(client, key, 1)

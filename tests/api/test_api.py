@@ -197,6 +197,7 @@ def test_an_accepted_write_reaches_the_store(queued: PickyNode, key: str) -> Non
                 assert client.get(f"/kv/{key}", params=query, headers=headers).json() == number
 
 
+@pytest.mark.needs_cache
 def test_a_read_says_where_its_answer_came_from(ask: Ask) -> None:
     """The second read is a hit, also of a missing key; `no-cache` reads the store; no proxy may answer by itself."""
     hit = "kvcore; hit"
@@ -225,13 +226,17 @@ def test_health_shows_the_state_of_each_tier(client: httpx.Client) -> None:
     """A node that works is healthy, alive and ready, and names its tiers."""
     health = client.get("/health").json()
     assert health["status"] == "healthy"
-    assert {"cache", "store"} <= set(health["components"])
+    settings = {found["setting"]: found["value"] for found in client.get("/admin/config").json()["data"]}
+    assert set(health["components"]) == {
+        kind for kind in ("cache", "queue", "store") if settings[f"{kind}.backend"] != "none"
+    }
     assert all(tier["status"] == "up" and tier["breaker"] == "closed" for tier in health["components"].values())
     assert client.get("/health/ready").json() == {"status": "ready"}
     assert client.get("/health/live").json() == {"status": "alive"}
 
 
 @pytest.mark.one_process
+@pytest.mark.needs_cache
 def test_reads_are_counted(client: httpx.Client, key: str) -> None:
     """The statistics of the cache and the metrics count hits and requests; `HEAD` counts as `GET` does."""
     requests = 'kvcore_http_request_duration_seconds_count{operation="getValue",status="200"}'

@@ -17,6 +17,7 @@ import pytest
 from deploy.local.control import NotRunningError, RefusedError, Request, ask, serving
 from deploy.local.place import PID_FILE, PlaceError, claimed, opened
 from deploy.local.progress import Say
+from deploy.servers import ports
 
 
 @pytest.fixture
@@ -110,3 +111,19 @@ def test_commands_reach_the_supervisor(folder: Path) -> None:
     assert not folder.exists()
     with pytest.raises(NotRunningError):
         ask(folder, Request("status"))
+
+
+@pytest.mark.parametrize(
+    ("first", "last", "expected"),
+    [
+        (32_768, 60_999, range(10_000, 32_768)),
+        (1024, 60_999, range(61_000, 65_536)),
+        (1024, 65_535, range(10_000, 65_536)),
+    ],
+)
+def test_a_port_is_found_with_any_ephemeral_range(
+    monkeypatch: pytest.MonkeyPatch, first: int, last: int, expected: range
+) -> None:
+    """It is outside the range if there is room."""
+    monkeypatch.setattr(ports, "_ephemeral_range", lambda: (first, last))
+    assert ports.free_port() in expected

@@ -16,6 +16,7 @@ from kvcore.http.openapi import described
 from kvcore.http.problems import problem
 from kvcore.http.reading.requests import AnyRequest, read_query
 from kvcore.node.administration import Administration
+from kvcore.node.cache_stats import client_reads
 from kvcore.node.metrics import Metrics
 from kvcore.node.runtime import Instance
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
@@ -111,9 +112,7 @@ def _cache_stats(stats: backends.CacheStats, node: NodeCacheStats) -> CacheStats
 
 
 def _node_stats(metrics: Metrics) -> NodeCacheStats:
-    results = metrics.reads.results
-    hits = int(results["hit"].value + results["negative"].value)
-    misses = int(results["miss"].value + results["stale"].value)
+    hits, misses = client_reads(metrics)
     return NodeCacheStats(cache_hits=hits, cache_misses=misses, hit_rate=_hit_rate(hits, misses))
 
 

@@ -127,6 +127,8 @@ class InstanceServer(uvicorn.Server):
             self._instance.phase = "ready"
         for kind, tier in health.components.items():
             announce(f"{kind:8} {tier.backend}: {tier.server if tier.status == 'up' else f'down, {tier.detail}'}")
+            for warning in tier.warnings:
+                announce(f"{kind:8} warning: {warning}")
         host, port = self.servers[0].sockets[0].getsockname()[:2]
         for name, path in self.pages:
             announce(f"{name:8} http://{f'[{host}]' if ':' in host else host}:{port}{path}")

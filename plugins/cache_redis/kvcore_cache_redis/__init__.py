@@ -10,7 +10,7 @@ from kvcore_cache_redis.settings import RedisSettings
 
 __all__ = ("ABILITIES", "RedisSettings", "kvcore_caches")
 
-ABILITIES = frozenset({Ability.SHARED, Ability.POOL})
+ABILITIES = frozenset({Ability.SHARED, Ability.POOL, Ability.READ_COUNTS})
 
 
 @hookimpl
@@ -23,5 +23,6 @@ def kvcore_caches() -> Iterable[Factory[Cache]]:
             settings=RedisSettings,
             open=Deferred("kvcore_cache_redis.cache:open_redis"),
             diagnose=Deferred("kvcore_cache_redis.diagnosis:diagnose"),
+            schemes=("redis", "rediss", "valkey", "valkeys", "unix"),
         )
     ]

@@ -9,16 +9,18 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager
-from typing import ClassVar, Final, TypeVar
+from contextlib import asynccontextmanager, suppress
+from typing import Any, ClassVar, Final, TypeVar
 
 import msgspec
+from redis import exceptions
 
 from kvcore.backends import READ_BYTES, Ability, CachePage, CacheStats, Install, PoolStats, Refresh, Reserve
 from kvcore.model import Entry, Version
 from kvcore.slots import Reservation
 from kvcore_cache_redis import ABILITIES
 from kvcore_cache_redis.connections import translating
+from kvcore_cache_redis.key_limit import KeyLimit, count_keys
 from kvcore_cache_redis.master import Argument, Script
 from kvcore_cache_redis.settings import RedisSettings
 from kvcore_cache_redis.watch import Watch
@@ -48,22 +50,29 @@ T = TypeVar("T")
 
 
 class RedisCache:
-    """A cache in Redis: see `kvcore.backends.Cache`."""
+    """A cache in Redis: see `kvcore.backends.Cache`.
+
+    With a server in cluster mode it acts like a cache that evicts everything at once. Errors would make the workers queue
+    their refreshes forever.
+    """
 
     abilities: ClassVar[frozenset[Ability]] = ABILITIES
 
     def __init__(self, watch: Watch, settings: RedisSettings) -> None:
         self._watch = watch
         self._settings = settings
+        self.limit = KeyLimit(watch, settings.max_keys)
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
-        if not keys:
-            return []
+        if not keys or self._watch.is_cluster:
+            return [None] * len(keys)
         first = next(_parts(keys, len))  # the core asks for the others
         slots = await self._watch.master().run(_READ, first, [READ_BYTES])
         return [_entry(slot) for slot in slots]
 
     async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
+        if self._watch.is_cluster:
+            return [Reservation(granted=True)] * len(asked)
         reservations: list[Reservation] = []
         for part in _parts(asked, lambda ask: len(ask.key)):
             arguments: list[Argument] = []
@@ -74,6 +83,8 @@ class RedisCache:
         return reservations
 
     async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+        if self._watch.is_cluster:
+            return [False] * len(installs)
         shown: list[bool] = []
         for part in _parts(installs, lambda fill: _size_bytes(fill.key, fill.entry)):
             arguments: list[Argument] = []
@@ -82,9 +93,12 @@ class RedisCache:
             arguments.append(bytes([fill.accepted for fill in part]))
             keys = [*[fill.key for fill in part], _FENCE_KEY]
             shown += map(bool, await self._watch.master().run(_INSTALL, keys, arguments))
+        self.limit.added(sum(1 for fill in installs if fill.token))
         return shown
 
     async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+        if self._watch.is_cluster:
+            return [False] * len(refreshes)
         stale: list[bool] = []
         for part in _parts(refreshes, lambda fresh: _size_bytes(fresh.key, fresh.entry)):
             arguments: list[Argument] = []
@@ -97,12 +111,16 @@ class RedisCache:
                     entry = b"" if fresh.entry is None else _encode(fresh.entry)
                     arguments += (fresh.version, entry, fresh.token, fresh.lifetime_ms)
             stale += map(bool, await self._watch.master().run(script, [fresh.key for fresh in part], arguments))
+        self.limit.added(sum(1 for fresh in refreshes if fresh.token))
         return stale
 
     async def fence(self, version: Version) -> None:
-        await self._watch.master().run(_FENCE, [_FENCE_KEY], [version])
+        if not self._watch.is_cluster:  # after any other error, other processes may still use the cache
+            await self._watch.master().run(_FENCE, [_FENCE_KEY], [version])
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        if self._watch.is_cluster:
+            return CachePage({}, None)
         master = self._watch.master()
         pattern = master.prefix + _GLOB_CHARACTER.sub(r"\\\g<0>", prefix) + "*"
         next_cursor, found = await master.run(_SCAN, [], [cursor or "0", pattern, _MAX_BYTES])
@@ -118,33 +136,36 @@ class RedisCache:
     async def clear(self) -> None:
         master = self._watch.master()
         with translating(str(master), "unknown"):
-            pattern = f"{self._settings.namespace}:*"
+            pattern = f"{self._settings.namespace}:{'[0-9a-f]' * 16}:*"  # the slots of all eras
             cursor = None
             while cursor != 0:
                 cursor, keys = await master.client.scan(cursor or 0, match=pattern, count=_MAX_SLOTS)
                 if keys:
-                    await master.client.unlink(*keys)
+                    await master.client.delete(*keys)
+
+    async def count_reads(self, hits: int, misses: int) -> None:
+        await self._watch.master().count(hits=hits, misses=misses)
 
     async def stats(self) -> CacheStats:
-        """Return the numbers of the Redis server, which include those of its other clients."""
+        """Return the numbers. The memory and the evictions for memory are those of the whole server, or 0 without INFO."""
         master = self._watch.master()
-        with translating(str(master), "unknown"):
+        info: dict[str, Any] = {}
+        with translating(str(master), "unknown"), suppress(exceptions.ResponseError):
             info = await master.client.info()
-            keys_count = await master.client.dbsize()
+        hits, misses, evictions = await master.count()
         return CacheStats(
-            keys_count=keys_count,
-            memory_used_bytes=info["used_memory"],
-            max_memory_bytes=info["maxmemory"] or None,
-            hits=info["keyspace_hits"],
-            misses=info["keyspace_misses"],
-            evictions=info["evicted_keys"],
+            keys_count=await count_keys(master),
+            max_keys=self._settings.max_keys,
+            memory_used_bytes=info.get("used_memory", 0),
+            max_memory_bytes=info.get("maxmemory") or None,
+            hits=hits,
+            misses=misses,
+            evictions=evictions + info.get("evicted_keys", 0),
         )
 
     async def ping(self) -> str:
         master = self._watch.master()
-        info = (await master.ask("INFO", "server")).decode()
-        version = info.partition("redis_version:")[2].split()[0]
-        return f"Redis {version}, master {master.address}"
+        return f"Redis {await master.version()}, master {master.address}"
 
     def pool(self) -> PoolStats:
         opened, used = self._watch.connections
@@ -193,11 +214,13 @@ async def open_redis(settings: RedisSettings) -> AsyncIterator[RedisCache]:
         SettingsError: The settings name no server, or a certificate cannot be used.
     """
     watch = Watch(settings)
-    watching = asyncio.create_task(watch.run())
+    cache = RedisCache(watch, settings)
+    tasks = [asyncio.create_task(watch.run()), asyncio.create_task(cache.limit.run())]
     try:
         await watch.tried.wait()
-        yield RedisCache(watch, settings)
+        yield cache
     finally:
-        watching.cancel()
-        await asyncio.wait([watching])
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
         await watch.aclose()

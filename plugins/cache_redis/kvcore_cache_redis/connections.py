@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -9,12 +10,13 @@ from typing import Any, Final
 
 from redis import exceptions
 from redis.asyncio import ConnectionPool, Redis
-from redis.asyncio.connection import Connection, SSLConnection
+from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
 
 from kvcore.errors import Fate, SettingsError, UnavailableError
+from kvcore.secret import Secret
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("FAILURES", "Connector", "close", "explain", "translating")
+__all__ = ("FAILURES", "Connector", "close", "describe", "explain", "is_cluster", "is_forbidden", "translating")
 
 
 class Connector:
@@ -35,9 +37,12 @@ class Connector:
         username, password = settings.username, settings.password
         if to_sentinels:
             username, password = settings.sentinel_username, settings.sentinel_password
+        elif url is not None:
+            username, password = url.username or username, url.password or password
+            if password is None and url.username:  # redis-cli reads redis://text@host like this
+                username, password = settings.username, Secret(url.username)
         self._options: dict[str, Any] = {
             "protocol": 2,  # needs no HELLO
-            "client_name": "kvcore",
             "driver_info": None,
             "decode_responses": True,
             "socket_timeout": None,
@@ -52,6 +57,10 @@ class Connector:
 
     def client(self, address: Address) -> Redis:
         """Return a client, which connects when it is used. Close it with `close`."""
+        if not address.port:
+            options = self._options | {"connection_class": UnixDomainSocketConnection, "path": address.host}
+            options.pop("tls", None)
+            return Redis.from_pool(ConnectionPool(**options))
         return Redis.from_pool(ConnectionPool(host=address.host, port=address.port, **self._options))
 
 
@@ -64,15 +73,23 @@ class _TlsConnection(SSLConnection):
 
 
 def _tls_context(settings: RedisSettings) -> ssl.SSLContext:
+    ca_file, cert_file, key_file = settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file
+    if url := settings.parsed_url:
+        ca_file, cert_file, key_file = url.ca_file or ca_file, url.cert_file or cert_file, url.key_file or key_file
     try:
-        context = ssl.create_default_context(cafile=settings.tls_ca_file)
-        if settings.tls_cert_file is not None:
-            context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file)
+        context = ssl.create_default_context(cafile=ca_file)
+        if cert_file is not None:
+            context.load_cert_chain(cert_file, key_file)
     except OSError as error:
         raise SettingsError(
             "a file in cache.redis.tls_ca_file, cache.redis.tls_cert_file or cache.redis.tls_key_file"
             f" cannot be used: {error}"
         ) from None
+    if url and not url.check_hostname:
+        context.check_hostname = False
+    if url and not url.verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -96,7 +113,7 @@ FAILURES: Final[tuple[type[Exception], ...]] = (
 
 _LOGIN: Final = (
     "it rejects the user or password",
-    "correct cache.redis.username and cache.redis.password, or cache.redis.password_file;"
+    "correct them in cache.redis.url, or cache.redis.username and cache.redis.password, or cache.redis.password_file;"
     " for a Sentinel, cache.redis.sentinel_username and cache.redis.sentinel_password",
 )
 _REPLICA: Final = ("it is a replica", "set cache.redis.url to the master, or cache.redis.sentinels to find it")
@@ -105,15 +122,22 @@ _TIMEOUT: Final = (
     "check that it runs, its firewall, and whether it needs cache.redis.tls",
 )
 _UNREACHABLE: Final = ("the connection failed", "check that it runs, its address, and whether it needs cache.redis.tls")
+_CLUSTER: Final = (
+    "it runs in cluster mode, which is not supported, so nodes work without the cache",
+    "use a server with `cluster-enabled no`, alone or with Sentinels",
+)
+_FORBIDDEN: Final = (
+    "it forbids scripts, or a command or key that the cache needs",
+    "add the ACL rules `~<namespace>* +eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl` to the user,"
+    " and do not rename these commands",
+)
+_DATABASE: Final = ("it refuses to select the database", "use database 0 in cache.redis.url and cache.redis.database")
+_NO_WRITES: Final = ("it refuses writes", "check its replicas (min-replicas-to-write) and its disk")
 
 # What an exception means, and what to do. One without an entry has the meaning of its base class.
 _MEANINGS: Final[dict[type[BaseException], tuple[str, str]]] = {
     exceptions.AuthenticationError: _LOGIN,
     exceptions.AuthenticationWrongNumberOfArgsError: _LOGIN,
-    exceptions.NoPermissionError: (
-        "its access rules (ACL) forbid a command",
-        "allow the user (by ACL) all commands that the README of kvcore-cache-redis lists",
-    ),
     exceptions.BusyLoadingError: ("it is still loading its data", "wait"),
     exceptions.ReadOnlyError: _REPLICA,
     exceptions.MasterDownError: _REPLICA,
@@ -136,8 +160,39 @@ _MEANINGS: Final[dict[type[BaseException], tuple[str, str]]] = {
 }
 
 
+def is_cluster(error: BaseException | None) -> bool:
+    """Return True if only a server in cluster mode causes this error."""
+    return isinstance(
+        error, exceptions.ClusterCrossSlotError | exceptions.ClusterDownError | exceptions.AskError
+    ) or _says(error, "in cluster mode|CROSSSLOT")
+
+
+def is_forbidden(error: BaseException | None) -> bool:
+    """Return True if the server does not allow or know a command, in a script or outside."""
+    return isinstance(error, exceptions.NoPermissionError) or _says(
+        error, "unknown .*command|user executing the script|ACL failure|not allowed"
+    )
+
+
+def _says(error: BaseException | None, pattern: str) -> bool:
+    return isinstance(error, exceptions.ResponseError) and bool(re.search(pattern, describe(error), re.IGNORECASE))
+
+
+def describe(error: Exception) -> str:
+    """Return the type and text of an error, without the arguments that Redis repeats: they may have a password."""
+    return f"{type(error).__name__}: {str(error).partition(', with args')[0]}"
+
+
 def explain(error: Exception) -> tuple[str, str]:
     """Return what an exception of redis-py means, and what to do."""
+    if is_cluster(error):
+        return _CLUSTER
+    if _says(error, "['`]select['`]|DB index"):
+        return _DATABASE
+    if is_forbidden(error):
+        return _FORBIDDEN
+    if _says(error, "NOREPLICAS|MISCONF"):
+        return _NO_WRITES
     # redis-py replaces TLS errors by its ConnectionError.
     cause = error.__context__ if isinstance(error.__context__, ssl.SSLError) else error
     return next(_MEANINGS[kind] for kind in type(cause).__mro__ if kind in _MEANINGS)
@@ -150,5 +205,5 @@ def translating(server: str, outcome: Fate) -> Iterator[None]:
         yield
     except FAILURES as error:
         meaning, _ = explain(error)
-        message = f"{server} is unavailable: {meaning} ({type(error).__name__}: {error})"
+        message = f"{server} is unavailable: {meaning} ({describe(error)})"
         raise UnavailableError(message, outcome=outcome) from error

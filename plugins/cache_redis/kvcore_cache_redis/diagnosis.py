@@ -12,7 +12,8 @@ from redis.asyncio import Redis
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import SettingsError
-from kvcore_cache_redis.connections import FAILURES, Connector, close, explain
+from kvcore_cache_redis.connections import FAILURES, Connector, close, describe, explain, is_forbidden
+from kvcore_cache_redis.master import probe
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 __all__ = ("diagnose",)
@@ -80,23 +81,35 @@ async def _examine(kind: str, address: Address, connector: Connector, settings: 
     try:
         async with asyncio.timeout(3 * connector.timeout_s):
             before_s = time.time()
-            info = await client.info()
+            info = await _info(client)
             here_ms = 500 * (before_s + time.time())
-            report.ahead_ms = round(info.get("server_time_usec", 1000 * here_ms) / 1000 - here_ms)
+            if "server_time_usec" in info:
+                report.ahead_ms = round(info["server_time_usec"] / 1000 - here_ms)
             await look(report, client, info, settings)
-        if not report.findings:
+        if not report.findings and not info:
+            report.add("ok", "it works; its settings were not checked, because it forbids INFO", "")
+        elif not report.findings:
             report.add("ok", f"{info.get('role', 'Sentinel')}, version {info.get('redis_version')}", "")
     except FAILURES as error:
         meaning, remedy = explain(error)
-        report.add("error", meaning, f"{type(error).__name__}: {error}", remedy)
+        report.add("error", meaning, describe(error), remedy)
     finally:
         await close(client)
     return report
 
 
+async def _info(client: Redis) -> _Info:
+    try:
+        return await client.info()
+    except exceptions.ResponseError as error:
+        if not is_forbidden(error):
+            raise
+        return {}
+
+
 async def _look_at_sentinel(report: _Report, client: Redis, info: _Info, settings: RedisSettings) -> None:
     name = settings.master_name
-    if info.get("redis_mode") != "sentinel":
+    if info.get("redis_mode", "sentinel") != "sentinel":
         remedy = "set cache.redis.sentinels to the Sentinels (port 26379 by default), not to the servers"
         report.add("error", "it is not a Sentinel", f"redis_mode {info.get('redis_mode')}", remedy)
         return
@@ -113,7 +126,7 @@ async def _look_at_sentinel(report: _Report, client: Redis, info: _Info, setting
         report.add("error", "it considers the master down", f"flags {', '.join(sorted(state['flags']))}", remedy)
     if (others := state["num-other-sentinels"]) + 1 != len(settings.sentinels):
         what = f"it knows {others + 1} Sentinels, but {len(settings.sentinels)} are configured"
-        remedy = "list all in cache.redis.sentinels; if one was removed, run `SENTINEL RESET` on the others"
+        remedy = "list all in cache.redis.sentinels; if one was removed, run `SENTINEL RESET *` on the others"
         report.add("warning", what, f"num-other-sentinels {others}", remedy)
     try:
         await client.sentinel_ckquorum(name)
@@ -143,19 +156,15 @@ def _compare(sentinels: Sequence[_Report], settings: RedisSettings) -> _Report:
 
 async def _look_at_master(report: _Report, client: Redis, info: _Info, settings: RedisSettings) -> None:
     _look_at_configuration(report, info)
-    if info.get("role") != "master":
+    if info.get("role", "master") != "master":
         remedy = "set cache.redis.url to the master, or use cache.redis.sentinels to find it"
         report.add("error", "it is a replica", f"role {info.get('role')}", remedy)
         return
-    try:
-        await client.delete(f"{settings.namespace}.probe")
-    except exceptions.ResponseError as error:
-        remedy = "check its replicas (min-replicas-to-write), its disk, and the access rules (ACL) of the user"
-        report.add("error", "it refuses writes", error, remedy)
+    await probe(client, settings.namespace)
     if settings.sentinels and info.get("connected_slaves") == 0:
         remedy = "start the replicas; if they run, check that their `masterauth` is the master's password"
         report.add("warning", "no replica is connected", "connected_slaves 0", remedy)
-    if settings.sentinels and "min_slaves_good_slaves" not in info:
+    if settings.sentinels and info and "min_slaves_good_slaves" not in info:
         remedy = "set `min-replicas-to-write 1` and `min-replicas-max-lag 10`"
         report.add("warning", "it accepts writes while no replica gets them", "min-replicas-to-write 0", remedy)
 
@@ -165,22 +174,19 @@ async def _look_at_replica(report: _Report, client: Redis, info: _Info, settings
     if info.get("role") == "master":
         remedy = "wait until the Sentinels make it a replica; if this lasts, check that they reach it"
         report.add("warning", "it considers itself a master", "role master", remedy)
-    elif (status := info.get("master_link_status")) != "up":
+    elif (status := info.get("master_link_status", "up")) != "up":
         remedy = "check that it reaches the master, and that its `masterauth` is the master's password"
         report.add("warning", "it has no connection to the master", f"master_link_status {status}", remedy)
 
 
 def _look_at_configuration(report: _Report, info: _Info) -> None:
-    version, policy = info.get("redis_version", "0.0"), info.get("maxmemory_policy")
-    if tuple(map(int, version.split(".")[:2])) < (6, 2):
+    version, policy = info.get("redis_version"), info.get("maxmemory_policy")
+    if version and tuple(map(int, str(version).split(".")[:2])) < (6, 2):
         report.add("error", "it is too old", f"redis_version {version}", "upgrade to Redis 6.2 or later")
-    if info.get("cluster_enabled"):
-        remedy = "use a master and replicas with Sentinels"
-        report.add("error", "it is part of a Redis Cluster, which is not supported", "cluster_enabled 1", remedy)
     if info.get("maxmemory") == 0:
         remedy = "set `maxmemory`, such as `maxmemory 1gb`, and `maxmemory-policy volatile-ttl`"
         report.add("warning", "it has no `maxmemory`: the cache can fill the whole machine", "maxmemory 0", remedy)
-    elif policy != "volatile-ttl":
+    elif policy not in (None, "volatile-ttl"):
         what = "it may evict accepted writes before the store has them"
         if policy == "noeviction":
             what = "it refuses new entries when its memory is full"

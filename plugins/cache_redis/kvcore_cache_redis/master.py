@@ -4,7 +4,10 @@ Every key contains the name of an era, and a new era begins with an empty cache.
 replaced or forgotten. A new era begins when the server restarts or is promoted: it may have loaded an old snapshot, or missed
 the last writes as a replica. `lua/era.lua` decides this in the server.
 
-The record of the era is a hash. It also has the checkpoint, in a field that is named after the era.
+If the server forbids INFO, an era has a random name and a *marker*: a script with that name in it. Since 7.0, Redis neither
+saves nor replicates scripts. So a server that does not know the marker was restarted or promoted.
+
+The record of the era is a hash. It also has the counters, and the checkpoint in a field that is named after the era.
 """
 
 from __future__ import annotations
@@ -12,19 +15,22 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import logging
+import secrets
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from importlib import resources
 from typing import Any, Final
 
 from hiredis import pack_command
 from redis import exceptions
+from redis.asyncio import Redis
 from redis.asyncio.connection import Connection
 
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connections import Connector, close, translating
+from kvcore_cache_redis.connections import Connector, close, is_forbidden, translating
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("USABLE_S", "Argument", "Master", "Script")
+__all__ = ("USABLE_S", "Argument", "Master", "Script", "probe")
 
 logger = logging.getLogger(__name__)
 
@@ -41,11 +47,35 @@ class Script:
     def __init__(self, *names: str) -> None:
         folder = resources.files(__package__) / "lua"
         self.text = "\n".join((folder / f"{name}.lua").read_text(encoding="utf-8") for name in names)
-        self.digest = hashlib.sha1(self.text.encode(), usedforsecurity=False).hexdigest()
+        self.digest = _digest(self.text)
+
+
+def _digest(script: str) -> str:
+    return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
 _ERA: Final = Script("era")
 _CHECKPOINT: Final = Script("checkpoint")
+_COUNTERS: Final = Script("counters")
+_PROBE: Final = Script("probe")
+_MARKER: Final = "return 'kvcore era {}'"
+
+
+def _probe_keys(namespace: str) -> tuple[str, ...]:
+    return f"{namespace}.era", f"{namespace}.probe", f"{namespace}:probe"
+
+
+async def probe(client: Redis, namespace: str) -> None:
+    """Try all commands that the cache needs. Raises the errors of redis-py."""
+    execute: Callable[..., Awaitable[str]] = client.execute_command
+    keys = _probe_keys(namespace)
+    await execute("EVAL", _PROBE.text, len(keys), *keys)
+    await execute("EVALSHA", _PROBE.digest, len(keys), *keys)
+
+
+async def _execute(connection: Connection, *command: Argument) -> Any:
+    await connection.send_command(*command)  # connects first
+    return await connection.read_response()
 
 
 class Master:
@@ -69,7 +99,8 @@ class Master:
         self._namespace = settings.namespace
         self._timeout_s = connector.timeout_s
         self._era = ""
-        self._era_keys = (f"{settings.namespace}.era", f"{settings.namespace}.probe")
+        self._needs_probe = True
+        self._era_keys = _probe_keys(settings.namespace)[:2]
 
     def __str__(self) -> str:
         return f"Redis {self.address}"
@@ -84,13 +115,19 @@ class Master:
         asked_s = loop.time()
         self.suspected.clear()
         with translating(str(self), "not-applied"):
+            if self._needs_probe:
+                async with asyncio.timeout(self._timeout_s):
+                    await probe(self.client, self._namespace)
+                self._needs_probe = False
             async with asyncio.timeout(self._timeout_s):
-                era, wait_ms = await self.client.execute_command(*self._era_command())  # type: ignore[no-untyped-call]  # of redis-py
+                era, is_new = await self._current_era(self.client.execute_command)
         if not self._era:
             self._era = era
             self.prefix = f"{self._namespace}:{era}:"
-            self.usable_s = loop.time() + wait_ms / 1000
+            self.usable_s = loop.time() + USABLE_S
         self._compare(era)
+        if not is_new:
+            self.usable_s = min(self.usable_s, loop.time())
         self.checked_s = asked_s
 
     async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
@@ -105,6 +142,15 @@ class Master:
     async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
         """Replace the checkpoint of this era if it is still `previous`. Return whether it was."""
         return bool(await self._evaluate(_CHECKPOINT, self._era_keys, [self._era, previous, checkpoint]))
+
+    async def count(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Sequence[int]:
+        """Add to the counters of this era, and return them in this order."""
+        return list(await self._evaluate(_COUNTERS, self._era_keys, [hits, misses, evictions]))
+
+    async def version(self) -> str:
+        """Return the version of the server, if it still allows all commands that the cache needs."""
+        version: bytes = await self._evaluate(_PROBE, _probe_keys(self._namespace), [])
+        return version.decode()
 
     async def _evaluate(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
         command = (len(keys), *keys, *arguments)
@@ -128,7 +174,8 @@ class Master:
             with translating(str(self), "unknown"):
                 await connection.send_packed_command(packed, check_health=False)
                 return await connection.read_response(disable_decoding=True)
-        except BaseException:  # including a cancellation, by which the core ends slow calls
+        except BaseException as error:  # including a cancellation, by which the core ends slow calls
+            self._needs_probe |= is_forbidden(error.__cause__)
             self.suspected.set()
             raise
         finally:
@@ -139,8 +186,19 @@ class Master:
         await self.pool.aclose(reason)
         await close(self.client)
 
-    def _era_command(self) -> Sequence[Argument]:
-        return ("EVAL", _ERA.text, 2, *self._era_keys, int(1000 * USABLE_S))
+    async def _current_era(self, execute: Callable[..., Awaitable[Any]]) -> tuple[str, bool]:
+        """Return the server's era, and whether other nodes may still use the one before."""
+        waited_for = self._era if asyncio.get_running_loop().time() >= self.usable_s else ""
+        command = ("EVAL", _ERA.text, 2, *self._era_keys, waited_for)
+        era, is_new, needs_marker = await execute(*command)
+        if needs_marker:
+            try:
+                await execute("EVALSHA", _digest(_MARKER.format(era)), 0)
+            except exceptions.NoScriptError:
+                successor = secrets.token_hex(8)
+                await execute("EVAL", _MARKER.format(successor), 0)
+                era, is_new, _ = await execute(*command, era, successor)
+        return era, bool(is_new)
 
     def _compare(self, era: str) -> None:
         if era != self._era:
@@ -152,8 +210,7 @@ class Master:
         try:
             with translating(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
-                    await connection.send_command(*self._era_command())  # connects first
-                    era, _ = await connection.read_response()
+                    era, _ = await self._current_era(partial(_execute, connection))
             self._compare(era)
         except BaseException:  # also a cancellation; raised again
             self.suspected.set()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated, Final, NamedTuple
+from typing import Annotated, Any, Final, NamedTuple
+from urllib.parse import urlsplit
 
 import msgspec
 from msgspec import Meta
@@ -14,36 +15,55 @@ from kvcore.secret import Secret
 
 __all__ = ("Address", "RedisSettings", "Url")
 
-_ADDRESS: Final = r"(?P<host>\[[^][/?#@\s]+\]|[^][:/?#@\s]+)(:(?P<port>[0-9]{1,5}))?"
-_SENTINEL: Final = re.compile(_ADDRESS)
-_URL: Final = re.compile(rf"(?P<scheme>rediss?)://{_ADDRESS}(/(?P<database>[0-9]*))?")
+_SENTINEL: Final = re.compile(r"(?P<host>\[[^][/?#@\s]+\]|[^][:/?#@\s]+)(:(?P<port>[0-9]{1,5}))?")
+_URL_OPTIONS: Final = (
+    "db",
+    "username",
+    "password",
+    "ssl",
+    "ssl_check_hostname",
+    "ssl_ca_certs",
+    "ssl_certfile",
+    "ssl_keyfile",
+    "ssl_cert_reqs",
+)
 
 
 class Address(NamedTuple):
-    """A host name or IP address, and a port."""
+    """A host name or IP address, and a port. With port 0, `host` is the path of a Unix socket."""
 
     host: str
     port: int
 
     def __str__(self) -> str:
+        if not self.port:
+            return self.host
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 class Url(NamedTuple):
-    """The parts of `redis://host:port/database`; `rediss` means TLS."""
+    """The parts of a URL. None: it does not have this part."""
 
     tls: bool
     address: Address
     database: int
+    username: str | None
+    password: Secret | None
+    ca_file: str | None
+    cert_file: str | None
+    key_file: str | None
+    verify: bool
+    check_hostname: bool
 
 
 class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The settings of the Redis cache: either `url`, or `sentinels` and `master_name`."""
 
     url: Annotated[
-        str | None,
+        Secret | None,
         Meta(
-            description="A single server: `redis://host:6379`, or `rediss://host:6379` for TLS. Excludes `sentinels`."
+            description="A single server: `redis://user:password@host:6379/0`, `rediss://...` for TLS, or `unix:///path`."
+            " Other settings fill in what it lacks. Excludes `sentinels`."
         ),
     ] = None
     sentinels: Annotated[
@@ -65,7 +85,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         str | None, Meta(description="File with the client certificate, if the servers require one.")
     ] = None
     tls_key_file: Annotated[str | None, Meta(description="File with the key of the client certificate.")] = None
-    database: Annotated[int, Meta(ge=0, description="The number of the database, which only the cache should use.")] = 0
+    database: Annotated[int, Meta(ge=0, description="The number of the database.")] = 0
     namespace: Annotated[
         str,
         Meta(
@@ -73,6 +93,12 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             description="Prefix of all keys in Redis. Nodes with the same server, database and namespace share a cache.",
         ),
     ] = "kvcore"
+    max_keys: Annotated[
+        Annotated[int, Meta(ge=1)] | None,
+        Meta(
+            description="Approximate maximum number of cached keys. By default, only Redis's `maxmemory` limits them."
+        ),
+    ] = None
     max_connections: Annotated[
         int, Meta(ge=1, description="Maximum number of connections to the master. Further calls wait for a free one.")
     ] = 16
@@ -100,27 +126,55 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         """The parts of `url`."""
         if self.url is None:
             return None
-        match = _match(
-            _URL,
-            self.url,
-            "cache.redis.url must have the form redis://host:port/database, or rediss://... for TLS;"
-            " user and password belong in cache.redis.username and cache.redis.password",
-        )
-        return Url(match["scheme"] == "rediss", _address(match, default_port=6379), int(match["database"] or 0))
+        try:
+            return _parse_url(self.url.reveal().strip())
+        except ValueError:
+            raise SettingsError(
+                "cache.redis.url must have the form redis://user:password@host:port/database, rediss://... for TLS, or"
+                f" unix:///path. Percent-encode special characters. The options are {', '.join(_URL_OPTIONS)}"
+            ) from None
 
     @property
     def sentinel_addresses(self) -> Sequence[Address]:
         """The addresses in `sentinels`."""
-        error = "every item of cache.redis.sentinels must have the form host:port"
-        return [_address(_match(_SENTINEL, text, error), default_port=26379) for text in self.sentinels]
+        return [_parse_sentinel(text) for text in self.sentinels]
 
 
-def _match(pattern: re.Pattern[str], text: str, error: str) -> re.Match[str]:
-    match = pattern.fullmatch(text)
-    if match is None or not 0 < int(match["port"] or 1) < 65536:
-        raise SettingsError(error)
-    return match
+def _parse_url(text: str) -> Url:
+    # Every process loads this module, but only those that use Redis should import the driver.
+    from redis.asyncio.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url, to_bool  # noqa: PLC0415
+
+    text = re.sub("^valkey", "redis", text)
+    parts = urlsplit(text)
+    options: dict[str, Any] = dict(parse_url(text))
+    # The driver ignores what it cannot use. A part of a password could then become the address, which messages show.
+    if parts.scheme == "unix":
+        address = Address(options.pop("path", ""), 0)
+        is_valid = address.host.startswith("/") and not parts.netloc.rpartition("@")[2]
+    else:
+        address = Address(options.pop("host", ""), int(options.pop("port", 6379)))
+        is_valid = bool(re.fullmatch(r"[\w.:%-]+", address.host) and re.fullmatch("/?[0-9]*", parts.path))
+    unknown = options.keys() - {"connection_class", *_URL_OPTIONS, *URL_QUERY_ARGUMENT_PARSERS}
+    if not is_valid or unknown or parts.port == 0 or "@" in parts.query + parts.fragment:
+        raise ValueError
+    return Url(
+        tls=parts.scheme == "rediss" or bool(to_bool(options.get("ssl"))),
+        address=address,
+        database=options.get("db", 0),
+        username=options.get("username"),
+        password=Secret(options["password"]) if "password" in options else None,
+        ca_file=options.get("ssl_ca_certs"),
+        cert_file=options.get("ssl_certfile"),
+        key_file=options.get("ssl_keyfile"),
+        verify=options.get("ssl_cert_reqs") not in ("none", "CERT_NONE"),
+        check_hostname=options.get("ssl_check_hostname", True),
+    )
 
 
-def _address(match: re.Match[str], *, default_port: int) -> Address:
-    return Address(match["host"].strip("[]"), int(match["port"] or default_port))
+def _parse_sentinel(text: str) -> Address:
+    match = _SENTINEL.fullmatch(text)
+    if match is None or not 0 < (port := int(match["port"] or 26379)) < 65536:
+        raise SettingsError(
+            "every item of cache.redis.sentinels must have the form host:port; a URL belongs in cache.redis.url"
+        )
+    return Address(match["host"].strip("[]"), port)

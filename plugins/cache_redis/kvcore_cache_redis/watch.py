@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connections import Connector, close, translating
+from kvcore_cache_redis.connections import Connector, close, is_cluster, is_forbidden, translating
 from kvcore_cache_redis.master import USABLE_S, Master
 from kvcore_cache_redis.settings import Address, RedisSettings
 
@@ -40,6 +40,8 @@ class Watch:
     Attributes:
         tried: Set when the first master may be used, or the first search has failed.
         retries: How often the search for a master was repeated.
+        is_cluster: The server runs in cluster mode, so no process can have cached anything.
+        is_unusable: It does, or it forbids a command. Waiting does not help.
     """
 
     def __init__(self, settings: RedisSettings) -> None:
@@ -52,6 +54,7 @@ class Watch:
         self._reason = _CLOSED
         self.tried = asyncio.Event()
         self.retries = 0
+        self.is_cluster = self.is_unusable = False
 
     @property
     def connections(self) -> tuple[int, int]:
@@ -66,7 +69,7 @@ class Watch:
         """
         master, now_s = self._master, asyncio.get_running_loop().time()
         if master is None:
-            reason = f"there is no Redis master: {self._reason}"
+            reason = self._reason if self.is_unusable else f"there is no Redis master: {self._reason}"
         elif now_s > master.checked_s + USABLE_S:
             reason = f"{master} was not checked in the last {USABLE_S:g} s"
         elif now_s < master.usable_s:
@@ -104,6 +107,7 @@ class Watch:
             await master.check()
             master.checked_s = asked_s
             self._master, self._reason = master, _CLOSED
+            self.is_cluster = self.is_unusable = False
             logger.info("the cache is %s", master)
             asyncio.get_running_loop().call_at(master.usable_s + 0.01, self.tried.set)  # timers may be 1 ms early
             while True:
@@ -113,6 +117,8 @@ class Watch:
                 await self._check(master)
         except UnavailableError as error:
             self._note(str(error))
+            self.is_cluster = is_cluster(error.__cause__)
+            self.is_unusable = self.is_cluster or is_forbidden(error.__cause__)
         finally:
             self._master = None
             await master.aclose(self._reason)

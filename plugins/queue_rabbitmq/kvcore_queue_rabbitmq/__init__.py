@@ -10,7 +10,7 @@ from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("ABILITIES", "FACTORY", "RabbitSettings", "kvcore_queues")
 
-ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.POOL})
+ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.POOL, Ability.WARNINGS})
 
 FACTORY: Factory[Queue] = Factory(
     name="rabbitmq",
@@ -18,6 +18,7 @@ FACTORY: Factory[Queue] = Factory(
     settings=RabbitSettings,
     open=Deferred("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
     diagnose=Deferred("kvcore_queue_rabbitmq.diagnosis:diagnose"),
+    schemes=("amqp", "amqps"),
 )
 
 

@@ -6,7 +6,7 @@ import asyncio
 import logging
 import secrets
 from collections import Counter, deque
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Final
@@ -22,7 +22,7 @@ from kvcore.backends import Channel, Message
 from kvcore.errors import UnavailableError
 from kvcore.model import Outcome, Verdict
 from kvcore_queue_rabbitmq.connection import REPLIES, Connection, in_background, translated
-from kvcore_queue_rabbitmq.publishing import Publisher, pack, unpack
+from kvcore_queue_rabbitmq.publishing import Publisher, id_of, pack, unpack
 
 __all__ = ("Consumer", "Counting")
 
@@ -33,6 +33,8 @@ _PREFETCH: Final = 64
 _SUBSCRIBE_S: Final = 2.0
 _LEAVE_S: Final = 1.0
 _ANSWERS_S: Final = 0.3
+_WARNINGS: Final = "warnings"
+"""The correlation id of a request for warnings, and the type of its responses."""
 
 
 class Held:
@@ -64,7 +66,7 @@ class Delivery:
         self._consumer.check()
         publisher = self._consumer.publisher
         rejected = [
-            (f"{held.message.message_id}/{position}", pack([held.mutations[position]]), outcome.reason)
+            (f"{id_of(held.message)}/{position}", pack([held.mutations[position]]), outcome.reason)
             for (held, position), outcome in zip(parts, outcomes, strict=True)
             if outcome.verdict is Verdict.REJECTED
         ]
@@ -187,8 +189,7 @@ class Consumer:
             held = Held(message)
         except msgspec.DecodeError as error:
             logger.warning("a message in %s becomes a dead letter: %s", self._queue, error)
-            letter_id = message.message_id or f"unnamed-{message.delivery_tag}"
-            await self.publisher.bury([(letter_id, message.body, f"the message cannot be read: {error}")])
+            await self.publisher.bury([(id_of(message), message.body, f"the message cannot be read: {error}")])
         else:
             self._ready.extend((held, position) for position in range(len(held.mutations)))
             if held.mutations:
@@ -217,9 +218,18 @@ class Counting:
     """Counts the messages that the consumers of all processes hold.
 
     RabbitMQ only counts the messages that wait in a queue. So each process asks all others through an exchange.
+    `kvctl doctor` asks for their warnings in the same way.
     """
 
-    def __init__(self, connection: Connection, exchange: str, consumers: Iterable[Consumer]) -> None:
+    def __init__(
+        self,
+        connection: Connection,
+        exchange: str,
+        consumers: Iterable[Consumer],
+        warnings: Callable[[], Sequence[str]],
+    ) -> None:
+        self._warnings = warnings
+        self._reported: set[str] = set()
         self._connection = connection
         self._name = exchange
         self._consumers = consumers
@@ -266,12 +276,28 @@ class Counting:
             del self._answers[question]
         return {channel: sum(count for name, count in found if name == channel) for channel in consumers}
 
+    async def warnings(self) -> Sequence[str]:
+        """Return the warnings of the processes that respond in time."""
+        if self._workers is not None:
+            with translated("not-applied"):
+                await self._workers.publish(
+                    Outgoing(b"", correlation_id=_WARNINGS, reply_to=REPLIES), "", mandatory=False
+                )
+            await asyncio.sleep(_ANSWERS_S)  # the number of processes is not known
+        return sorted(self._reported)
+
     async def _on_question(self, question: AbstractIncomingMessage) -> None:
-        if in_hand := [(consumer.channel, len(consumer.in_hand)) for consumer in self._consumers]:
+        if question.correlation_id == _WARNINGS:
+            answer = Outgoing(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
+        elif in_hand := [(consumer.channel, len(consumer.in_hand)) for consumer in self._consumers]:
             answer = Outgoing(msgspec.msgpack.encode(in_hand), correlation_id=question.correlation_id)
-            with suppress(UnavailableError), translated("unknown"):
-                await self._channel.default_exchange.publish(answer, question.reply_to or "", mandatory=False)
+        else:
+            return
+        with suppress(UnavailableError), translated("unknown"):
+            await self._channel.default_exchange.publish(answer, question.reply_to or "", mandatory=False)
 
     async def _on_answer(self, answer: AbstractIncomingMessage) -> None:
-        if answers := self._answers.get(answer.correlation_id or ""):
+        if answer.type == _WARNINGS:
+            self._reported |= msgspec.msgpack.decode(answer.body, type=set[str])
+        elif answers := self._answers.get(answer.correlation_id or ""):
             answers.put_nowait(msgspec.msgpack.decode(answer.body, type=InHand))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
@@ -15,7 +16,7 @@ from kvcore.backends import DeadLetter
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation
 from kvcore_queue_rabbitmq.connection import Connection, in_background, translated
-from kvcore_queue_rabbitmq.publishing import REASON, Publisher, pack, unpack
+from kvcore_queue_rabbitmq.publishing import REASON, REMOVED, Publisher, pack, unpack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("DeadLetterQueue",)
@@ -90,7 +91,7 @@ class DeadLetterQueue:
         async with self._lock:
             with translated("not-applied"):
                 channel = await self._connection.channel(publisher_confirms=False)
-                queue = await channel.get_queue(self._settings.dead, ensure=False)
+                queue = await channel.get_queue(self._settings.letters, ensure=False)
                 try:
                     yield messages()
                 finally:
@@ -103,7 +104,7 @@ def _letters(message: AbstractIncomingMessage) -> list[DeadLetter]:
 
     A worker publishes each dead letter as a message, with a reason. RabbitMQ moves messages as they are, with all their mutations.
     """
-    name = message.message_id or f"unnamed-{message.delivery_tag}"
+    name = message.message_id or hashlib.sha256(message.body).hexdigest()[:24]
     try:
         mutations = unpack(message.body)
     except DecodeError:
@@ -111,5 +112,5 @@ def _letters(message: AbstractIncomingMessage) -> list[DeadLetter]:
         mutations = [Mutation(f"(unreadable message {name})", content)]
     if REASON in message.headers:
         return [DeadLetter(name, mutation, str(message.headers[REASON])) for mutation in mutations]
-    reason = f"removed by RabbitMQ: {message.headers.get('x-first-death-reason')!s}"
+    reason = f"removed by RabbitMQ: {message.headers.get(REMOVED)!s}"
     return [DeadLetter(f"{name}/{n}", mutation, reason) for n, mutation in enumerate(mutations)]

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import re
+import shlex
 import ssl
 from collections.abc import AsyncIterator, Iterator
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from typing import Final
 
 from aio_pika.abc import AbstractQueue
-from aio_pika.exceptions import ChannelNotFoundEntity, ProbableAuthenticationError
+from aio_pika.exceptions import ChannelNotFoundEntity, DeliveryError, ProbableAuthenticationError
 from aiormq.exceptions import ChannelAccessRefused
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import OverloadedError, SettingsError, UnavailableError
-from kvcore_queue_rabbitmq.connection import NO_ACCESS, Connection, connected, tls_context, translated
+from kvcore_queue_rabbitmq.connection import NO_ACCESS, Connection, connected, in_background, tls_context, translated
+from kvcore_queue_rabbitmq.consuming import Counting
+from kvcore_queue_rabbitmq.policies import list_policies, policy_remedy
 from kvcore_queue_rabbitmq.publishing import Publisher
 from kvcore_queue_rabbitmq.settings import Arguments, RabbitSettings
 
@@ -23,11 +26,11 @@ __all__ = ("diagnose",)
 
 _CONFIRM_S: Final = 3.0
 _DIFFERENT: Final = re.compile(r"inequivalent arg '([^']+)'")
-_PERMISSIONS: Final = "use `rabbitmqctl set_permissions`: the user must configure, write and read `<prefix>.*`, and write to `amq.default`"
 
 
 async def diagnose(settings: RabbitSettings) -> Diagnosis:
     """Check every host, then the queues on the first host that accepts a connection."""
+    settings = settings.expanded()
     try:
         tls = tls_context(settings)
     except SettingsError as error:
@@ -45,7 +48,7 @@ async def diagnose(settings: RabbitSettings) -> Diagnosis:
             except UnavailableError as error:
                 about, remedy = connection.server, "see the server's log, then check again"
                 if isinstance(error.__cause__, ChannelAccessRefused):
-                    about, remedy = f"user {settings.username}", _PERMISSIONS
+                    about, remedy = f"user {settings.username}", _permissions(settings)
                 findings.append(_error(about, "the check failed", error, remedy))
     return Diagnosis(findings=findings)
 
@@ -69,9 +72,9 @@ def _remedy(error: Exception, *, uses_tls: bool) -> str:
     """Return what to do if a host does not accept a connection."""
     cause = error.__cause__
     if isinstance(cause, ProbableAuthenticationError):
-        return "correct queue.rabbitmq.username and queue.rabbitmq.password. `guest` can only connect from the same machine"
+        return "correct the URL or queue.rabbitmq.username and queue.rabbitmq.password. `guest` can only connect from the same machine"
     if NO_ACCESS in str(cause):
-        return "correct queue.rabbitmq.virtual_host, or use `rabbitmqctl add_vhost` and `rabbitmqctl set_permissions`"
+        return "correct the URL or queue.rabbitmq.virtual_host, or use `rabbitmqctl add_vhost` and `rabbitmqctl set_permissions`"
     # In TLS 1.3 the server checks the client certificate after the handshake, and may only close the connection.
     ends = (ssl.SSLError, ConnectionResetError, BrokenPipeError, EOFError)
     if uses_tls and (isinstance(cause, ends) or isinstance(cause and cause.__cause__, ends)):
@@ -79,7 +82,7 @@ def _remedy(error: Exception, *, uses_tls: bool) -> str:
             "queue.rabbitmq.ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
             "the certificate and the TLS port. The server may also require queue.rabbitmq.cert_file: see its log"
         )
-    return "start it, check the firewall, or correct queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
+    return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
 
 
 async def _check_queues(connection: Connection, settings: RabbitSettings) -> AsyncIterator[Finding]:
@@ -90,7 +93,7 @@ async def _check_queues(connection: Connection, settings: RabbitSettings) -> Asy
             found[name] = await _declare(connection, name, None)
             await _declare(connection, name, arguments)
         except UnavailableError as error:
-            yield _unusable(f"queue {name}", error)
+            yield _unusable(settings, name, error)
     publisher = await Publisher(connection, settings).open()
     try:
         async with asyncio.timeout(_CONFIRM_S):
@@ -101,9 +104,18 @@ async def _check_queues(connection: Connection, settings: RabbitSettings) -> Asy
         remedy = "see `rabbitmq-diagnostics alarms`, then add memory or disk space. Workers still drain the queues"
         yield _error(connection.server, "it accepts no messages", error, remedy)
         return
+    counting = Counting(connection, f"{settings.prefix}.workers", (), tuple)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_CONFIRM_S):
+            await asyncio.shield(in_background(counting.start()))
+    for warning in await counting.warnings():
+        yield _error("policies", warning, "a node or worker saw this in the last 10 minutes", policy_remedy(settings))
+    members = f"`rabbitmqctl list_queues -p {shlex.quote(settings.virtual_host)} name members`"
+    what = f"not checked, because AMQP hides them: see {members}, {list_policies(settings)}"
+    yield Finding(level="ok", about="replicas and policies", what=what)
     writes = settings.queue("writes")
     if writes in found:
-        finding = await _check_confirms(publisher, writes)
+        finding = await _check_confirms(settings, publisher, writes)
         yield finding
         if finding.level == "ok":  # else the numbers are wrong
             for finding in _check_numbers(settings, found):
@@ -118,28 +130,42 @@ async def _declare(connection: Connection, name: str, arguments: Arguments | Non
             return await channel.declare_queue(name, durable=True, passive=passive, arguments=dict(arguments or {}))
 
 
-def _unusable(about: str, error: UnavailableError) -> Finding:
+def _permissions(settings: RabbitSettings) -> str:
+    own = f"^{re.escape(settings.prefix)}[.]"
+    arguments = [settings.virtual_host, settings.username, own, f"{own}|^amq[.]default$", own]
+    return f"run `rabbitmqctl set_permissions -p {shlex.join(arguments)}`, which replaces the user's permissions"
+
+
+def _unusable(settings: RabbitSettings, name: str, error: UnavailableError) -> Finding:
+    about, virtual_host = f"queue {name}", shlex.quote(settings.virtual_host)
     if isinstance(error.__cause__, ChannelNotFoundEntity):
         return Finding(level="ok", about=about, what="it does not exist yet; the next node that starts declares it")
     if different := _DIFFERENT.search(str(error)):
         remedy = (
-            "set queue.rabbitmq.* to the value that the queue has. Or let the workers drain the queue, stop all nodes and run "
-            "`rabbitmqctl delete_queue --if-empty`; the next node that starts declares it again"
+            "set queue.rabbitmq.* to the value that the queue has, or choose another queue.rabbitmq.prefix. Or stop the nodes,"
+            f" wait until `rabbitmqctl list_queues -p {virtual_host} name messages` shows 0, stop the workers, and run"
+            f" `rabbitmqctl delete_queue -p {virtual_host} {shlex.quote(name)}`; the next node that starts declares it again"
         )
         return _error(about, f"it was declared with another {different[1]}", error, remedy)
-    return _error(about, "it cannot be used", error, _PERMISSIONS)
+    return _error(about, "it cannot be used", error, _permissions(settings))
 
 
-async def _check_confirms(publisher: Publisher, writes: str) -> Finding:
+async def _check_confirms(settings: RabbitSettings, publisher: Publisher, writes: str) -> Finding:
     about = f"queue {writes}"
     try:
         async with asyncio.timeout(_CONFIRM_S):
             await publisher.probe(writes)
     except OverloadedError as error:
-        return _error(about, "it is full", error, "start more workers, or raise queue.rabbitmq.max_length")
+        return _error(
+            about, "it is full", error, "start more workers; a higher queue.rabbitmq.max_length needs new queues"
+        )
     except (TimeoutError, UnavailableError) as error:
         evidence = str(error) or f"a message was not confirmed within {_CONFIRM_S:g} s"
-        remedy = "start the missing nodes; `rabbitmq-queues quorum_status` lists them"
+        status = f"rabbitmq-queues quorum_status -p {shlex.join([settings.virtual_host, writes])}"
+        remedy = f"start the nodes that `{status}` shows as missing"
+        if isinstance(error.__cause__, DeliveryError):
+            remedy += f". If all run, start more workers, or {policy_remedy(settings)}"
+            return _error(about, "it refuses messages", evidence, remedy)
         return _error(about, "it has no majority of its replicas", evidence, remedy)
     return Finding(level="ok", about=about, what="it confirms messages")
 
@@ -148,9 +174,9 @@ def _check_numbers(settings: RabbitSettings, found: dict[str, AbstractQueue]) ->
     for name, queue in found.items():
         messages, consumers = queue.declaration_result.message_count, queue.declaration_result.consumer_count
         what = remedy = ""
-        if name != settings.dead and not consumers:
+        if name not in (settings.dead, settings.letters) and not consumers:
             what, remedy = "it has no consumer", "start a worker: `kvctl worker`"
-        if name == settings.dead and messages:
+        if name in (settings.dead, settings.letters) and messages:
             what, remedy = "there are dead letters", "see `kvctl dead-letters list`, then replay or discard them"
         if what:
             evidence = f"{messages} messages, {consumers} consumers"

@@ -25,7 +25,7 @@ from kvcore.model import Mutation
 from kvcore_queue_rabbitmq.connection import REPLIES, Connection, in_background, translated
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("REASON", "Publisher", "pack", "unpack")
+__all__ = ("REASON", "REMOVED", "Publisher", "id_of", "pack", "unpack")
 
 logger = logging.getLogger(__name__)
 
@@ -35,6 +35,9 @@ _decode = Decoder(list[Mutation]).decode
 
 REASON: Final = "x-kvcore-reason"
 """The header that says why a message is a dead letter."""
+REMOVED: Final = "x-kvcore-removed"
+"""The header that says why RabbitMQ has made a whole message a dead letter."""
+_CONTENT_TYPE: Final = "application/vnd.kvcore.pack"
 _MAX_REASON: Final = 4096  # characters; all headers must fit into one frame
 _ALARM_CHECK_S: Final = 0.05
 _STALLED_S: Final = 3.0
@@ -52,6 +55,11 @@ def unpack(body: bytes) -> list[Mutation]:
     if body[:1] != _VERSION:
         raise DecodeError(f"unknown format {body[:1].hex() or '(empty)'}")
     return _decode(memoryview(body)[1:])
+
+
+def id_of(message: AbstractIncomingMessage) -> str:
+    """Return the id of a message from kvcore. Others get a new one, since theirs may be missing or not unique."""
+    return (message.content_type == _CONTENT_TYPE and message.message_id) or secrets.token_hex(12)
 
 
 class Publisher:
@@ -105,10 +113,16 @@ class Publisher:
     async def bury(self, letters: Iterable[tuple[str, bytes, str]]) -> None:
         """Publish dead letters, each given by its id, body and reason."""
         calls = [
-            self._publish(self._settings.dead, body, message_id=name, headers={REASON: reason[:_MAX_REASON]})
+            self._publish(self._settings.letters, body, message_id=name, headers={REASON: reason[:_MAX_REASON]})
             for name, body, reason in letters
         ]
         await asyncio.gather(*calls)
+
+    async def move(self, message: AbstractIncomingMessage, queue: str, headers: dict[str, str]) -> None:
+        """Publish a received message again, with these headers only. Then acknowledge the original."""
+        await self._publish(queue, message.body, message_id=id_of(message), headers=headers)
+        with translated("unknown"):
+            await message.ack()
 
     async def probe(self, queue: str, *, mandatory: bool = True) -> None:
         """Publish a message without mutations, which workers skip. If it is not `mandatory`, the queue may be missing."""
@@ -119,7 +133,7 @@ class Publisher:
         await self.connection.check()
         message = Message(
             body,
-            content_type="application/vnd.kvcore.pack",
+            content_type=_CONTENT_TYPE,
             delivery_mode=DeliveryMode.PERSISTENT,
             timestamp=datetime.now(UTC),
             **{"message_id": secrets.token_hex(12)} | properties,
@@ -163,7 +177,7 @@ class Publisher:
                 return OverloadedError(f"the queue {queue} is full")
             if waiting >= _FULL * self._settings.max_length:
                 return UnavailableError(f"the queue {queue} is almost full, and refuses messages")
-            problem = "refuses messages although it is not full"
+            problem = "refuses messages below queue.rabbitmq.max_length: it has lost its leader, or a policy limits it"
         self.connection.abort(f"the queue {queue} {problem}")
         return UnavailableError(f"the queue {queue} {problem}", outcome=outcome)
 

@@ -19,6 +19,7 @@ from kvcore_queue_rabbitmq import ABILITIES
 from kvcore_queue_rabbitmq.connection import Connection, connected, in_background, tls_context, translated
 from kvcore_queue_rabbitmq.consuming import Consumer, Counting
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
+from kvcore_queue_rabbitmq.policies import PolicyGuard, policy_remedy
 from kvcore_queue_rabbitmq.publishing import Publisher
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
@@ -60,6 +61,8 @@ class RabbitQueue:
         self._problems = dict.fromkeys(settings.hosts, "not tried yet")
         self.opened = asyncio.Event()
         self._attempts = 0
+        self._guard = PolicyGuard(settings)
+        self._has_declared = False
 
     @property
     def session(self) -> Session:
@@ -95,15 +98,20 @@ class RabbitQueue:
             connected(settings, host, self._tls) as consuming,
         ):
             deadline.reschedule(loop.time() + settings.connect_timeout_s)
+            if self._has_declared:
+                await self._guard.find_deleted(consuming)
+                deadline.reschedule(loop.time() + settings.connect_timeout_s)
             with translated("not-applied"):
                 for name, arguments in settings.queues().items():
                     await consuming.control.declare_queue(name, durable=True, arguments=dict(arguments))
+            self._has_declared = True
             publisher = await Publisher(publishing, settings).open()
             deadline.reschedule(None)
             logger.info("connected to %s", publishing.server)
             self._problems[host] = ""
-            counting = Counting(publishing, f"{settings.prefix}.workers", self._consumers)
+            counting = Counting(publishing, f"{settings.prefix}.workers", self._consumers, self._guard.warnings)
             in_background(counting.start())
+            in_background(self._guard.run(consuming, publisher))
             self._session = Session(publisher, consuming, counting, DeadLetterQueue(consuming, publisher, settings))
             self.opened.set()
             try:
@@ -132,7 +140,12 @@ class RabbitQueue:
         in_use = bool(self._consumers) + bool(self._session.publisher.unconfirmed)
         return PoolStats(open=2, in_use=in_use, limit=None, retries=self._attempts)
 
+    def warnings(self) -> Sequence[str]:
+        return [f"{warning}: {policy_remedy(self._settings)}" for warning in self._guard.warnings()]
+
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        if channel == "writes":
+            self._guard.check()
         await self.session.publisher.publish(self._settings.queue(channel), mutations)
 
     async def probe(self, mutation: Mutation) -> None:
@@ -164,7 +177,7 @@ class RabbitQueue:
         queues = {channel: await connection.inspect(self._settings.queue(channel)) for channel in get_args(Channel)}
         waiting = {channel: messages for channel, (messages, _) in queues.items()}
         consumers = {channel: consumers for channel, (_, consumers) in queues.items()}
-        dead, _ = await connection.inspect(self._settings.dead)
+        dead, _ = await connection.inspect(self._settings.letters)
         unsettled = await counting.total(consumers)
         return QueueStats(waiting=waiting, unsettled=unsettled, consumers=consumers, dead_letters=dead)
 
@@ -182,6 +195,7 @@ class RabbitQueue:
 async def open_rabbitmq(settings: RabbitSettings, *, idle_s: float = 5.0) -> AsyncIterator[RabbitQueue]:
     """Yield the queue when it is connected, when each host was tried, or after 3 s. Raises `SettingsError` for unusable TLS files."""
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
+    settings = settings.expanded()
     queue = RabbitQueue(settings, tls_context(settings), idle_s)
     connecting = asyncio.create_task(queue.stay_connected())
     try:

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import re
 from typing import Annotated, Final
+from urllib.parse import unquote
 
 import msgspec
 from msgspec import Meta
 
 from kvcore.backends import Channel
+from kvcore.errors import SettingsError
 from kvcore.secret import Secret
 
 __all__ = ("Arguments", "RabbitSettings")
 
 Arguments = dict[str, str | int]
-Host = Annotated[str, Meta(pattern=r"^[^/@\s]+:[0-9]{1,5}$")]
 Seconds = Annotated[float, Meta(ge=0.05, le=600)]
 
+_HOST: Final = re.compile(r"([^:/@\s]+|\[?[0-9A-Fa-f:.]+\]?):[0-9]{1,5}")
+_PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _DELIVERY_LIMIT: Final = 1000
 """How often a write is delivered before it becomes a dead letter.
 
@@ -28,7 +32,14 @@ _NO_LIMIT: Final = 1_000_000_000
 class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The settings of the queue "rabbitmq"."""
 
-    hosts: Annotated[tuple[Host, ...], Meta(min_length=1, description="Nodes of the cluster, as `host:port`.")] = (
+    url: Annotated[
+        Secret | None,
+        Meta(
+            description="`amqp://user:password@host:5672/vhost`, or `amqps://...` for TLS on port 5671. It replaces `hosts`."
+            " Other settings fill in what it lacks."
+        ),
+    ] = None
+    hosts: Annotated[tuple[str, ...], Meta(min_length=1, description="Nodes of the cluster, as `host:port`.")] = (
         "127.0.0.1:5672",
     )
     virtual_host: Annotated[str, Meta(description="Virtual host. It must exist.")] = "/"
@@ -52,10 +63,55 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     connect_timeout_s: Annotated[Seconds, Meta(description="Time to connect before trying the next host.")] = 2.0
     heartbeat_s: Annotated[Seconds, Meta(description="Time between checks of a connection, and for an answer.")] = 1.5
 
+    def __post_init__(self) -> None:
+        """Check the addresses. The `SettingsError` does not repeat them, since they may contain a password."""
+        if not all(map(_HOST.fullmatch, self.hosts)):
+            raise SettingsError(
+                "every item of queue.rabbitmq.hosts must have the form host:port; a URL belongs in queue.rabbitmq.url"
+            )
+        self.expanded()
+
+    def expanded(self) -> RabbitSettings:
+        """Return these settings with the parts of `url` in the separate settings."""
+        if self.url is None:
+            return self
+        from yarl import URL  # noqa: PLC0415 - every process loads this module, but few need the driver's parser
+
+        try:
+            url = URL(self.url.reveal().strip(), encoded=True)
+            # With "@" behind the host, a part of the password has become the host, which messages show.
+            is_valid = (
+                url.scheme in _PORTS and url.host and url.port != 0 and "@" not in url.raw_path_qs + url.raw_fragment
+            )
+        except ValueError:
+            url, is_valid = URL(), False
+        if not is_valid:
+            raise SettingsError(
+                "queue.rabbitmq.url must have the form amqp://user:password@host:port/vhost, or amqps://... for TLS."
+                " Percent-encode special characters"
+            )
+        return msgspec.structs.replace(
+            self,
+            url=None,
+            hosts=(f"{url.host_subcomponent}:{url.port or _PORTS[url.scheme]}",),
+            virtual_host=unquote(url.raw_path[1:]) or self.virtual_host,
+            username=url.user or self.username,
+            password=Secret(url.password) if url.password else self.password,
+            tls=self.tls or url.scheme == "amqps",
+            ca_file=url.query.get("cacertfile") or url.query.get("cafile") or self.ca_file,
+            cert_file=url.query.get("certfile", self.cert_file),
+            key_file=url.query.get("keyfile", self.key_file),
+        )
+
     @property
     def dead(self) -> str:
-        """The name of the queue for dead letters."""
+        """The name of the queue to which RabbitMQ moves the messages that it removes from other queues."""
         return f"{self.prefix}.dead"
+
+    @property
+    def letters(self) -> str:
+        """The name of the queue that keeps the dead letters."""
+        return f"{self.prefix}.letters"
 
     def queue(self, channel: Channel) -> str:
         """Return the name of a channel's queue."""
@@ -73,14 +129,15 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             "x-queue-leader-locator": "balanced",
         }
         bounded: Arguments = quorum | {"x-max-length": self.max_length, "x-overflow": "reject-publish"}
+        guarded: Arguments = {
+            "x-overflow": "reject-publish",
+            "x-dead-letter-exchange": "",
+            "x-dead-letter-routing-key": self.dead,
+            "x-dead-letter-strategy": "at-least-once",
+        }
         return {
-            self.dead: quorum | {"x-delivery-limit": _NO_LIMIT},  # each listing delivers them again
+            self.dead: quorum | {"x-delivery-limit": _NO_LIMIT},
+            self.letters: quorum | guarded | {"x-delivery-limit": _NO_LIMIT},  # each listing delivers them again
             self.queue("refreshes"): bounded | {"x-delivery-limit": _NO_LIMIT},
-            self.queue("writes"): bounded
-            | {
-                "x-delivery-limit": _DELIVERY_LIMIT,
-                "x-dead-letter-exchange": "",
-                "x-dead-letter-routing-key": self.dead,
-                "x-dead-letter-strategy": "at-least-once",
-            },
+            self.queue("writes"): bounded | guarded | {"x-delivery-limit": _DELIVERY_LIMIT},
         }

@@ -3,30 +3,41 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import re
+import select
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Any, Final, Literal, TypeVar
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any, Final, Literal, LiteralString, TypeVar
 
 import msgspec
 import psycopg
-from psycopg import AsyncConnection, waiting
+from psycopg import AsyncClientCursor, AsyncConnection, waiting
 from psycopg.abc import PQGen
 from psycopg.rows import TupleRow
+from psycopg.sql import SQL, Identifier
 
 from kvcore.backends import MAX_KEY_BYTES, Limits
-from kvcore_store_cockroach.errors import message, unavailable
+from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, message, unavailable
 from kvcore_store_cockroach.settings import CockroachSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
+from kvcore_store_cockroach.target import Target
 
 __all__ = ("LEAST_LIMITS", "Connection", "Server", "connect", "connect_to_any")
 
-_DEFAULT_PORT: Final = "26257"
-_CONNINFO: Final = (
-    "application_name=kvcore client_encoding=UTF8 gssencmode=disable "
-    # Notice within ten seconds that a server has vanished without closing the connection.
-    "keepalives_idle=5 keepalives_interval=2 keepalives_count=3 tcp_user_timeout=10000"
+_BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
+"""Begins a script, which PostgreSQL runs as one transaction."""
+_COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
+    # https://www.cockroachlabs.com/docs/stable/session-variables
+    "statement_timeout = '30s'",
+    "lock_timeout = 0",
+    # While the statistics say that a table has few keys, the planner would read all of it for each write.
+    "disallow_full_table_scans = on",
+    "large_full_scan_rows = 0",
+    "default_transaction_isolation = 'serializable'",  # fences and the purge depend on it
+    "default_transaction_use_follower_reads = off",  # they are seconds old
 )
+_FULL_PAUSE_S: Final = 0.25
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings below
     # 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
@@ -62,7 +73,7 @@ class Server(msgspec.Struct, frozen=True):
     @property
     def is_supported(self) -> bool:
         """Whether this plugin was written for this version."""
-        return self.version >= {"CockroachDB": (21, 2), "PostgreSQL": (15,)}[self.kind]
+        return self.version >= {"CockroachDB": (21, 2, 2), "PostgreSQL": (15,)}[self.kind]
 
     def __str__(self) -> str:
         return f"{self.kind} {'v' if self.kind == 'CockroachDB' else ''}{'.'.join(map(str, self.version))}"
@@ -73,11 +84,28 @@ class Connection(AsyncConnection[TupleRow]):
 
     The driver would ask the server to cancel the statement, and make the caller wait for that for up to ten seconds. But callers
     cancel because the server did not answer in time, and then it often does not answer that request either.
+
+    Behind a pooler such as PgBouncer, each transaction may get another session, which other programs use too. So there, nothing
+    is prepared, and each statement is sent in one message with settings that end with its transaction.
     """
 
     host: str
     server: Server
     opened_s: float
+    schema: str
+    is_behind_pooler = False
+    refuses_wal_functions = False
+    limit: int | None = None
+    """How many connections the role and the database allow."""
+
+    @property
+    def was_dropped(self) -> bool:
+        """Whether the other end has closed this idle connection. Nothing is sent to find out."""
+        if not hasattr(select, "poll"):  # Windows; elsewhere, select() fails for high descriptors
+            return bool(select.select([self], [], [], 0)[0])
+        poll = select.poll()
+        poll.register(self.pgconn.socket, select.POLLIN)
+        return bool(poll.poll(0))
 
     async def wait(
         self,
@@ -93,24 +121,49 @@ class Connection(AsyncConnection[TupleRow]):
             raise
 
     async def run(self, name: str, parameters: dict[str, Any] | None = None) -> Sequence[TupleRow]:
-        """Run the statement `<name>.sql`, prepared, and return its rows."""
-        cursor = await self.execute(statement(name, self.server.kind), parameters, prepare=True, binary=True)
+        """Run the statement `<name>.sql` and return its rows."""
+        if name == "log_ends" and self.refuses_wal_functions:
+            name = "log_ends_without_wal"
+        text = statement(name, self.server.kind)
+        if self.is_behind_pooler:
+            return await self.configure(text, parameters)
+        cursor = await self.execute(text, parameters, prepare=True, binary=True)
         return await cursor.fetchall()
 
+    async def configure(self, then: LiteralString = "", parameters: dict[str, Any] | None = None) -> Sequence[TupleRow]:
+        """Set the variables on PostgreSQL. Run `then` in the same transaction, and return its rows."""
+        parameters = {"schema": self.schema, "is_local": self.is_behind_pooler, **(parameters or {})}
+        results = await self.run_script(_BEGIN + statement("session") + then, parameters)
+        ((is_standby, _),) = results[0]
+        if is_standby:  # it may be behind, and old entries would get into the cache
+            raise StandbyError("this server is a standby")
+        return results[-1]
 
-async def connect_to_any(settings: CockroachSettings, hosts: Iterable[str], check: Check = None) -> Connection:
-    """Connect to the first of the servers that works.
+    async def run_script(self, text: LiteralString, parameters: dict[str, Any] | None = None) -> list[list[TupleRow]]:
+        """Run several statements in one round trip. Return the rows of each query among them."""
+        cursor = await AsyncClientCursor(self).execute(text, parameters)
+        return [await cursor.fetchall() async for _ in cursor.results() if cursor.rownumber is not None]
+
+
+async def connect_to_any(
+    settings: CockroachSettings, hosts: Sequence[str], check: Check, may_wait: Callable[[], bool]
+) -> Connection:
+    """Connect to the first of the servers that works. If one has no free connection, try again as long as `may_wait()`.
 
     Raises:
-        UnavailableError: None of them does. The message has the reason for each.
+        UnavailableError: None of them works. The message has the reason for each.
     """
-    reasons = []
-    for host in hosts:
-        try:
-            return await connect(settings, host, check)
-        except psycopg.Error as error:
-            reasons.append(f"{host}: {message(error)}")
-    raise unavailable("; ".join(reasons))
+    while True:
+        reasons = []
+        for host in hosts:
+            try:
+                return await connect(settings, host, check)
+            except psycopg.Error as error:
+                reasons.append(f"{host}: {message(error)}")
+        if is_full := any(re.search(NO_FREE_CONNECTION, reason) for reason in reasons):
+            await asyncio.sleep(random.uniform(0.5, 1.5) * _FULL_PAUSE_S)  # noqa: S311 - no secret
+        if not (is_full and may_wait()):
+            raise unavailable("; ".join(reasons))
 
 
 async def connect(settings: CockroachSettings, host: str, check: Check = None) -> Connection:
@@ -120,59 +173,67 @@ async def connect(settings: CockroachSettings, host: str, check: Check = None) -
         psycopg.Error: The server does not answer in time, refuses the connection, or is a standby; the database does not
             exist, or is not in UTF-8; or `check` has raised this error.
     """
-    name, colon, port = host.rpartition(":")
-    if not colon or host.endswith("]"):
-        name, port = host, _DEFAULT_PORT
+    target = Target.of(settings)
     try:
-        async with asyncio.timeout(settings.connect_timeout_s):
-            connection = await Connection.connect(
-                _CONNINFO,
-                autocommit=True,
-                context=ADAPTERS,
-                host=name.strip("[]"),
-                port=port,
-                dbname=settings.database,
-                user=settings.username,
-                password=None if settings.password is None else settings.password.reveal(),
-                sslmode=settings.tls,
-                sslrootcert=settings.ca_file or ("system" if settings.tls == "verify-full" else None),
-                sslcert=settings.cert_file,
-                sslkey=settings.key_file,
-            )
+        async with asyncio.timeout(target.timeout_s):
+            connection = await Connection.connect(autocommit=True, context=ADAPTERS, **target.parameters_for(host))
             connection.host, connection.opened_s = host, time.monotonic()
             try:
-                await _prepare(connection, settings.database)
+                await _prepare(connection, settings.schema)
                 if check is not None:
                     await check(connection)
             except BaseException:  # also when cancelled; raised again
                 await connection.close()
                 raise
     except TimeoutError as error:
-        raise psycopg.errors.ConnectionTimeout(f"no answer within {settings.connect_timeout_s:g} s") from error
+        raise psycopg.errors.ConnectionTimeout(f"no answer within {target.timeout_s:g} s") from error
     except UnicodeError as error:
         raise psycopg.OperationalError(f"failed to resolve host {host!r}: {error}") from error
     return connection
 
 
-async def _prepare(connection: Connection, database: str) -> None:
-    """Check the server and its database, and set the variables of the session."""
-    # A statement that takes longer has no caller any more, but it may hold locks.
-    await connection.execute("SET statement_timeout = '30s'")
-    cursor = await connection.execute(statement("greet"))
-    ((version, databases, encoding, standby),) = await cursor.fetchall()
+async def _prepare(connection: Connection, schema: str | None) -> None:
+    """Check the server and its database, find the schema, and set the variables of the session."""
+    greeting = statement("greet")
+    if not connection.info.parameter_status("crdb_version"):
+        greeting = (
+            f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {greeting}"  # another client of a pooler may have set it
+        )
+    [[(version, databases, encoding, pid, path, migrated)]] = await connection.run_script(greeting)
+    database = connection.info.dbname
     if not databases:  # CockroachDB accepts connections to a database that does not exist
         raise psycopg.errors.InvalidCatalogName(f'database "{database}" does not exist')
     if encoding not in ("UTF8", "UTF-8"):
         raise psycopg.NotSupportedError(f'database "{database}" has the encoding {encoding}, not UTF8')
-    if standby == "on":  # it may be behind, and old entries would get into the cache
-        raise psycopg.errors.ReadOnlySqlTransaction("this server is a standby")
     connection.server = Server.parse(version)
+    if not (schema or path) and "search_path" in connection.info.options:
+        raise psycopg.errors.InvalidSchemaName("no schema of the URL's search_path exists: create it, or set `schema`")
+    # Only this schema is searched, so that a table of the same name in another one is never used.
+    connection.schema = schema or next((name for name in path if name in migrated), path[0] if path else "public")
     if connection.server.kind == "CockroachDB":
-        # While the statistics say that a table has few keys, the planner would read all of it for each write.
-        # https://www.cockroachlabs.com/docs/stable/session-variables
-        await connection.execute("SET disallow_full_table_scans = on")
-        await connection.execute("SET large_full_scan_rows = 0")
-        # Fences and the purge depend on it, and a role may have another default.
-        await connection.execute("SET default_transaction_isolation = 'serializable'")
+        await _prepare_cockroachdb(connection)
     else:
-        await connection.execute(statement("session"))
+        connection.is_behind_pooler = pid != connection.info.backend_pid  # at the login, a pooler makes up an id
+        await _prepare_postgresql(connection)
+
+
+async def _prepare_cockroachdb(connection: Connection) -> None:
+    await connection.execute(SQL("SET search_path = {}").format(Identifier(connection.schema)))
+    for assignment in _COCKROACH_VARIABLES:
+        await connection.execute(f"SET {assignment}")
+    if connection.server.version >= (24, 2):  # a generic plan may lose the limit of a scan
+        await connection.execute("SET plan_cache_mode = force_custom_plan")
+
+
+async def _prepare_postgresql(connection: Connection) -> None:
+    if connection.is_behind_pooler:
+        connection.prepare_threshold = None
+        await connection.configure()
+    else:
+        ((connection.limit,),) = await connection.configure(statement("connection_limit"))
+    try:
+        await connection.execute(f"{_BEGIN} SELECT pg_walfile_name(pg_current_wal_lsn())")
+    except psycopg.Error as error:
+        if connection.closed or isinstance(error, psycopg.errors.QueryCanceled):
+            raise
+        connection.refuses_wal_functions = True

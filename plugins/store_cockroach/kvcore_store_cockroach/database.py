@@ -29,6 +29,7 @@ from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
 from kvcore_store_cockroach.errors import RefusedError, Retry, explain, message, unavailable
 from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.target import Target
 
 __all__ = ("Database",)
 
@@ -36,6 +37,10 @@ _LIFETIME_S: Final = 300.0
 """Connections are replaced after this time, so that a server that was down gets its share again."""
 _AVOIDED_S: Final = 10.0
 """For this time after a server has failed a call, new connections go to the other servers first."""
+_IDLE_S: Final = 10.0
+"""A connection that was not needed for this time is closed, so that other processes can have it."""
+_FULL_WAIT_S: Final = 5.0
+"""How long a process without any connection waits for a free one."""
 _MAX_WAITING: Final = 1000
 _LANES: Final = 16
 """Of the change log. The migrations and log_ends.sql have the same number."""
@@ -51,9 +56,11 @@ class Database:
         self.server: Server | None = None
         """The server of the newest connection; None before the first one."""
         self._settings = settings
-        self._hosts = deque(random.sample(settings.hosts, len(settings.hosts)))
-        self._failed_s = dict.fromkeys(settings.hosts, float("-inf"))  # when each server last failed a call
+        hosts = Target.of(settings).hosts
+        self._hosts = deque(random.sample(hosts, len(hosts)))
+        self._failed_s = dict.fromkeys(hosts, float("-inf"))  # when each server last failed a call
         self._refusal = (0.0, "")  # when the last failed attempt to connect began, and why it failed
+        self._answered_s = 0.0  # when a statement last succeeded
         self._waiting: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
         self._connections: WeakSet[Connection] = WeakSet()
         self._retries = 0
@@ -67,6 +74,7 @@ class Database:
             open=False,
             max_waiting=_MAX_WAITING,
             max_lifetime=_LIFETIME_S,
+            max_idle=_IDLE_S,
             reconnect_timeout=0,  # the next call tries again
         )
 
@@ -138,6 +146,7 @@ class Database:
             if task and task.cancelling() > cancellations:
                 raise asyncio.CancelledError  # `asyncio.wait_for`, which the pool uses, can lose it on Python 3.11
             yield connection
+            self._answered_s = time.monotonic()
         except (asyncio.CancelledError, psycopg.Error) as error:
             if isinstance(error, asyncio.CancelledError) or explain(error).retry in _FAILED_SERVER:
                 self._failed_s[connection.host] = time.monotonic()
@@ -164,7 +173,8 @@ class Database:
             except psycopg.OperationalError as error:
                 raise unavailable(message(error)) from error
             else:
-                if connection.opened_s > self._failed_s[connection.host]:
+                # After sending on a dropped connection, nothing would tell whether the statement ran.
+                if connection.opened_s > self._failed_s[connection.host] and not connection.was_dropped:
                     return connection
                 await connection.close()
                 await self._pool.putconn(connection)
@@ -176,15 +186,24 @@ class Database:
         began_s = time.monotonic()
         self._hosts.rotate()
         hosts = sorted(self._hosts, key=lambda host: self._failed_s[host] > began_s - _AVOIDED_S)
+
+        def may_wait() -> bool:
+            return bool(self._waiting) and (self.stats().open > 0 or time.monotonic() < began_s + _FULL_WAIT_S)
+
         try:
-            connection = await connect_to_any(self._settings, hosts, check)
+            connection = await connect_to_any(self._settings, hosts, check, may_wait)
         except UnavailableError as error:
+            if self._answered_s > began_s and self.stats().open:
+                raise  # the server is only busy, so the calls wait for the connections that work
             self._refusal = (began_s, str(error))
             while self._waiting:
                 self._waiting.pop().reschedule(0)
             raise
         self._connections.add(connection)
         self.server = connection.server
+        # Leave half of a low limit to other nodes and to kvctl.
+        share = max(connection.limit // 2, 1) if connection.limit else self._settings.connections
+        await self._pool.resize(1, min(share, self._settings.connections))
         return connection
 
 

@@ -13,7 +13,19 @@ import psycopg
 
 from kvcore.errors import UnavailableError
 
-__all__ = ("Failure", "RefusedError", "Retry", "explain", "message", "unavailable")
+__all__ = (
+    "NO_FREE_CONNECTION",
+    "Failure",
+    "RefusedError",
+    "Retry",
+    "StandbyError",
+    "explain",
+    "message",
+    "unavailable",
+)
+
+NO_FREE_CONNECTION: Final = "too many (clients|connections)|connection slots|no more connections"
+"""Matches the messages of a server or pooler at its limit. The driver has no SQLSTATE for a failed login."""
 
 
 class Retry(Enum):
@@ -46,12 +58,18 @@ class RefusedError(Exception):
     """The database will never accept the data of a statement. Does not leave this plugin."""
 
 
-_GRANT: Final = "GRANT SELECT, INSERT, UPDATE, DELETE on all tables of kvcore to it"
+class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
+    """The server is a standby."""
+
+
+_UNSENT: Final = ("client_idle_timeout", "query_wait_timeout")
+"""PgBouncer ends a connection with these messages before it has passed the statement on."""
 _MEANINGS: Final = (
     # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for 40001.
     # https://www.postgresql.org/docs/current/errcodes-appendix.html
     (Retry.SAME_CONNECTION, "too many concurrent writes of the same keys", "40001 40P01 55P03 CR000"),
     (Retry.SAME_CONNECTION, "other nodes keep answering the same requests", "23505"),  # see `writing`
+    (Retry.SAME_CONNECTION, "CockroachDB limits transactions: set a valid licence key in enterprise.license", "XXC02"),
     (Retry.OTHER_CONNECTION, "the schema has changed", "0A 26 42P05"),
     (Retry.OTHER_CONNECTION, "the database is read-only: connect to the primary, or allow writes", "25006"),
     (Retry.OTHER_CONNECTION, "the server is starting or stopping", "57P03"),
@@ -60,11 +78,11 @@ _MEANINGS: Final = (
     (Retry.IN_DOUBT, "the server is stopping, or has canceled the statement", "57"),
     (Retry.IN_DOUBT, "the server has an internal error: see its log", "58 72 XX"),
     (Retry.REFUSED, "the database does not accept the data", "22 23 54"),
-    (Retry.NEVER, "the login failed: check store.cockroach.username and store.cockroach.password", "28"),
+    (Retry.NEVER, "the login failed: check the user name and the password", "28"),
     (Retry.NEVER, "the database does not exist: run CREATE DATABASE, then `kvctl store migrate`", "3D 57P04"),
     (Retry.NEVER, "a table or column is missing: run `kvctl store migrate`", "3F 42P01 42703"),
     (Retry.NEVER, "the schema is too new: update kvcore-store-cockroach", "42P16"),  # see `schema`
-    (Retry.NEVER, f"the user lacks privileges: {_GRANT}", "42501"),
+    (Retry.NEVER, "the user lacks privileges: see `kvctl doctor`", "42501"),
     (Retry.NEVER, "the server has no connection, memory or disk space left", "53"),
     (Retry.NEVER, "the configuration of the server is damaged", "F0"),
     (Retry.NEVER, "this is a bug in kvcore-store-cockroach", "01 02 03 09 0B 0F 0L 0P 0Z 10 20 21 24 25 27 2B 2D 2F"),
@@ -79,7 +97,9 @@ def explain(error: psycopg.Error) -> Failure:
     is_unsent = isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError))
     state = error.sqlstate or ("22" if isinstance(error, psycopg.DataError) else "42" if is_unsent else "08")
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
-    if error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
+    if state == "57P05" or message(error) in _UNSENT:
+        retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
+    elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))
     return Failure(retry, reason, f"{name}: {message(error)}")

@@ -1,7 +1,8 @@
 """The schema of the database: how it is created, updated and checked.
 
-A migration is one transaction that may run twice. CockroachDB and PostgreSQL have no lock in common that would keep two runs apart, and
-CockroachDB changes a schema in the background, outside of transactions.
+On PostgreSQL, a run is one transaction under a lock, and fails if a name is taken. So an object belongs to kvcore exactly if its
+migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There, each migration may run twice,
+and only the columns tell whose a table is.
 
 A version of kvcore works with exactly one schema, and refuses older and newer ones.
 """
@@ -10,23 +11,36 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from collections.abc import Sequence
 from functools import cache
 from importlib import resources
 from typing import Final, LiteralString
 
 import psycopg
+from psycopg.sql import SQL, Identifier
 
 from kvcore.errors import UnavailableError
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import explain
+from kvcore_store_cockroach.errors import explain, message
 from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.target import Target
 
-__all__ = ("check", "migrate", "migrations")
+__all__ = ("check", "migrate", "migrations", "tables")
 
-_TEXT: Final[dict[str, LiteralString]] = {"CockroachDB": "STRING", "PostgreSQL": 'TEXT COLLATE "C"'}
-"""Text that sorts by its bytes. It replaces `{text}` in a migration."""
+_COLUMNS: Final = {
+    "kvcore_migrations": {"name", "applied_at", "pinged_at"},
+    "kv": {"key", "version", "value", "media_type", "expires_at_ms"},
+    "answered": {"request_id", "at_ms", "outcome"},
+    "changes": {"id", "at_us", "size_bytes", "keys"},
+    "kvcore_fences": {"version", "prefix"},
+    "change_lanes": {"lane", "last_id"},
+}
+"""The columns that each table has in all versions."""
+_NAME_TAKEN: Final = ("42P07", "42701", "42710", "42723", "23505")
+_LOCK: Final = int.from_bytes(b"kvcore")
+_FULL_WAIT_S: Final = 15.0
 _ATTEMPTS: Final = 20
 
 
@@ -34,12 +48,17 @@ _ATTEMPTS: Final = 20
 def migrations(server: Server) -> dict[str, LiteralString]:
     """Return the migrations for a server by name, in their order."""
     scripts = {
-        file.name.removesuffix(".sql"): file.read_text(encoding="utf-8").replace("{text}", _TEXT[server.kind])
+        name: sql.statement(f"{folder}/{name}", server.kind)
         for folder in ("migrations", f"migrations/{server.kind.lower()}")
         for file in resources.files(sql).joinpath(folder).iterdir()
-        if file.name.endswith(".sql")
+        if (name := file.name.removesuffix(".sql")) != file.name
     }
     return dict(sorted(scripts.items()))
+
+
+def tables(server: Server) -> sql.Texts:
+    """Return the names of the tables of kvcore on a server."""
+    return sql.Texts(name for name in _COLUMNS if name != "change_lanes" or server.kind == "CockroachDB")
 
 
 async def check(connection: Connection) -> None:
@@ -48,7 +67,11 @@ async def check(connection: Connection) -> None:
     Raises:
         psycopg.Error: A migration is missing, or a later version has changed the schema.
     """
-    names = await _applied(connection)
+    try:
+        names = {name for (name,) in await connection.run("applied")}
+    except psycopg.errors.UndefinedTable:
+        await _check_usage(connection)
+        names = set()
     known = migrations(connection.server)
     if missing := known.keys() - names:
         raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(sorted(missing))}: run `kvctl store migrate`")
@@ -56,39 +79,90 @@ async def check(connection: Connection) -> None:
         raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(later)}: update kvcore-store-cockroach")
 
 
-async def _applied(connection: Connection) -> set[str]:
-    """Return the names of the migrations that the database has."""
-    try:
-        cursor = await connection.execute(sql.statement("applied"))
-        return {name for (name,) in await cursor.fetchall()}
-    except psycopg.errors.UndefinedTable:
-        return set()
+async def _check_usage(connection: Connection) -> None:
+    """Check that the user may use the schema. Otherwise the server would say that the tables do not exist."""
+    if await connection.run("may_use", {"schema": connection.schema}) == [(False,)]:
+        raise psycopg.errors.InsufficientPrivilege(f"missing: USAGE on the schema {connection.schema}")
 
 
 async def migrate(settings: CockroachSettings) -> Sequence[str]:
     """Apply the missing migrations, and return the names of those that this run has applied. Several runs at once are safe.
 
     Raises:
-        UnavailableError: No server works, a migration failed, or the schema needs a later version of this plugin.
+        UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new.
     """
-    connection = await connect_to_any(settings, settings.hosts)
-    done = []
+    ends_s = time.monotonic() + _FULL_WAIT_S
+    connection = await connect_to_any(settings, Target.of(settings).hosts, None, lambda: time.monotonic() < ends_s)
     try:
-        await connection.execute("SET statement_timeout = 0")  # it takes long to change a large table
-        if connection.server.kind == "CockroachDB":
-            await connection.execute("SET disallow_full_table_scans = off")
-        names = await _applied(connection)
-        for name, script in migrations(connection.server).items():
-            if name not in names:
-                await _apply(connection, script)
-                if await connection.run("record", {"name": name}):  # no row: another run has recorded it
-                    done.append(name)
+        run = _migrate_cockroachdb if connection.server.kind == "CockroachDB" else _migrate_postgresql
+        done = await run(connection, settings)
         await check(connection)
     except psycopg.Error as error:
-        raise UnavailableError(f"the migration failed: {explain(error)}") from error
+        reason = str(explain(error))
+        if error.sqlstate in _NAME_TAKEN:
+            reason = (
+                f"{message(error)}, and kvcore did not create it: "
+                f'set store.{settings.backend}.schema to a new name, such as "kvcore_data"'
+            )
+        elif isinstance(error, psycopg.errors.InsufficientPrivilege):
+            reason = (
+                f"{message(error)}: run it as the owner of the tables, "
+                f"or set store.{settings.backend}.schema to a schema that the user owns"
+            )
+        raise UnavailableError(f"the migration failed: {reason}") from error
     finally:
         await connection.close()
     return done
+
+
+async def _migrate_postgresql(connection: Connection, settings: CockroachSettings) -> list[str]:
+    names = {"names": tables(connection.server)}
+    async with connection.transaction():
+        await connection.configure("SET LOCAL statement_timeout = 0")
+        await connection.execute("SELECT pg_advisory_xact_lock(%s)", [_LOCK])
+        missing = await _prepare_schema(connection, settings)
+        (visible_before,) = await connection.run_script(sql.statement("visible"), names)
+        for name, script in missing.items():
+            await connection.configure("SET LOCAL statement_timeout = 0")  # it takes long to change a large table
+            await connection.execute(script)
+            await connection.run("record", {"name": name})
+        (visible,) = await connection.run_script(sql.statement("visible"), names)
+        if hidden := set(visible_before) - set(visible):
+            raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
+    return list(missing)
+
+
+async def _migrate_cockroachdb(connection: Connection, settings: CockroachSettings) -> list[str]:
+    await connection.execute("SET statement_timeout = 0")
+    await connection.execute("SET disallow_full_table_scans = off")
+    done = []
+    for name, script in (await _prepare_schema(connection, settings)).items():
+        await _apply(connection, script)
+        if await connection.run("record", {"name": name}):  # no row: another run has recorded it
+            done.append(name)
+    return done
+
+
+async def _prepare_schema(connection: Connection, settings: CockroachSettings) -> dict[str, LiteralString]:
+    """Check that the schema has no foreign table with a name of ours, create it if necessary, and return the missing migrations."""
+    rows = await connection.run("columns", {"schema": connection.schema, "names": tables(connection.server)})
+    found = {table: set(columns) for table, columns in rows if table}
+    for table, columns in found.items():
+        if "kvcore_migrations" not in found or not columns >= _COLUMNS[table]:
+            raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')
+    if not found and not settings.schema:
+        # After a change of the search path, new tables would look as if all keys were gone.
+        others = [name for (name,) in await connection.run("own_schemas") if name != connection.schema]
+        if others:
+            raise UnavailableError(
+                f"the schema {others[0]} has tables of kvcore, but is not in the search_path: "
+                f'set store.{settings.backend}.schema to "{others[0]}", or to "{connection.schema}" for new tables'
+            )
+    if not rows:  # the statement needs a privilege even if the schema exists
+        await connection.execute(SQL("CREATE SCHEMA IF NOT EXISTS {}").format(Identifier(connection.schema)))
+    await _check_usage(connection)
+    applied = {name for (name,) in await connection.run("applied")} if found else set()
+    return {name: script for name, script in migrations(connection.server).items() if name not in applied}
 
 
 async def _apply(connection: Connection, script: LiteralString) -> None:

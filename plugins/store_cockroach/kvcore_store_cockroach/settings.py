@@ -1,35 +1,47 @@
-"""The settings in `[store.cockroach]`."""
+"""The settings in `[store.cockroach]` and `[store.postgres]`."""
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, ClassVar, Literal
 
 import msgspec
 from msgspec import Meta
 
 from kvcore.secret import Secret
 
-__all__ = ("CockroachSettings",)
+__all__ = ("CockroachSettings", "PostgresSettings")
 
-Host = Annotated[str, Meta(pattern=r"^(\[[0-9A-Fa-f:.]+\]|[^\s:,\[\]]+)(:[0-9]{1,5})?$")]
+Host = Annotated[str, Meta(pattern=r"^(/[^,@]*|(\[[0-9A-Fa-f:.]+\]|[^\s:,@\[\]]+)(:[0-9]{1,5})?)$")]
+Hosts = Annotated[
+    tuple[Host, ...],
+    Meta(min_length=1, description="Servers, as `host` or `host:port`. A host may be the folder of a Unix socket."),
+]
+Name = Annotated[str, Meta(pattern=r"^(?!.*(://|password=)).")]  # the server quotes names in its messages
+Schema = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
 
 
 class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The settings of the store "cockroach"."""
 
-    hosts: Annotated[
-        tuple[Host, ...],
-        Meta(min_length=1, description="Servers, as `host` or `host:port`. Connections are spread over them."),
-    ] = ("127.0.0.1:26257",)
-    database: Annotated[str, Meta(min_length=1, description="Name of the database. It must exist, in UTF-8.")] = (
-        "kvcore"
-    )
-    username: Annotated[str, Meta(min_length=1, description="User to log in as.")] = "kvcore"
+    backend: ClassVar[str] = "cockroach"
+    schemes: ClassVar[tuple[str, ...]] = ("cockroachdb",)
+    port: ClassVar[int] = 26257
+
+    url: Annotated[
+        Secret | None, Meta(description="Connection URL in the format of libpq. Other settings fill in what it lacks.")
+    ] = None
+    hosts: Hosts = ("127.0.0.1:26257",)
+    database: Annotated[Name, Meta(description="Name of the database. It must exist, in UTF-8.")] = "kvcore"
+    schema: Annotated[
+        Schema | None,
+        Meta(description="Schema for the tables, created if missing. Default: by the user's search path."),
+    ] = None
+    username: Annotated[Name, Meta(description="User to log in as.")] = "kvcore"
     password: Annotated[Secret | None, Meta(description="Password of the user, if the server asks for one.")] = None
     tls: Annotated[
-        Literal["disable", "require", "verify-full"],
-        Meta(description="No TLS, TLS without checking the server, or TLS with a verified certificate and host name."),
-    ] = "disable"
+        Literal["disable", "prefer", "require", "verify-ca", "verify-full"] | None,
+        Meta(description="The `sslmode` of libpq. Default: `prefer` with `url`, otherwise `disable`."),
+    ] = None
     ca_file: Annotated[str | None, Meta(description="Trusted certificates. Default: those of the system.")] = None
     cert_file: Annotated[str | None, Meta(description="Client certificate to log in with.")] = None
     key_file: Annotated[str | None, Meta(description="Private key of the client certificate.")] = None
@@ -39,3 +51,16 @@ class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     connect_timeout_s: Annotated[
         float, Meta(gt=0, le=60, description="Maximum wait for a connection to one server.")
     ] = 2.0
+    trust_storage: Annotated[
+        bool, Meta(description="Do not report that PostgreSQL runs without `fsync` or `full_page_writes`.")
+    ] = False
+
+
+class PostgresSettings(CockroachSettings, frozen=True, kw_only=True):
+    """The settings of the store "postgres"."""
+
+    backend: ClassVar[str] = "postgres"
+    schemes: ClassVar[tuple[str, ...]] = ("postgres", "postgresql")
+    port: ClassVar[int] = 5432
+
+    hosts: Hosts = ("127.0.0.1:5432",)

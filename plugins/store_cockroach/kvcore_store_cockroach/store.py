@@ -1,4 +1,4 @@
-"""The store "cockroach"."""
+"""The stores "cockroach" and "postgres"."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ from kvcore.backends import (
 from kvcore.model import Entry, Mutation, Outcome, Version
 from kvcore_store_cockroach import ABILITIES
 from kvcore_store_cockroach.connection import LEAST_LIMITS, Server
+from kvcore_store_cockroach.dangers import dangers
 from kvcore_store_cockroach.database import Database
 from kvcore_store_cockroach.purging import purge
 from kvcore_store_cockroach.settings import CockroachSettings
@@ -48,7 +49,7 @@ async def open_cockroach(settings: CockroachSettings) -> AsyncIterator[Cockroach
     database = Database(settings)
     await database.open()
     try:
-        yield CockroachStore(database)
+        yield CockroachStore(database, settings)
     finally:
         await database.aclose()
 
@@ -58,7 +59,9 @@ class CockroachStore:
 
     abilities: ClassVar[frozenset[Ability]] = ABILITIES
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, settings: CockroachSettings) -> None:
+        self._settings = settings
+        self._dangers: Sequence[str] = ()
         self._database = database
 
     @property
@@ -133,6 +136,9 @@ class CockroachStore:
     def pool(self) -> PoolStats:
         return self._database.stats()
 
+    def warnings(self) -> Sequence[str]:
+        return [f"{danger.what}: see `kvctl doctor`" for danger in dangers(self._settings, self._dangers)]
+
     async def ping(self) -> str:
-        ((version,),) = await self._database.run("ping")
+        ((version, self._dangers),) = await self._database.run("ping")
         return str(Server.parse(version))

@@ -71,7 +71,7 @@ def own_server(start_redis: StartRedis) -> Iterator[ServerProcess]:
 def settings_of() -> Callable[..., RedisSettings]:
     """Return a function that makes the settings for a single server, patient enough for a busy machine."""
     given: dict[str, Any] = {"connect_timeout_s": 10.0}
-    return lambda server, **more: RedisSettings(**({"url": f"redis://{server.address}"} | given | more))
+    return lambda server, **more: RedisSettings(**({"url": Secret(f"redis://{server.address}")} | given | more))
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ from deploy.servers.resp import ask
 from kvcore.backends import Install, PoolStats, Refresh, Reserve
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Entry
+from kvcore.secret import Secret
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, read_all
 from kvcore_cache_redis import RedisSettings
@@ -191,7 +192,7 @@ async def test_a_full_server_keeps_no_stale_entry(own_server: ServerProcess, set
         reservations = await cache.reserve([Reserve(key, "mine", False, LONG_MS) for key in ("leased", "new")])
         assert [reservation.granted for reservation in reservations] == [True, True]
         assert (await cache.scan("", None)).versions == {"kept": VALUE.version}
-        assert (await cache.stats()).keys_count == 2  # with the record of the era
+        assert (await cache.stats()).keys_count == 1
 
 
 @pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lru", "noeviction"])
@@ -271,7 +272,7 @@ async def test_background_tasks_survive_an_unexpected_error(
         {"url": "redis://a:0"},
         {"url": "redis://a:99999"},
         {"url": "redis://a/x"},
-        {"url": "redis://a?db=1"},
+        {"url": "redis://a?ssl=true"},
         {"url": "redis://a/1", "database": 2},
         {"url": "redis://[a"},
         {"sentinels": ("a/b",)},
@@ -279,8 +280,10 @@ async def test_background_tasks_survive_an_unexpected_error(
         {"sentinels": ("",)},
         {"url": "rediss://a", "tls_cert_file": "a"},
         {"url": "rediss://a", "tls_ca_file": "/nowhere"},
-        {"url": "redis://user:sesame@a"},
-        {"url": "redis://a?password=sesame"},
+        {"url": "redis://sesame:1/x@a"},
+        {"url": "redis://sesame#x@a"},
+        {"url": "redis://sesame?x@a"},
+        {"url": "unix://:1/sesame@/a"},
         {"url": "redis:sesame@a"},
         {"url": "redis://a:sesame"},
         {"sentinels": ("user:sesame@a:26379",)},
@@ -289,6 +292,8 @@ async def test_background_tasks_survive_an_unexpected_error(
 )
 async def test_refuses_invalid_settings(settings: dict[str, Any]) -> None:
     """The error names the setting, and never repeats a password that was put into an address."""
+    if "url" in settings:
+        settings = settings | {"url": Secret(settings["url"])}
     with pytest.raises(SettingsError, match=r"cache\.redis\.") as caught:
         async with open_redis(RedisSettings(**settings)):
             pass
@@ -297,7 +302,7 @@ async def test_refuses_invalid_settings(settings: dict[str, Any]) -> None:
 
 async def test_the_url_selects_the_database(server: ServerProcess, settings_of: MakeSettings) -> None:
     """The path of the URL is the number of the database."""
-    async with open_redis(settings_of(server, url=f"redis://{server.address}/7")) as cache:
+    async with open_redis(settings_of(server, url=Secret(f"redis://{server.address}/7"))) as cache:
         await fill(cache, {"key": VALUE})
         assert "db7:keys=" in str(ask(server.port, "INFO", "keyspace"))
 

@@ -11,6 +11,7 @@ import pytest
 
 from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.ports import free_port
+from deploy.servers.resp import ask
 from kvcore.backends import Finding, Install, Refresh, Reserve
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
@@ -43,6 +44,8 @@ async def is_refused(settings: RedisSettings) -> None:
     assert caught.value.outcome == "not-applied"
 
 
+README = (Path(__file__).parents[3] / "plugins/cache_redis/README.md").read_text(encoding="utf-8")
+COMMANDS = re.findall(r"`([A-Z]+)`", README.partition("needs the commands")[2].partition(".")[0])
 LIMITED = ("--user", "limited", "on", ">sesame", "~*", "+hello", "+auth", "+client")
 
 
@@ -52,6 +55,9 @@ LIMITED = ("--user", "limited", "on", ">sesame", "~*", "+hello", "+auth", "+clie
         ("--requirepass sesame", {}, "error", "cache.redis.password_file"),
         ("--requirepass sesame", {"password": Secret("guessed")}, "error", "cache.redis.username"),
         (" ".join(LIMITED), {"username": "limited", "password": Secret("sesame")}, "error", "ACL"),
+        ("--rename-command AUTH other", {"password": Secret("guessed")}, "error", "rename"),
+        ("--databases 1", {"database": 1}, "error", "database 0"),
+        ("--rename-command SELECT other", {"database": 1}, "error", "database 0"),
         ("--replicaof 127.0.0.1 1", {}, "error", "cache.redis.sentinels"),
         ("--min-replicas-to-write 1", {}, "error", "min-replicas-to-write"),
         ("--cluster-enabled yes --cluster-port {port}", {}, "error", "Sentinels"),  # the default port may be in use
@@ -74,25 +80,46 @@ async def test_finds_what_is_wrong_with_a_server(
     assert found.level == level
     assert remedy in found.remedy
     assert "guessed" not in repr(found)
-    if level == "error" and "cluster" not in arguments:
+    if level == "error":
         await is_refused(wrong)
+
+
+@pytest.mark.parametrize("command", COMMANDS)
+@pytest.mark.parametrize("how", ["acl", "rename"])
+async def test_finds_a_forbidden_command(
+    start_redis: StartRedis, settings_of: MakeSettings, how: str, command: str
+) -> None:
+    """Each documented command is needed, deletions by prefix fail without it, and the printed ACL rules help."""
+    rule = f"user default on nopass ~* +@all -{command}" if how == "acl" else f'rename-command {command} ""'
+    server = start_redis(more=rule)
+    (found,) = await problems(settings_of(server))
+    assert (found.level, "ACL" in found.remedy) == ("error", True)
+    async with open_redis(settings_of(server)) as cache:
+        with pytest.raises(UnavailableError, match=f"(?i)forbids.*{command}"):
+            await cache.ping()
+        with pytest.raises(UnavailableError, match="forbids"):
+            await cache.fence(version(1))
+        with pytest.raises(UnavailableError, match="forbids"):
+            await cache.scan("", None)
+    if how == "acl":
+        ask(server.port, "ACL", "SETUSER", "default", *found.remedy.split("`")[1].split()[1:])
+        assert await problems(settings_of(server)) == []
+    server.stop()
 
 
 async def test_the_documented_rights_are_enough(start_redis: StartRedis, settings_of: MakeSettings) -> None:
     """A user with the commands and keys that the README lists can use and clear the cache, and examine the server."""
-    readme = (Path(__file__).parents[3] / "plugins/cache_redis/README.md").read_text(encoding="utf-8")
-    (documented,) = re.findall(r"needs the commands\s([^(]*)", readme)
-    commands = [f"+{name.lower().replace(' ', '|')}" for name in re.findall(r"`([A-Z ]+)`", documented)]
-    server = start_redis("--user", "limited", "on", ">sesame", "~kvcore*", *commands)
-    settings = settings_of(server, username="limited", password=Secret("sesame"), database=1)
+    server = start_redis("--user", "limited", "on", ">sesame", "~kvcore*", *[f"+{name}" for name in COMMANDS])
+    settings = settings_of(server, username="limited", password=Secret("sesame"))
     async with open_redis(settings) as cache:
         await cache.reserve([Reserve("key", "token", False, 60_000)])
         await cache.install([Install("key", Entry(version(1), b"value"), "token", 60_000)])
-        await cache.refresh([Refresh("key", version(2), None, 60_000)])
+        async with open_redis(settings) as other:
+            assert await other.refresh([Refresh("key", version(2), None, 60_000)]) == [True]
         assert list(await cache.read(["key"])) == [None]
         await cache.reserve([Reserve("key", "token", False, 60_000)])
         await cache.clear()
-        assert (await cache.stats()).keys_count == 1  # the record of the era
+        assert (await cache.stats()).keys_count == 0
         assert await cache.ping()
     assert await problems(settings) == []
 
@@ -150,22 +177,27 @@ async def test_tls_needs_trust_in_both_directions(
     ours = ("--tls-cert-file", files["server.crt"], "--tls-key-file", files["server.key"])
     secure = start_redis(*ours, "--tls-ca-cert-file", files["ca.crt"], tls=True)
     given: dict[str, Any] = {
-        "url": f"rediss://{secure.address}",
+        "url": Secret(f"rediss://{secure.address}"),
         "tls_ca_file": files["ca.crt"],
         "tls_cert_file": str(tmp_path / "client.crt"),
         "tls_key_file": str(tmp_path / "client.key"),
     }
-    for url in ({}, {"url": f"redis://{secure.address}", "tls": True}):
+    in_url: list[dict[str, Any]] = [
+        {"url": Secret(f"rediss://{secure.address}?{option}"), "tls_ca_file": None}
+        for option in ("ssl_cert_reqs=none", f"ssl_ca_certs={files['ca.crt']}")
+    ]
+    in_url += [{}, {"url": Secret(f"redis://{secure.address}"), "tls": True}]
+    for url in in_url:
         async with open_redis(RedisSettings(**(given | url))) as cache:
             assert await cache.ping()
     for changes, remedy in (
         ({"tls_ca_file": None}, "cache.redis.tls_ca_file"),
         ({"tls_cert_file": None, "tls_key_file": None}, "cache.redis.tls"),
-        ({"url": f"rediss://{server.address}"}, "cache.redis.tls"),
+        ({"url": Secret(f"rediss://{server.address}")}, "cache.redis.tls"),
     ):
         wrong = RedisSettings(**(given | changes))
         await is_refused(wrong)
         (finding,) = await problems(wrong)
         assert remedy in finding.remedy
-    (plain,) = await problems(RedisSettings(url=f"redis://{secure.address}"))
+    (plain,) = await problems(RedisSettings(url=Secret(f"redis://{secure.address}")))
     assert "cache.redis.tls" in plain.remedy

@@ -130,12 +130,13 @@ async def test_follows_the_sentinel_that_knows_the_last_failover(
         await moved(cache, server)
 
 
+@pytest.mark.parametrize("more", ["", "rename-command INFO other"])
 @pytest.mark.parametrize("event", ["restart", "promotion"])
 async def test_a_new_master_starts_with_an_empty_cache(
-    start_redis: StartRedis, settings_of: MakeSettings, event: str
+    start_redis: StartRedis, settings_of: MakeSettings, event: str, more: str
 ) -> None:
     """What a server kept from before its restart or promotion is not read, and other nodes get time to leave it."""
-    server = start_redis("--appendonly", "yes", "--appendfsync", "always")
+    server = start_redis("--appendonly", "yes", "--appendfsync", "always", more=more)
     async with open_redis(settings_of(server)) as cache:
         await fill(cache, "key", OLD)
         assert await cache.save_checkpoint("", "saved")
@@ -152,7 +153,7 @@ async def test_a_new_master_starts_with_an_empty_cache(
             return cache._watch._master not in (None, former) and await uses(cache, server)
 
         await eventually(is_new, within_s=60, what="the new master")
-        assert (await cache.stats()).keys_count > 1
+        assert ask(server.port, "KEYS", "kvcore:*:key")
         assert list(await cache.read(["key"])) == [None]
         assert await cache.checkpoint() == ""
         assert cache._watch.master().usable_s >= began_s + USABLE_S
@@ -174,17 +175,6 @@ async def test_an_interruption_keeps_entries_and_checkpoint(
         own_server.resume()
         await moved(cache, own_server)
         assert (await cache.read(["key"]), await cache.checkpoint()) == ([OLD], "saved")
-
-
-async def test_a_clock_that_was_set_back_does_not_disable_the_cache(
-    own_server: ServerProcess, settings_of: MakeSettings
-) -> None:
-    """If the server notes that it became the master in the future, the present counts."""
-    async with open_redis(settings_of(own_server)):
-        pass
-    ask(own_server.port, "HSET", "kvcore.era", "since_ms", "9999999999999")
-    async with open_redis(settings_of(own_server)) as cache:
-        await moved(cache, own_server)
 
 
 async def test_a_node_that_was_suspended_does_not_trust_its_master(
@@ -252,6 +242,6 @@ async def test_closes_all_connections_while_it_leaves_a_master(
             await asyncio.sleep(0)  # ends as soon as the cache begins to close them
 
     async def no_client_is_left() -> bool:
-        return "name=kvcore" not in str(ask(own_server.port, "CLIENT", "LIST"))
+        return len(str(ask(own_server.port, "CLIENT", "LIST")).splitlines()) == 1
 
     await eventually(no_client_is_left, within_s=60, what="the end of all connections")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 import socket
 import ssl
 import time
@@ -36,12 +37,27 @@ async def problems(settings: RabbitSettings, about: str) -> list[Finding]:
     return [finding for finding in found if finding.about.startswith(about)]
 
 
+async def follow(cluster: RabbitCluster, finding: Finding) -> None:
+    """Run the commands in a remedy."""
+    for command in finding.remedy.split("`")[1::2]:
+        await asyncio.to_thread(cluster.ctl, *shlex.split(command)[1:])
+
+
+async def test_the_remedy_for_other_arguments_works(settings: RabbitSettings, rabbitmq_cluster: RabbitCluster) -> None:
+    """RabbitMQ accepts the printed commands for a quorum queue."""
+    async with opened(msgspec.structs.replace(settings, max_length=7)):
+        pass
+    about = f"queue {settings.queue('writes')}"
+    await follow(rabbitmq_cluster, (await problems(settings, about))[0])
+    assert await problems(settings, about) == []
+
+
 async def test_the_doctor_changes_nothing(settings: RabbitSettings) -> None:
     """Missing queues are fine, because the first node declares them. The doctor does not."""
     for _ in range(2):
         findings = (await diagnose(settings)).findings
         assert {finding.level for finding in findings} == {"ok"}
-        assert len(findings) == len(settings.hosts) + 3
+        assert len(findings) == len(settings.hosts) + len(settings.queues()) + 1
 
 
 @pytest.mark.parametrize(
@@ -70,7 +86,10 @@ async def test_finds_missing_permissions(settings: RabbitSettings, cluster: Rabb
     await asyncio.to_thread(cluster.ctl, "add_user", user, "secret")
     try:
         await asyncio.to_thread(cluster.ctl, "set_permissions", user, "^$", "^$", "^$")
-        found = await problems(msgspec.structs.replace(settings, username=user, password=Secret("secret")), "")
+        limited = msgspec.structs.replace(settings, username=user, password=Secret("secret"))
+        found = await problems(limited, "")
+        await follow(cluster, found[0])
+        assert {finding.what for finding in await problems(limited, "")} == {"it has no consumer"}
     finally:
         await asyncio.to_thread(cluster.ctl, "delete_user", user)
     assert {f"queue {settings.prefix}.writes", f"user {user}"} <= {finding.about for finding in found}
@@ -85,7 +104,7 @@ async def test_finds_queues_that_need_attention(settings: RabbitSettings) -> Non
         async with queue.consume("writes", 1) as deliveries:
             await (await following(deliveries)).settle([REJECTED])
             found = {finding.about.rpartition(".")[2]: finding.level for finding in await problems(settings, "")}
-            assert found == {"dead": "warning", "refreshes": "warning"}
+            assert found == {"letters": "warning", "refreshes": "warning"}
         while await accepts(queue):
             pass
         (full,) = await problems(settings, f"queue {settings.prefix}.writes")
@@ -148,9 +167,11 @@ def with_files(settings: RabbitSettings, changes: dict[str, str]) -> RabbitSetti
 
 async def test_works_over_tls(tls_settings: RabbitSettings) -> None:
     """With the right certificates the queue works, and the doctor finds no problem."""
-    async with opened(tls_settings) as queue:
-        assert "RabbitMQ" in await queue.ping()
-    assert await problems(tls_settings, "host") == []
+    url = Secret(f"amqps://{tls_settings.hosts[0]}/%2F")
+    for settings in (tls_settings, msgspec.structs.replace(tls_settings, url=url, hosts=("unused:1",), tls=False)):
+        async with opened(settings) as queue:
+            assert "RabbitMQ" in await queue.ping()
+        assert await problems(settings, "host") == []
 
 
 @pytest.mark.parametrize(

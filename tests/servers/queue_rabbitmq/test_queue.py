@@ -161,7 +161,8 @@ async def test_an_unreadable_message_becomes_a_dead_letter(
     queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
 ) -> None:
     """It can be listed and discarded, but not replayed. Other messages are still delivered, and empty ones skipped."""
-    for message in aio_pika.Message(b"\x7fwords", message_id="of-tomorrow"), aio_pika.Message(pack([])):
+    newer = aio_pika.Message(b"\x7fwords", message_id="of-tomorrow", content_type="application/vnd.kvcore.pack")
+    for message in newer, aio_pika.Message(pack([])):
         await channel.default_exchange.publish(message, settings.queue("writes"))
     await queue.publish("writes", mutations(1))
     assert [message.mutation for message in await drained(queue, 1)] == mutations(1)
@@ -170,6 +171,18 @@ async def test_an_unreadable_message_becomes_a_dead_letter(
     assert await queue.replay([letter.id]) == 0
     assert await queue.discard([letter.id]) == 1
     assert (await queue.stats()).waiting["writes"] == 0
+
+
+async def test_foreign_messages_get_different_ids(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """Unreadable and rejected messages of other publishers are all listed, even if their own ids are equal."""
+    for _ in range(2):
+        for body in (b"foreign", pack(mutations(1))):
+            await channel.default_exchange.publish(aio_pika.Message(body, message_id="1"), settings.queue("writes"))
+        async with queue.consume("writes", 1) as deliveries:
+            await (await following(deliveries)).settle([REJECTED])
+    assert len(await queue.dead_letters(9)) == 4
 
 
 async def test_a_message_that_crashes_every_worker_becomes_dead_letters(
@@ -263,6 +276,7 @@ async def test_a_deleted_queue_is_declared_again(
         await queue.publish("writes", mutations(1))
     assert caught.value.outcome == "not-applied"
     await eventually(lambda: accepts(queue), what="the new queue")
+    assert "was deleted" in queue.warnings()[0]
     assert await drained(queue, 1)
 
 

@@ -7,16 +7,27 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 import pytest
+from psycopg.rows import TupleRow
 
-from deploy.servers import database_class
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, Version
 from kvcore.testing.samples import version
+from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.store import CockroachStore
+from kvcore_store_cockroach.target import Target
+from tests.servers.store_cockroach.external import URL, database_kind
 
-__all__ = ("calls", "postgresql_only", "put", "refuses")
+__all__ = ("calls", "local_only", "postgresql_only", "put", "query", "refuses")
 
-postgresql_only = pytest.mark.skipif(database_class().kind != "postgresql", reason="this is about PostgreSQL")
+postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
+local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
+
+
+async def query(settings: CockroachSettings, text: str) -> list[TupleRow]:
+    """Run statements on a new connection, and return the rows of the last one."""
+    async with await connect(settings, Target.of(settings).hosts[0]) as connection:
+        return (await connection.run_script(text))[-1]
 
 
 def put(key: str, number: int = 1, expected: Version | None = None, value: bytes | None = b"value") -> Mutation:

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import closing
 
+import msgspec
 import pytest
 
 from deploy.servers import Database
@@ -12,16 +15,26 @@ from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from tests.servers.store_cockroach.external import URL, ExternalDatabase
 
 SettingsOf = Callable[[str], CockroachSettings]
 
+if URL:
+
+    @pytest.fixture(scope="session")
+    def database() -> Iterator[ExternalDatabase]:
+        """Yield the user's servers instead of private ones."""
+        with closing(ExternalDatabase()) as external:
+            yield external
+
 
 @pytest.fixture(scope="session")
-def settings_of(database: Database) -> SettingsOf:
+def settings_of(database: Database | ExternalDatabase) -> SettingsOf:
     """Return a function that makes the settings for a database."""
     password = None if database.password is None else Secret(database.password)
+    url = database.options_url if isinstance(database, ExternalDatabase) else None
     return lambda name: CockroachSettings(
-        hosts=tuple(database.hosts), database=name, username=database.user, password=password
+        url=url, hosts=tuple(database.hosts), database=name, username=database.user, password=password
     )
 
 
@@ -64,3 +77,14 @@ def execute(empty: CockroachSettings) -> Callable[[str], Awaitable[None]]:
             await connection.execute(text.encode())
 
     return run
+
+
+@pytest.fixture
+async def ordinary(own: CockroachSettings) -> AsyncIterator[CockroachSettings]:
+    """Yield the settings of a PostgreSQL user who may only read and write the tables."""
+    name, password = f"kvcore_test_{secrets.token_hex(4)}", secrets.token_hex()
+    async with await connect(own, own.hosts[0]) as admin:
+        await admin.execute(f"CREATE USER {name} PASSWORD '{password}'")
+        await admin.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}")
+        yield msgspec.structs.replace(own, username=name, password=Secret(password))
+        await admin.execute(f"DROP OWNED BY {name}; DROP USER {name}")

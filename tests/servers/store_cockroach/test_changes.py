@@ -20,7 +20,7 @@ from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
 from kvcore_store_cockroach.store import CockroachStore, open_cockroach
 from tests.fixtures import required
-from tests.servers.store_cockroach.calls import postgresql_only, put
+from tests.servers.store_cockroach.calls import local_only, postgresql_only, put
 
 Execute = Callable[[str], Awaitable[None]]
 PLAIN_WRITE = "INSERT INTO kv VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
@@ -61,6 +61,7 @@ async def test_truncating_the_log_changes_its_epoch(store: CockroachStore, execu
 
 
 @pytest.mark.slow
+@local_only
 async def test_a_promotion_changes_the_epoch() -> None:
     """An ordinary user sees it at once, and a restart changes the epoch only if the server refuses the WAL functions."""
     with required(PostgresServer) as server:
@@ -121,6 +122,8 @@ class TestStatementsForCockroach(ChangeLogTests):
         await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0006_lanes']} {scripts['0007_lane_rows']}")
         monkeypatch.setattr(
             "kvcore_store_cockroach.connection.statement",
-            lambda name, *_: statement(name, "PostgreSQL" if name in ("session", "writers") else "CockroachDB"),
+            lambda name, *_: statement(
+                name, "PostgreSQL" if name in ("session", "connection_limit", "writers") else "CockroachDB"
+            ),
         )
         return own

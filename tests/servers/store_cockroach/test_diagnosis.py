@@ -22,6 +22,7 @@ from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_cockroach
 from tests.fixtures import required
 from tests.servers.certificates import make_certificates
+from tests.servers.store_cockroach.calls import local_only
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +58,7 @@ async def test_finds_nothing_wrong_with_a_working_database(migrated: CockroachSe
     ],
     ids=["dead", "unknown", "password", "database", "tls"],
 )
+@local_only
 async def test_finds_wrong_settings(
     migrated: CockroachSettings, database: Database, changes: dict[str, Any], remedy: str
 ) -> None:
@@ -74,18 +76,24 @@ async def test_finds_missing_migrations_and_privileges(
     """The remedy is the command to run, and the evidence names each missing privilege."""
     assert "kvctl store migrate" in (await problem(empty)).remedy
     await migrate(empty)
-    await execute("CREATE USER reader PASSWORD 'reader'" if database.password else "CREATE USER reader")
+    await execute(
+        "CREATE USER kvcore_test_reader PASSWORD 'reader'" if database.password else "CREATE USER kvcore_test_reader"
+    )
     try:
-        reader = msgspec.structs.replace(empty, username="reader", password=database.password and Secret("reader"))
+        reader = msgspec.structs.replace(
+            empty, username="kvcore_test_reader", password=database.password and Secret("reader")
+        )
         assert "GRANT" in (await problem(reader)).remedy
-        await execute("GRANT SELECT ON TABLE kv, answered, changes, kvcore_fences, kvcore_migrations TO reader")
+        await execute(
+            "GRANT SELECT ON TABLE kv, answered, changes, kvcore_fences, kvcore_migrations TO kvcore_test_reader"
+        )
         found = await problem(reader)
         assert "GRANT" in found.remedy
         assert "DELETE on answered" in found.evidence
         assert "SELECT" not in found.evidence
     finally:
-        await execute("DROP OWNED BY reader")
-        await execute("DROP USER reader")
+        await execute("DROP OWNED BY kvcore_test_reader")
+        await execute("DROP USER kvcore_test_reader")
 
 
 async def test_finds_databases_that_cannot_be_written(
@@ -102,14 +110,16 @@ async def test_finds_databases_that_cannot_be_written(
     assert "25006" in (await problem(own)).evidence
     latin = f"{own.database}_latin"
     database.execute(f"CREATE DATABASE {latin} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
-    assert "LATIN1" in (await problem(msgspec.structs.replace(own, database=latin))).evidence
+    found = await problem(msgspec.structs.replace(own, database=latin))
+    database.execute(f"DROP DATABASE {latin}")
+    assert "LATIN1" in found.evidence
 
 
 @pytest.mark.parametrize(
     ("said", "name", "is_supported"),
     [
         ("CockroachDB CCL v23.1.2 (x86_64-pc-linux-gnu, built 2023/05/25 16:10:39)", "CockroachDB v23.1.2", True),
-        ("CockroachDB OSS v21.2.0-beta.1 (x86_64)", "CockroachDB v21.2.0", True),
+        ("CockroachDB OSS v21.2.2-beta.1 (x86_64)", "CockroachDB v21.2.2", True),
         ("CockroachDB CCL v21.1.19 (x86_64)", "CockroachDB v21.1.19", False),
         ("PostgreSQL 15.18 (Debian 15.18-0+deb12u1) on x86_64-pc-linux-gnu", "PostgreSQL 15.18", True),
         ("PostgreSQL 17beta1 on x86_64", "PostgreSQL 17", True),
@@ -145,9 +155,14 @@ def secure(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CockroachSettin
         )
 
 
+@local_only
 async def test_connects_only_to_trusted_servers(secure: CockroachSettings, tmp_path: Path) -> None:
     """The certificate must be of a trusted authority and for the host name; the file of authorities may be replaced."""
     await migrate(secure)
+    for options in ("", "sslmode=require&channel_binding=require", f"sslmode=verify-ca&sslrootcert={secure.ca_file}"):
+        by_url = CockroachSettings(url=Secret(f"postgres://{secure.hosts[0]}?{options}"), password=secure.password)
+        async with await connect(by_url, secure.hosts[0]) as connection:
+            assert connection.pgconn.ssl_in_use
     trusted = tmp_path / "trusted.crt"
     shutil.copy(Path(secure.ca_file or "").with_name("other.crt"), trusted)
     other_authority = msgspec.structs.replace(secure, ca_file=str(trusted))

@@ -60,6 +60,7 @@ async def test_translates_every_exception_of_the_driver(
         (psycopg.errors.DeadlockDetected, Retry.SAME_CONNECTION),
         (psycopg.errors.UniqueViolation, Retry.SAME_CONNECTION),
         (psycopg.errors.ReadOnlySqlTransaction, Retry.OTHER_CONNECTION),
+        (psycopg.errors.IdleSessionTimeout, Retry.OTHER_CONNECTION),
         (psycopg.errors.CannotConnectNow, Retry.OTHER_CONNECTION),
         (psycopg.errors.StatementCompletionUnknown, Retry.IN_DOUBT),
         (psycopg.errors.AdminShutdown, Retry.IN_DOUBT),
@@ -81,3 +82,10 @@ async def test_translates_every_exception_of_the_driver(
 def test_repeats_only_what_may_succeed(kind: type[psycopg.Error], retry: Retry) -> None:
     """The code of the server tells whether a statement was undone, is in doubt, or will always be refused."""
     assert explain(kind("words")).retry is retry
+
+
+def test_a_transaction_over_the_licence_limit_did_not_run() -> None:
+    """CockroachDB refuses it with a code among the internal errors."""
+    error = psycopg.InternalError("words")
+    error.sqlstate = "XXC02"
+    assert explain(error).retry is Retry.SAME_CONNECTION

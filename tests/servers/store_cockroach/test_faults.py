@@ -22,7 +22,7 @@ from kvcore_store_cockroach import CockroachSettings, database
 from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.diagnosis import diagnose
 from kvcore_store_cockroach.store import CockroachStore, open_cockroach
-from tests.servers.store_cockroach.calls import calls, put, refuses
+from tests.servers.store_cockroach.calls import calls, local_only, put, refuses
 
 pytestmark = pytest.mark.slow
 
@@ -52,6 +52,7 @@ def shaken(database: Database, empty: CockroachSettings) -> Iterator[Database]:
     database.restore()
 
 
+@local_only
 async def test_killing_all_servers_loses_no_confirmed_write(shaken: Database, store: CockroachStore) -> None:
     """While the servers are down every call is refused; afterwards it works, and every confirmed write is there."""
     confirmed: list[Mutation] = []
@@ -79,6 +80,7 @@ async def test_killing_all_servers_loses_no_confirmed_write(shaken: Database, st
     assert list(await store.get([one.key for one in confirmed])) == [one.entry for one in confirmed]
 
 
+@local_only
 async def test_callers_can_give_up_while_the_servers_hang(shaken: Database, own: CockroachSettings) -> None:
     """Hanging servers hold neither cancelled callers nor the closing of the store; later the store works again."""
     async with open_cockroach(own) as store, AsyncExitStack() as stack:
@@ -117,6 +119,7 @@ def standby(shaken: Database) -> Iterator[Database]:
     node.start()
 
 
+@local_only
 async def test_does_not_read_from_a_standby(own: CockroachSettings, standby: Database) -> None:
     """A standby may be behind, and stale entries would get into the cache, so every call is refused."""
     async with open_cockroach(own) as store:
@@ -168,8 +171,26 @@ async def test_serves_many_waiting_calls(store: CockroachStore) -> None:
     assert await asyncio.gather(*(store.get([key]) for key in keys)) == [[None]] * len(keys)
 
 
+async def test_calls_keep_waiting_for_connections_that_work(
+    own: CockroachSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A busy server may answer statements, but not accept another connection in time."""
+
+    async def time_out(*_: object) -> None:
+        if pending := [read for read in reads if not read.done()]:
+            await asyncio.wait(pending[:3])
+        raise UnavailableError("no answer")
+
+    reads: list[asyncio.Task[Any]] = []
+    async with open_cockroach(own) as store:
+        await store.ping()
+        monkeypatch.setattr(database, "connect_to_any", time_out)
+        reads += [asyncio.create_task(store.get(["key"])) for _ in range(50)]
+        assert await asyncio.gather(*reads, return_exceptions=True) == [[None]] * 50
+
+
 async def test_replaces_lost_and_old_connections(own: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a server closes all connections, one call is repeated, and none fails. Old connections are replaced too."""
+    """If a server closes all connections unnoticed, one call is repeated, and none fails. Old connections are replaced too."""
 
     async def lent(store: CockroachStore) -> Connection:
         async with store._database._connection() as connection:
@@ -180,6 +201,7 @@ async def test_replaces_lost_and_old_connections(own: CockroachSettings, monkeyp
         connections = list(store._database._connections)
         assert len(connections) > 1
         assert await lent(store) in connections
+        monkeypatch.setattr(Connection, "was_dropped", False)
         for connection in connections:
             with socket.socket(fileno=os.dup(connection.pgconn.socket)) as lost:
                 lost.shutdown(socket.SHUT_RDWR)

@@ -29,6 +29,12 @@ INDEXES = """
 SELECT indexname, split_part(indexdef, ' USING ', 2) FROM pg_indexes
 WHERE schemaname = 'public' AND tablename <> 'change_lanes' ORDER BY 1, 2
 """
+OLD_TRIGGERS = """
+CREATE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END';
+CREATE TRIGGER log_inserts AFTER INSERT ON kv EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER log_updates AFTER UPDATE ON kv EXECUTE FUNCTION kvcore_log_changes();
+INSERT INTO kvcore_migrations (name) VALUES ('0006_triggers');
+"""
 KEYS = """
 SELECT table_name, column_name FROM information_schema.key_column_usage
 WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_name
@@ -49,15 +55,22 @@ async def test_the_migrations_produce_the_documented_schema(
                 row for query in (COLUMNS, KEYS, INDEXES) for row in await (await connection.execute(query)).fetchall()
             ]
 
-    text = {"cockroachdb": "STRING", "postgresql": 'TEXT COLLATE "C"'}[database.kind]
-    written = statement("schema").replace("{text}", text).split(";\n")[:-1]
+    written = statement("schema", {"cockroachdb": "CockroachDB", "postgresql": "PostgreSQL"}[database.kind]).split(
+        ";\n"
+    )[:-1]
     assert await described(own) == await described(settings_of(database.create_database()), *written)
 
 
-async def test_migrations_can_run_twice(own: CockroachSettings, execute: Execute) -> None:
+async def test_migrations_for_cockroachdb_can_run_twice(empty: CockroachSettings) -> None:
     """A run may have ended before it recorded its migration."""
-    await execute("DELETE FROM kvcore_migrations WHERE name > ''")
-    assert len(await migrate(own)) >= 5
+    async with await connect(empty, empty.hosts[0]) as connection:
+        is_postgresql = connection.server.kind == "PostgreSQL"
+        await connection.execute(
+            "CREATE DOMAIN string AS text" if is_postgresql else "SET disallow_full_table_scans = off"
+        )
+        for script in migrations(Server("CockroachDB", (21, 2))).values():
+            await connection.execute(script)
+            await connection.execute(script)
 
 
 def test_keys_sort_by_their_bytes() -> None:
@@ -100,6 +113,8 @@ async def test_an_older_schema_is_updated_and_keeps_its_data(empty: CockroachSet
         await old.execute("INSERT INTO changes VALUES (1, 1, 4, '{live}', '{NULL}')")
         if old.server.kind == "CockroachDB":
             await old.execute("UPDATE change_lanes SET last_id = 1 WHERE lane = 0")
+        else:
+            await old.execute(OLD_TRIGGERS)
         ((epoch,),) = await (await old.execute("SELECT 'changes'::regclass::oid::int8")).fetchall()
     async with open_cockroach(empty) as store:
         await refuses(store, "kvctl store migrate")

@@ -58,6 +58,13 @@ async def test_no_statement_reads_a_whole_table(database: Database, migrated: Co
         assert part["Node Type"] != "Sort" or not name.startswith("scan")
 
 
+def test_a_statement_changes_each_table_once() -> None:
+    """CockroachDB refuses any other."""
+    for name in STATEMENTS:
+        tables = re.findall(r"(?:INSERT INTO|UPDATE|DELETE FROM) (\w+)", sql.statement(name, "CockroachDB"))
+        assert len(tables) == len(set(tables)), name
+
+
 FILL = """
 INSERT INTO kv
 SELECT n, 'v', CASE WHEN n % 3 > 0 THEN 'x'::bytea END, '', CASE WHEN n % 3 = 1 THEN n END, CASE WHEN n % 3 = 0 THEN -n END

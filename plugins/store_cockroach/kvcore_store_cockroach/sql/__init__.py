@@ -1,7 +1,7 @@
 """The SQL statements, one file each, and the types of their array parameters.
 
-CockroachDB and PostgreSQL run the same statements, except those in the folders with their names. PostgreSQL writes the change log
-with triggers. On CockroachDB, `cockroachdb/log.sql` replaces the marker `/* log */`, and reads the rows of `written`.
+CockroachDB and PostgreSQL run the same statements, except those in the folders with their names. Smaller differences are
+placeholders such as `{log}`, which `_FRAGMENTS` defines.
 
 For a plain list, the driver chooses the type by the items: a list of small integers,
 or of NULLs only, would not have the type of the column.
@@ -14,25 +14,37 @@ from importlib import resources
 from typing import Final, LiteralString
 
 import psycopg
-from psycopg.adapt import AdaptersMap
+from psycopg.adapt import AdaptersMap, Dumper
 from psycopg.pq import Format
 
 __all__ = ("ADAPTERS", "Blobs", "Integers", "Texts", "statement")
 
-_LOG: Final = "/* log */"
+_FOLDER: Final = resources.files(__package__)
+_FRAGMENTS: Final = {
+    # Text that sorts by its bytes.
+    "text": {"PostgreSQL": 'TEXT COLLATE "C"', "CockroachDB": "STRING"},
+    # Logs the rows of `written`. PostgreSQL has triggers for that.
+    "log": {"PostgreSQL": "", "CockroachDB": (_FOLDER / "cockroachdb/log.sql").read_text("utf-8")},
+    "dangers": {
+        "PostgreSQL": (_FOLDER / "postgresql/dangers.sql").read_text("utf-8"),
+        "CockroachDB": "ARRAY[]::text[]",
+    },
+    # CockroachDB is serializable, so a purge needs no locks.
+    "skip_locked": {"PostgreSQL": "FOR UPDATE SKIP LOCKED", "CockroachDB": ""},
+    # PostgreSQL needs an array to look up the rows of a subquery by key.
+    "in": {"PostgreSQL": "= ANY", "CockroachDB": "IN"},
+    "array": {"PostgreSQL": "ARRAY", "CockroachDB": ""},
+    # Only on CockroachDB can a migration run twice: see `schema`.
+    "if_not_exists": {"PostgreSQL": "", "CockroachDB": "IF NOT EXISTS"},
+}
 
 
 @cache
 def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
     """Return the text of `<name>.sql` for "CockroachDB" or "PostgreSQL"."""
-    folder = resources.files(__package__)
-    own = folder.joinpath(f"{kind.lower()}/{name}.sql")
-    text = (own if own.is_file() else folder.joinpath(f"{name}.sql")).read_text(encoding="utf-8")
-    if kind != "CockroachDB":
-        return text
-    # It is serializable, so a purge needs no locks. It finds the rows of IN by key, for which PostgreSQL needs an array.
-    text = text.replace("FOR UPDATE SKIP LOCKED", "").replace("= ANY (ARRAY(", "IN ((")
-    return text.replace(_LOG, statement("log", kind)) if _LOG in text else text
+    own = _FOLDER / f"{kind.lower()}/{name}.sql"
+    text = (own if own.is_file() else _FOLDER / f"{name}.sql").read_text("utf-8")
+    return text.format_map({placeholder: texts[kind] for placeholder, texts in _FRAGMENTS.items()})
 
 
 class Texts(list[str]):
@@ -47,7 +59,17 @@ class Integers(list[int | None]):
     """A parameter of type `int8[]`."""
 
 
+class _HexDumper(Dumper):
+    """Writes bytes as text. The driver's dumper escapes them twice in an array if standard_conforming_strings is off."""
+
+    oid = psycopg.adapters.types["bytea"].oid
+
+    def dump(self, obj: bytes) -> bytes:
+        return b"\\x" + obj.hex().encode()
+
+
 ADAPTERS: Final = AdaptersMap(psycopg.adapters)
 """The adapters of the driver, and those for the types above."""
+ADAPTERS.register_dumper(bytes, _HexDumper)
 for _type, _oid in ((Texts, 1009), (Blobs, 1001), (Integers, 1016)):  # oids of pg_type, the same on CockroachDB
     ADAPTERS.register_dumper(_type, ADAPTERS.get_dumper_by_oid(_oid, Format.BINARY))

@@ -26,5 +26,5 @@ WITH written AS (
         WHERE held.version < excluded.version
             AND (held.value IS NULL OR held.expires_at_ms <= %(now_ms)b::int8)
     RETURNING key, version
-) /* log */
+) {log}
 SELECT key FROM written;

@@ -7,16 +7,16 @@ WITH due AS (
         AND expires_at_ms <= least(%(now_ms)b::int8, (extract(epoch FROM now()) * 1000)::int8)
     ORDER BY expires_at_ms
     LIMIT %(limit)b::int8
-    FOR UPDATE SKIP LOCKED
+    {skip_locked}
 ),
 written AS (
     UPDATE kv
     SET value = NULL, deleted_at_ms = expires_at_ms
-    WHERE key = ANY (ARRAY(
+    WHERE key {in} ({array}(
         SELECT key
         FROM (SELECT key, (sum(size_bytes) OVER (ORDER BY expires_at_ms, key))::int8 - size_bytes AS bytes_before FROM due) AS sized
         WHERE bytes_before < %(max_bytes)b::int8
     ))
     RETURNING key, version
-) /* log */
+) {log}
 SELECT (SELECT count(*) FROM written), (SELECT count(*) FROM due);

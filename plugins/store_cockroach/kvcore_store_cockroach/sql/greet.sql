@@ -2,4 +2,6 @@ SELECT
     version(),
     (SELECT count(*) FROM pg_catalog.pg_database WHERE datname = current_database()),
     current_setting('server_encoding'),
-    current_setting('in_hot_standby', true); -- PostgreSQL only
+    pg_backend_pid(),
+    current_schemas(false)::text[],
+    ARRAY(SELECT schemaname::text FROM pg_catalog.pg_tables WHERE tablename = 'kvcore_migrations');

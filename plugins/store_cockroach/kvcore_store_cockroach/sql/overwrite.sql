@@ -30,5 +30,5 @@ WITH written AS (
                 AND left(mutation.key, length(fence.prefix)) = fence.prefix
         )
     RETURNING kv.key, kv.version
-) /* log */
+) {log}
 SELECT key FROM written;

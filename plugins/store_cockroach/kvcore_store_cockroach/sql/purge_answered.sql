@@ -1,11 +1,11 @@
 -- Removes the oldest outcomes. Returns a row for each.
 DELETE FROM answered
-WHERE request_id = ANY (ARRAY(
+WHERE request_id {in} ({array}(
     SELECT request_id
     FROM answered
     WHERE at_ms < %(before_ms)b::int8
     ORDER BY at_ms
     LIMIT %(limit)b::int8
-    FOR UPDATE SKIP LOCKED
+    {skip_locked}
 ))
 RETURNING true;

@@ -1,11 +1,11 @@
 -- Removes the oldest tombstones. Returns a row for each.
 DELETE FROM kv
-WHERE key = ANY (ARRAY(
+WHERE key {in} ({array}(
     SELECT key
     FROM kv
     WHERE deleted_at_ms < %(before_ms)b::int8
     ORDER BY deleted_at_ms
     LIMIT %(limit)b::int8
-    FOR UPDATE SKIP LOCKED
+    {skip_locked}
 ))
 RETURNING true;

@@ -22,5 +22,5 @@ WITH written AS (
         AND kv.value IS NOT NULL
         AND (kv.expires_at_ms IS NULL OR kv.expires_at_ms > %(now_ms)b::int8)
     RETURNING kv.key, kv.version
-) /* log */
+) {log}
 SELECT key FROM written;

@@ -37,7 +37,7 @@ remembered AS (
     FROM mutation
     JOIN written ON written.key = mutation.key
     RETURNING request_id
-) /* log */
+) {log}
 SELECT mutation.key
 FROM mutation
 JOIN remembered ON remembered.request_id = mutation.request_id;

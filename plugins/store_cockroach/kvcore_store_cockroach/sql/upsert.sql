@@ -26,5 +26,5 @@ WITH written AS (
         WHERE held.version < excluded.version
             AND (NOT %(restored)b::bool OR right(held.version, 24) <= right(excluded.version, 24))
     RETURNING key, version
-) /* log */
+) {log}
 SELECT key FROM written;

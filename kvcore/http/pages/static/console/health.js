@@ -16,6 +16,7 @@ import { startPolling } from "./polling.js";
  * @property {string} breaker
  * @property {number} ping_ms
  * @property {string} [detail]
+ * @property {string[]} [warnings]
  */
 /** @typedef {Partial<Record<Kind, Tier>>} Tiers */
 
@@ -26,6 +27,7 @@ import { startPolling } from "./polling.js";
  * @property {string} version
  * @property {string} node
  * @property {string} profile
+ * @property {string} [detail]
  * @property {{max_key_bytes: number, max_value_bytes: number}} limits
  */
 
@@ -93,7 +95,7 @@ function show(found) {
   first.resolve();
   const { status, components, version, node, profile, limits } = found;
   const tiers = /** @type {[Kind, Tier][]} */ (Object.entries(components));
-  showStatus(STATUS[status], summaryOf(tiers));
+  showStatus(STATUS[status], summaryOf(tiers) + (found.detail ? ` The node reports: ${found.detail}` : ""));
   for (const [kind, tier] of tiers)
     noteState(kind, tier.breaker === "closed" ? tier.status : `${tier.status}, circuit breaker ${tier.breaker}`);
   fill(byId("tiers"), ...tiers.map(([kind, tier]) => card(kind, tier, components)));
@@ -126,7 +128,7 @@ function showStatus(status, summary) {
  * @param {Tier} tier
  * @param {Tiers} tiers
  */
-function card(kind, { status, backend, server, breaker, ping_ms: ping, detail }, tiers) {
+function card(kind, { status, backend, server, breaker, ping_ms: ping, detail, warnings = [] }, tiers) {
   const facts = element("dl", { class: "facts" });
   fillFacts(facts, [
     ["Status", element("span", { class: status }, status)],
@@ -137,10 +139,11 @@ function card(kind, { status, backend, server, breaker, ping_ms: ping, detail },
   ]);
   return element(
     "article",
-    { class: `panel tier ${status}`, "aria-labelledby": `tier-${kind}` },
+    { class: `panel tier ${status}${warnings.length > 0 ? " warned" : ""}`, "aria-labelledby": `tier-${kind}` },
     element("h2", { id: `tier-${kind}` }, kind[0].toUpperCase() + kind.slice(1)),
     facts,
     detail ? element("p", { class: "down" }, detail) : null,
+    ...warnings.map((warning) => element("p", { class: "warning" }, `Warning: ${warning}`)),
     element("p", {}, (status === "up" ? UP : DOWN)[kind](tiers)),
     status === "up"
       ? null
@@ -181,6 +184,8 @@ function noteState(name, state) {
 function summaryOf(tiers) {
   const down = tiers.filter(([, { status }]) => status === "down").map(([kind]) => kind);
   if (down.length > 0) return `The ${down.join(" and the ")} ${down.length === 1 ? "is" : "are"} down.`;
+  const warned = tiers.filter(([, { warnings }]) => warnings?.length).map(([kind]) => kind);
+  if (warned.length > 0) return `All tiers are up, but see the warnings of the ${warned.join(" and the ")}.`;
   return tiers.some(([, { breaker }]) => breaker !== "closed")
     ? "All tiers are up again. A circuit breaker still limits the calls to one of them."
     : "All tiers are up.";
@@ -193,7 +198,10 @@ const UP = {
     store?.status === "up"
       ? "Accepts writes, which workers then bring to the store."
       : "Accepts writes, and keeps them until the store is back.",
-  store: () => "Has all keys. Serves listings, conditional writes, and reads of keys that are not cached.",
+  store: ({ cache }) =>
+    cache
+      ? "Has all keys. Serves listings, conditional writes, and reads of keys that are not cached."
+      : "Has all keys. Serves all reads, because this node has no cache.",
 };
 
 /** @type {Record<Kind, (tiers: Tiers) => string>} */
@@ -210,7 +218,7 @@ const DOWN = {
     const reads =
       cache?.status === "up"
         ? "Cached keys can still be read. Other reads and listings fail."
-        : "Reads fail, because the cache is down too.";
+        : `Reads fail, because ${cache ? "the cache is down too" : "this node has no cache"}.`;
     return `${reads} ${queue?.status === "up" ? "Writes wait in the queue. Conditional writes fail." : "Writes fail."}`;
   },
 };

@@ -1,4 +1,4 @@
--- Replaces the marker in each statement that changes keys. CockroachDB has no statement-level triggers.
+-- A part of each statement that changes keys. CockroachDB has no statement-level triggers.
 , numbered AS (
     UPDATE change_lanes
     SET last_id = last_id + 1

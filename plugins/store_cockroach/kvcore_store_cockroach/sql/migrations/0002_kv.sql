@@ -1,4 +1,4 @@
-CREATE TABLE IF NOT EXISTS kv (
+CREATE TABLE {if_not_exists} kv (
     key {text} PRIMARY KEY,
     version {text} NOT NULL,
     value BYTEA, -- NULL: a tombstone

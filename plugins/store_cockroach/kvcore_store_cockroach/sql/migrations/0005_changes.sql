@@ -1,5 +1,5 @@
 -- The change log: one row for each statement that changed keys.
-CREATE TABLE IF NOT EXISTS changes (
+CREATE TABLE {if_not_exists} changes (
     id INT8 PRIMARY KEY, -- lane * 2^48 + number
     at_us INT8 NOT NULL, -- Unix time in microseconds
     size_bytes INT8 NOT NULL, -- of the keys

@@ -1,1 +1,1 @@
-CREATE INDEX IF NOT EXISTS answered_at ON answered (at_ms);
+CREATE INDEX {if_not_exists} answered_at ON answered (at_ms);

@@ -14,7 +14,7 @@ FROM (
                 AND mode NOT IN ('AccessShareLock', 'ShareUpdateExclusiveLock')
         ) AS locked
     FROM pg_stat_activity AS activity
-    WHERE datname = current_database() AND usename IS NOT NULL AND application_name <> 'kvcore'
+    WHERE datname = current_database() AND usename IS NOT NULL AND application_name <> current_setting('application_name')
 ) AS open
 WHERE age_s > 60 OR locked IS NOT NULL AND coalesce(age_s > 1, true)
 ORDER BY locked IS NULL, age_s DESC

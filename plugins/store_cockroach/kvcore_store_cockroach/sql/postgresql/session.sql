@@ -1,20 +1,28 @@
--- After it has locked a lane, the trigger must see the newest record there. A write must also see the newest fences.
-SET default_transaction_isolation = 'read committed';
+-- Sets the variables for the session, or for the transaction. Returns whether the server is a standby.
+SELECT pg_is_in_recovery(), count(set_config(name, value, %(is_local)s))
+FROM (
+    VALUES
+        ('search_path', quote_ident(%(schema)s) || ', pg_temp'),
+        ('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END),
+        -- After it has locked a lane, the trigger must see the newest record there. A write must also see the newest fences.
+        ('default_transaction_isolation', 'read committed'),
+        ('row_security', 'off'), -- an error instead of missing rows
+        ('array_nulls', 'on'),
 
--- Planning a small write costs more than running it, so plan once. The plan must use indexes even if a table is still empty.
-SET plan_cache_mode = force_generic_plan;
-SET enable_seqscan = off;
-SET enable_bitmapscan = off;
-SET enable_nestloop = off; -- the plan assumes ten keys, and would compare all pairs of a large batch
-SET jit = off;
-SET max_parallel_workers_per_gather = 0;
+        -- A statement that takes longer has no caller any more, but it may hold locks.
+        ('statement_timeout', '30s'),
+        ('idle_in_transaction_session_timeout', '30s'),
+        ('lock_timeout', '0'),
+        ('transaction_timeout', '0'),
+        ('idle_session_timeout', '0'),
 
--- The timeline of a primary cannot change during a session. pg_control_checkpoint() would lag behind a promotion.
-DO $$
-BEGIN
-    PERFORM set_config('kvcore.timeline', ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int8::text, false);
-EXCEPTION WHEN OTHERS THEN
-    -- Some managed servers, such as Aurora, refuse the WAL functions. There, each restart counts as a failover.
-    PERFORM set_config('kvcore.timeline', (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8::text, false);
-END
-$$;
+        -- Planning a small write costs more than running it, so plan once. The plan must use indexes even if a table is still empty.
+        ('plan_cache_mode', 'force_generic_plan'),
+        ('enable_indexscan', 'on'),
+        ('enable_seqscan', 'off'),
+        ('enable_bitmapscan', 'off'),
+        ('enable_nestloop', 'off'), -- the plan assumes ten keys, and would compare all pairs of a large batch
+        ('jit', 'off'),
+        ('max_parallel_workers_per_gather', '0')
+) AS wanted (name, value)
+WHERE current_setting(name, true) IS NOT NULL; -- older servers lack transaction_timeout

@@ -1,12 +1,22 @@
--- Triggers write the change log, so it also has the writes of other programs. This file runs as one transaction.
+-- Triggers write the change log, so it also has the writes of other programs.
 
-SELECT set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true);
 LOCK TABLE kv IN SHARE ROW EXCLUSIVE MODE;
+
+DO $$
+BEGIN
+    IF EXISTS (SELECT FROM kvcore_migrations WHERE name = '0006_triggers') THEN
+        DROP TRIGGER IF EXISTS log_inserts ON kv;
+        DROP TRIGGER IF EXISTS log_updates ON kv;
+        DROP TRIGGER IF EXISTS log_deletes ON kv;
+        DROP FUNCTION IF EXISTS kvcore_log_changes();
+    END IF;
+END
+$$;
 
 -- Compression would slow down large batches.
 ALTER TABLE changes ALTER keys SET STORAGE EXTERNAL, ALTER versions SET STORAGE EXTERNAL;
 
-CREATE OR REPLACE FUNCTION kvcore_log_changes() RETURNS trigger
+CREATE FUNCTION kvcore_log_changes() RETURNS trigger
 LANGUAGE plpgsql
 SECURITY DEFINER -- other programs need no privileges on the log
 SET search_path FROM CURRENT
@@ -48,6 +58,6 @@ END
 $$;
 REVOKE ALL ON FUNCTION kvcore_log_changes() FROM PUBLIC;
 
-CREATE OR REPLACE TRIGGER log_inserts AFTER INSERT ON kv REFERENCING NEW TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
-CREATE OR REPLACE TRIGGER log_updates AFTER UPDATE ON kv REFERENCING NEW TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
-CREATE OR REPLACE TRIGGER log_deletes AFTER DELETE ON kv REFERENCING OLD TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER log_inserts AFTER INSERT ON kv REFERENCING NEW TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER log_updates AFTER UPDATE ON kv REFERENCING NEW TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER log_deletes AFTER DELETE ON kv REFERENCING OLD TABLE AS written EXECUTE FUNCTION kvcore_log_changes();

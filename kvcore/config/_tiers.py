@@ -1,0 +1,76 @@
+"""Chooses backends by URL, and the defaults that follow from the choice."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from kvcore.backends import Ability, Kind
+from kvcore.config._layers import Value
+from kvcore.config._schema import Where
+from kvcore.config.plugins import KINDS, Plugins
+from kvcore.config.settings import NO_CACHE, NO_QUEUE
+from kvcore.errors import SettingsError
+
+__all__ = ("merged",)
+
+
+def merged(plugins: Plugins, layers: Sequence[Mapping[Where, Value]]) -> dict[Where, Value]:
+    """Return the value of each setting that is set in any layer. The first layer is the profile, and later ones win.
+
+    A text in place of the table `cache`, `queue` or `store` is a URL or the name of a backend.
+
+    Raises:
+        SettingsError: such a text is neither, or a setting would be ignored.
+        PluginError: no installed backend has the scheme of the URL.
+    """
+    values: dict[Where, Value] = {}
+    for layer in layers:
+        values |= layer
+        for kind in KINDS:
+            if (kind,) in values and isinstance(values[kind,].raw, str):
+                values |= _expanded(plugins, kind, values.pop((kind,)))
+    queue = values["queue", "backend"]
+    if any(("queue",) in layer and layer["queue",].raw for layer in layers) and queue.raw != NO_QUEUE:
+        # Otherwise `kvctl serve --queue URL` would accept writes that nothing stores.
+        values.setdefault(("worker", "in_node"), Value(raw=True, source=f"default with {queue.source}"))
+    is_default = values["cache", "backend"] is layers[0]["cache", "backend"]
+    if is_default and values["cache", "backend"].raw == "memory":
+        store = plugins.factories["store"].get(str(values["store", "backend"].raw).strip())
+        if store is not None and Ability.SHARED in store.abilities:  # a private cache would miss other nodes' writes
+            values["cache", "backend"] = Value(NO_CACHE, "default with a shared store")
+    for kind in KINDS:
+        name = values[kind, "backend"].raw
+        if any(path[:2] == (kind, name) for path in values):
+            plugins.choose(kind, name)  # says how to install a missing plugin, whose settings would only be "unknown"
+        _refuse_ignored(plugins, kind, str(name).strip(), values)
+    return values
+
+
+def _refuse_ignored(plugins: Plugins, kind: Kind, name: str, values: Mapping[Where, Value]) -> None:
+    """Refuse a setting that is set only for another backend of the same plugin, such as cockroach for postgres."""
+    modules = {
+        other: factory.settings.__module__ for other, factory in plugins.factories[kind].items() if factory.schemes
+    }
+    siblings = {(kind, other) for other, module in modules.items() if module == modules.get(name)}
+    for path, value in values.items():
+        # A URL is meant to replace the address and the password.
+        if len(path) != 3 or path[2].removesuffix("_file") in ("url", "hosts", "password"):
+            continue
+        if path[:2] in siblings and (kind, name, path[2]) not in values:
+            raise SettingsError(
+                f"{'.'.join(path)} (from {value.source}) has no effect with the {kind} {name}:"
+                f" set {kind}.{name}.{path[2]}, or use a {plugins.factories[kind][path[1]].schemes[0]}:// URL"
+            )
+
+
+def _expanded(plugins: Plugins, kind: Kind, value: Value) -> dict[Where, Value]:
+    text = value.raw.strip()
+    names = sorted(plugins.factories[kind]) + {"cache": [NO_CACHE], "queue": [NO_QUEUE], "store": []}[kind]
+    if text in names:
+        return {(kind, "backend"): Value(text, value.source)}
+    scheme, separator, rest = text.partition("://")
+    if not separator:
+        raise SettingsError(f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})")
+    name = plugins.by_scheme(kind, scheme.lower()).name
+    url = f"{scheme.lower()}://{rest}"
+    return {(kind, "backend"): Value(name, value.source), (kind, name, "url"): Value(url, value.source)}

@@ -1,0 +1,11 @@
+-- Adds to the counters in the record of the era, and returns them.
+--
+-- KEYS: as for era.lua. ARGV: the numbers of new hits, misses and evictions.
+
+redis.call('DEL', KEYS[2]) -- after its first write, a script may exceed maxmemory
+local totals = {}
+for i, name in ipairs({'hits', 'misses', 'evictions'}) do
+  totals[i] = (redis.call('HGET', KEYS[1], name) or 0) + ARGV[i]
+  redis.call('HSET', KEYS[1], name, totals[i])
+end
+return totals

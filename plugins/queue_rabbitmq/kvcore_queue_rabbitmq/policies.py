@@ -1,0 +1,144 @@
+"""Undoes and reports what policies of RabbitMQ do to the queues.
+
+AMQP does not show policies, and a limit in a policy wins over a higher one in the arguments of a queue. But no policy can
+change where a queue sends the messages that it removes, or remove a message that a consumer holds. So every process consumes
+`<prefix>.dead`, and puts its messages back.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import shlex
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
+
+from kvcore.errors import UnavailableError
+from kvcore_queue_rabbitmq.connection import Connection, translated
+from kvcore_queue_rabbitmq.publishing import REASON, REMOVED, Publisher, pack
+from kvcore_queue_rabbitmq.settings import RabbitSettings
+
+__all__ = ("PolicyGuard", "list_policies", "policy_remedy")
+
+logger = logging.getLogger(__name__)
+
+_POLICIES: Final = {"expired": "message-ttl", "maxlen": "overflow drop-head"}
+_PREFETCH: Final = 256
+_WARN_S: Final = 600.0
+_REFUSE_S: Final = 5.0
+_RENEW_S: Final = 60.0
+_PAUSE_S: Final = 0.2
+
+
+def list_policies(settings: RabbitSettings) -> str:
+    """Return the commands that show the policies."""
+    host = shlex.quote(settings.virtual_host)
+    return f"`rabbitmqctl list_policies -p {host}` and `rabbitmqctl list_operator_policies -p {host}`"
+
+
+def policy_remedy(settings: RabbitSettings) -> str:
+    """Return how to free the queues from a policy."""
+    pattern = f"^(?!{re.escape(settings.prefix)}[.])"
+    return f"find the policy with {list_policies(settings)}, and give it a pattern such as `{pattern}`"
+
+
+class PolicyGuard:
+    """Remembers what policies have done, across connections."""
+
+    def __init__(self, settings: RabbitSettings) -> None:
+        self._settings = settings
+        self._writes = settings.queue("writes")
+        self._warn_until: dict[str, float] = {}
+        self._refuse_until = 0.0
+
+    def warnings(self) -> Sequence[str]:
+        """Return what this process has seen in the last ten minutes."""
+        return [warning for warning, until in self._warn_until.items() if time.monotonic() < until]
+
+    def check(self) -> None:
+        """Raise `UnavailableError` while RabbitMQ removes writes, so that new ones go straight to the store."""
+        if time.monotonic() < self._refuse_until:
+            raise UnavailableError(f"a policy removes messages from the queue {self._writes}", outcome="not-applied")
+
+    async def find_deleted(self, connection: Connection) -> None:
+        """Warn about missing queues. Call this only if they have existed."""
+        for name in (self._writes, self._settings.letters):
+            try:
+                with translated("not-applied"):
+                    async with connection.channel() as channel:
+                        await channel.get_queue(name)
+            except UnavailableError as error:
+                if "no queue" not in str(error):
+                    raise
+                self._warn(f"the queue {name} was deleted with its messages, by a user or a policy with expires")
+
+    async def run(self, connection: Connection, publisher: Publisher) -> None:
+        """Guard the queues until the connection ends."""
+        try:
+            with translated("not-applied"):
+                channel = await connection.open_channel(publisher_confirms=False)
+                await (await channel.get_underlay_channel()).basic_qos(prefetch_count=_PREFETCH)
+                dead = await channel.get_queue(self._settings.dead, ensure=False)
+                closed = asyncio.ensure_future(channel.closed())
+                held: AbstractIncomingMessage | None = None
+                while True:
+                    tag = await dead.consume(partial(self._on_removed, publisher))
+                    if (await asyncio.wait({closed}, timeout=_RENEW_S))[0]:
+                        return
+                    held = await self._use_idle_queues(channel, publisher, held)
+                    await dead.cancel(tag)  # RabbitMQ can lose a subscription silently
+        except UnavailableError:
+            connection.abort()
+        except Exception:  # the next connection starts again
+            logger.exception("unexpected error while consuming %s", self._settings.dead)
+            connection.abort()
+
+    async def _use_idle_queues(
+        self, channel: AbstractChannel, publisher: Publisher, held: AbstractIncomingMessage | None
+    ) -> AbstractIncomingMessage | None:
+        """Read from the queues without consumers, which a policy with `expires` would delete otherwise.
+
+        Return the write to hold until the next call, if its queue is full. A nack would count towards its delivery limit.
+        """
+        if letter := await self._get_if_idle(channel, self._settings.letters):
+            await letter.nack()
+        if write := held or await self._get_if_idle(channel, self._writes):
+            try:
+                await publisher.move(write, self._writes, {})
+            except UnavailableError:
+                return write
+        return None
+
+    @staticmethod
+    async def _get_if_idle(channel: AbstractChannel, name: str) -> AbstractIncomingMessage | None:
+        queue = await channel.get_queue(name)
+        return None if queue.declaration_result.consumer_count else await queue.get(fail=False)
+
+    async def _on_removed(self, publisher: Publisher, message: AbstractIncomingMessage) -> None:
+        """Return a write that a policy has removed to its queue. Keep all other messages as dead letters."""
+        source = str(message.headers.get("x-first-death-queue"))
+        reason = str(message.headers.get("x-first-death-reason", "unknown"))
+        target = self._settings.letters
+        headers = {REMOVED: reason} | {
+            name: str(message.headers[name]) for name in (REASON, REMOVED) if name in message.headers
+        }
+        if reason in _POLICIES:
+            self._warn(f"a policy with {_POLICIES[reason]} removes messages from the queue {source}")
+            if source == self._writes:
+                target, headers = source, {}
+                self._refuse_until = time.monotonic() + _REFUSE_S
+        while not message.processed and not publisher.connection.driver.is_closed:
+            await asyncio.sleep(_PAUSE_S)  # the queue may refuse it, or remove another message for it at once
+            with suppress(UnavailableError), translated("unknown"):
+                await (message.ack() if message.body == pack([]) else publisher.move(message, target, headers))
+
+    def _warn(self, warning: str) -> None:
+        if warning not in self.warnings():
+            logger.error("%s: %s", warning, policy_remedy(self._settings))
+        self._warn_until[warning] = time.monotonic() + _WARN_S

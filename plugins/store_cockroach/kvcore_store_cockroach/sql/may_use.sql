@@ -1,0 +1,3 @@
+SELECT has_schema_privilege(oid, 'USAGE')
+FROM pg_catalog.pg_namespace
+WHERE nspname::text = %(schema)b::text;

@@ -1,0 +1,16 @@
+-- A part of ping.sql: the names of the dangers in dangers.py that apply.
+ARRAY(
+    SELECT 'fsync' WHERE current_setting('fsync') = 'off'
+    UNION ALL
+    SELECT 'full_page_writes' WHERE current_setting('full_page_writes') = 'off'
+    UNION ALL
+    SELECT DISTINCT CASE relpersistence WHEN 'u' THEN 'unlogged' ELSE 'row_security' END
+    FROM pg_class
+    WHERE oid = ANY (ARRAY['kv', 'answered', 'changes', 'kvcore_fences', 'kvcore_migrations']::regclass[])
+        AND (relpersistence = 'u' OR row_security_active(oid))
+    UNION ALL
+    SELECT CASE WHEN count(*) < 3 THEN 'missing_trigger' ELSE 'disabled_trigger' END
+    FROM pg_trigger
+    WHERE tgrelid = 'kv'::regclass AND tgname IN ('log_inserts', 'log_updates', 'log_deletes')
+    HAVING count(*) FILTER (WHERE tgenabled = 'A' OR tgenabled = 'O' AND current_setting('session_replication_role') <> 'replica') < 3
+)

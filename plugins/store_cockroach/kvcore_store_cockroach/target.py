@@ -1,0 +1,107 @@
+"""Combines the URL and the separate settings into the parameters of the driver."""
+
+from __future__ import annotations
+
+import os
+import re
+import ssl
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import psycopg
+from psycopg.conninfo import conninfo_to_dict
+
+from kvcore.errors import SettingsError
+from kvcore_store_cockroach.settings import CockroachSettings, PostgresSettings
+
+__all__ = ("Target",)
+
+_PORTS: Final = {scheme: kind.port for kind in (CockroachSettings, PostgresSettings) for scheme in kind.schemes}
+_DEFAULTS: Final = {
+    "application_name": "kvcore",
+    "gssencmode": "disable",
+    # Notice within ten seconds that a server has vanished without closing the connection.
+    "keepalives_idle": 5,
+    "keepalives_interval": 2,
+    "keepalives_count": 3,
+    "tcp_user_timeout": 10_000,
+}
+_REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "any"}  # `connect` recognises standbys itself
+_SOCKET_FOLDERS: Final = ("/var/run/postgresql", "/tmp")  # noqa: S108 - the defaults of PostgreSQL
+_HINTS: Final = re.compile(r"(?<=[?&])(?:(?:pgbouncer|supa)=[^&]*|schema=public)(?:&|$)")
+"""Parameters that providers add for other clients."""
+
+
+class Target(msgspec.Struct, frozen=True):
+    """The servers, and how to connect to them."""
+
+    hosts: tuple[str, ...]
+    timeout_s: float
+    parameters: dict[str, Any]
+
+    @classmethod
+    def of(cls, settings: CockroachSettings) -> Target:
+        """Read the settings. What the URL says comes first.
+
+        Raises:
+            SettingsError: The URL is not valid.
+        """
+        parameters: dict[str, Any] = {
+            **_DEFAULTS,
+            "port": settings.port,
+            "dbname": settings.database,
+            "user": settings.username,
+            "password": settings.password and settings.password.reveal(),
+            "sslmode": settings.tls or os.environ.get("PGSSLMODE") or ("prefer" if settings.url else "disable"),
+            "sslrootcert": settings.ca_file or os.environ.get("PGSSLROOTCERT"),
+            "sslcert": settings.cert_file,
+            "sslkey": settings.key_file,
+        }
+        try:
+            hosts, given = _parse(settings.url.reveal()) if settings.url else ((), {})
+            timeout_s = max(int(given.pop("connect_timeout", 0)), 0) or settings.connect_timeout_s
+        except (psycopg.Error, ValueError):  # their messages quote the URL
+            raise SettingsError(
+                f"store.{settings.backend}.url is not valid: it needs the scheme {settings.schemes[0]}, only parameters "
+                "of libpq such as sslmode, and percent-encoding for special characters in the password"
+            ) from None
+        parameters |= given | _REQUIRED
+        has_roots = parameters["sslrootcert"] or os.access(
+            Path(os.environ.get("HOME", "/"), ".postgresql/root.crt"), os.R_OK
+        )
+        if parameters["sslrootcert"] == "system" or (parameters["sslmode"] == "verify-full" and not has_roots):
+            parameters["sslmode"] = "verify-full"
+            # The OpenSSL that comes with the driver may not know where this system keeps them.
+            parameters["sslrootcert"] = ssl.get_default_verify_paths().cafile or "system"
+        if settings.url and not hosts and settings.hosts == type(settings)().hosts:
+            # As in libpq, a URL without a host means the local socket. The driver's own build does not know its folder.
+            hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
+        return cls(hosts or settings.hosts, timeout_s, parameters)
+
+    def parameters_for(self, host: str) -> dict[str, Any]:
+        """Return the parameters for one server, given as `host` or `host:port`."""
+        name, colon, port = host.rpartition(":")
+        if not (colon and port.isdecimal()):
+            name, port = host, self.parameters["port"]
+        return self.parameters | {"host": name.strip("[]"), "port": port}
+
+    def __repr__(self) -> str:
+        return f"Target({self.hosts})"  # without the password
+
+
+def _parse(url: str) -> tuple[tuple[str, ...], dict[str, Any]]:
+    """Return the servers of a URL, and its other parameters."""
+    scheme, _, rest = url.strip().partition("://")
+    default_port = _PORTS.get(scheme.lower())
+    # With an unescaped @ or /, a part of the password would count as a host or database, and appear in messages.
+    if default_port is None or re.match(r"([^/@]*@|[^?]*/)[^?]*@", rest):
+        raise ValueError
+    given: dict[str, Any] = conninfo_to_dict("postgresql://" + _HINTS.sub("", rest))
+    if "service" in given:
+        raise SettingsError("a database URL cannot name a service: give the host, user and database")
+    names = given.pop("host", given.get("hostaddr", "")).split(",")
+    ports = [int(port or default_port) for port in given.get("port", "").split(",")]
+    given["port"] = ports[0]
+    pairs = zip(names, ports * len(names) if len(ports) == 1 else ports, strict=True)
+    return tuple(f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name, port in pairs if name), given

@@ -1,0 +1,79 @@
+"""URLs, and how they combine with the other settings."""
+
+from __future__ import annotations
+
+import traceback
+
+import pytest
+
+from kvcore.errors import SettingsError
+from kvcore.secret import Secret
+from kvcore_store_cockroach import CockroachSettings, PostgresSettings
+from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.target import Target
+
+
+@pytest.mark.parametrize(
+    ("url", "servers"),
+    [
+        ("postgres://me@db/shop", ["db 5432"]),
+        ("cockroachdb://me@db/shop\n", ["db 26257"]),
+        ("postgresql://a:1,b,[::1]:3/shop", ["a 1", "b 5432", "::1 3"]),
+        ("postgres:///shop?host=a,b&port=7&user=me@example", ["a 7", "b 7"]),
+        ("postgres://%2Frun%2Fpostgresql/shop", ["/run/postgresql 5432"]),
+        ("postgres://me@/shop?host=/cloudsql/project:region:name", ["/cloudsql/project:region:name 5432"]),
+        ("postgres:///shop", ["other 5432"]),
+    ],
+)
+def test_a_url_names_the_servers(url: str, servers: list[str]) -> None:
+    """The default port is that of the scheme."""
+    target = Target.of(CockroachSettings(url=Secret(url), hosts=("other",)))
+    assert ["{host} {port}".format_map(target.parameters_for(host)) for host in target.hosts] == servers
+
+
+def test_other_settings_fill_in_what_the_url_lacks() -> None:
+    """The parameters of the URL reach the driver."""
+    url = Secret("postgres://m%40e@db/shop?sslmode=verify-ca&channel_binding=require&connect_timeout=9")
+    target = Target.of(PostgresSettings(url=url, username="other", password=Secret("word"), ca_file="ca.crt"))
+    names = ("user", "password", "dbname", "sslmode", "sslrootcert", "channel_binding")
+    assert [target.parameters[name] for name in names] == ["m@e", "word", "shop", "verify-ca", "ca.crt", "require"]
+    assert target.timeout_s == 9
+
+
+@pytest.mark.parametrize(
+    "url",
+    [
+        "hunter2",
+        "mysql://me:hunter2@db",
+        "postgres://me:a@hunter2@db",
+        "postgres://me:a?@hunter2@db",
+        "postgres://me:1/hunter2@db",
+        "postgres://me:%hunter2@db",
+        "postgres://me:hunter2/shop",
+        "postgres://me:hunter2@[::1",
+        "postgres://db?hunter2=1",
+    ],
+)
+async def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
+    """Neither the traceback nor the doctor shows it."""
+    settings = PostgresSettings(url=Secret(url))
+    with pytest.raises(SettingsError, match=r"store\.postgres\.url") as caught:
+        Target.of(settings)
+    assert "hunter2" not in str([traceback.format_exception(caught.value), await diagnose(settings)])
+
+
+@pytest.mark.parametrize(
+    "query", ["", "?pgbouncer=true", "?connect_timeout=3&supa=base-pooler.x", "?schema=public&pgbouncer=true"]
+)
+def test_a_url_without_a_host_and_with_hints_for_other_clients(query: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It means the local socket, and keeps the TLS settings of the environment."""
+    monkeypatch.delenv("PGHOST", raising=False)
+    monkeypatch.setenv("PGSSLMODE", "verify-full")
+    monkeypatch.setenv("PGSSLROOTCERT", "ca.pem")
+    target = Target.of(PostgresSettings(url=Secret(f"postgres:///shop{query}")))
+    assert target.hosts[0].startswith("/")
+    assert [target.parameters[name] for name in ("dbname", "sslmode", "sslrootcert")] == [
+        "shop",
+        "verify-full",
+        "ca.pem",
+    ]
