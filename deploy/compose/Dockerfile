@@ -25,8 +25,7 @@ LABEL org.opencontainers.image.title="kvcore" \
 
 # Kubernetes needs the number of a user to check that it is not root.
 RUN groupadd --gid 10001 kvcore \
-    && useradd --uid 10001 --gid 10001 --no-log-init --home-dir /var/lib/kvcore --create-home --shell /usr/sbin/nologin kvcore \
-    && mkdir -p /etc/kvcore/tokens
+    && useradd --uid 10001 --gid 10001 --no-log-init --home-dir /var/lib/kvcore --create-home --shell /usr/sbin/nologin kvcore
 COPY deploy/compose/image/kvcore.toml /etc/kvcore/kvcore.toml
 COPY deploy/compose/image/is_ready.py /opt/kvcore/is_ready.py
 COPY --from=build /opt/kvcore /opt/kvcore

@@ -1,6 +1,9 @@
-# TLS in NGINX. Set COMPOSE_FILE=docker-compose.yml:docker-compose.tls.yml, and put the certificate (with its intermediate
-# certificates) and the key into secrets/tls_certificate and secrets/tls_key.
+# KVCORE_TRANSPORT=tls: NGINX with the certificate and key in secrets/tls_certificate and secrets/tls_key.
 services:
+  setup:
+    environment:
+      NGINX_LISTEN: --listen 8443 --redirect-from 8080 --certificate /run/secrets/tls_certificate --key /run/secrets/tls_key
+
   nginx:
     ports: ["${KVCORE_ADDRESS}:${KVCORE_TLS_PORT}:8443"]
     secrets: [tls_certificate, tls_key]

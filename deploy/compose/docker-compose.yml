@@ -1,5 +1,5 @@
-# kvcore on one machine. Start it with `./start.sh production`: docs/deployment/compose.md
-# Works with docker-compose 1.29 and with Compose v2. The variables are in .env.
+# kvcore on one machine: docs/deployment/compose.md. The other compose files add a database, and plain HTTP or TLS.
+# Keep them valid for docker-compose 1.29. The defaults of the variables are in .env.
 
 x-service: &service
   restart: unless-stopped
@@ -12,33 +12,129 @@ x-service: &service
   logging:
     driver: json-file
     options: {max-size: 10m, max-file: "5"}
-  # Fixed addresses: Docker's DNS forgets containers that are down, and NGINX resolves names only when it starts.
+  # Fixed addresses: Docker's DNS forgets containers that are down, NGINX resolves names only when it starts, and Sentinel
+  # saves addresses.
   extra_hosts:
     - nginx:${KVCORE_NETWORK}.10
     - api-1:${KVCORE_NETWORK}.11
     - api-2:${KVCORE_NETWORK}.12
     - api-3:${KVCORE_NETWORK}.13
-    - redis:${KVCORE_NETWORK}.21
-    - rabbitmq:${KVCORE_NETWORK}.22
-    - postgresql:${KVCORE_NETWORK}.23
+    - redis-1:${KVCORE_NETWORK}.21
+    - redis-2:${KVCORE_NETWORK}.22
+    - redis-3:${KVCORE_NETWORK}.23
+    - sentinel-1:${KVCORE_NETWORK}.31
+    - sentinel-2:${KVCORE_NETWORK}.32
+    - sentinel-3:${KVCORE_NETWORK}.33
+    - rabbitmq-1:${KVCORE_NETWORK}.41
+    - rabbitmq-2:${KVCORE_NETWORK}.42
+    - rabbitmq-3:${KVCORE_NETWORK}.43
+    - cockroach-1:${KVCORE_NETWORK}.51
+    - cockroach-2:${KVCORE_NETWORK}.52
+    - cockroach-3:${KVCORE_NETWORK}.53
+    - postgresql:${KVCORE_NETWORK}.61
+  depends_on:
+    setup: {condition: service_completed_successfully}
 
 x-kvcore: &kvcore
   <<: *service
   image: kvcore:${KVCORE_VERSION}
+  pull_policy: never # the service setup builds it
   environment:
+    KVCORE_CACHE__REDIS__MAX_KEYS: ${CACHE_MAX_KEYS}
     KVCORE_HTTP__TRUSTED_PROXIES: '["${KVCORE_NETWORK}.10"]'
   volumes:
     - ./kvcore.toml:/etc/kvcore/kvcore.toml:ro
-    # The folder, not the file: `kvctl token` replaces the file, and a mounted file would stay the old one.
-    - ./secrets/tokens:/etc/kvcore/tokens:ro
-  secrets: [redis_password, rabbitmq_password, database_password]
+    - kvcore-secrets:/run/secrets:ro
   cpus: 1.0
   mem_limit: 768m
   stop_grace_period: 30s # longer than http.drain_s and http.shutdown_s together
   depends_on:
     migrate: {condition: service_completed_successfully}
+    sentinel-1: {condition: service_healthy}
+    # A queue gets replicas only on the nodes that have joined when it is declared.
+    rabbitmq-1: {condition: service_healthy}
+    rabbitmq-2: {condition: service_healthy}
+    rabbitmq-3: {condition: service_healthy}
+
+x-job: &job
+  <<: *kvcore
+  restart: "no"
+  healthcheck: {disable: true}
+  depends_on: {}
+
+# No mem_limit: it would have to follow CACHE_MAX_MEMORY.
+x-redis: &redis
+  <<: *service
+  image: redis:8.10.2-trixie
+  user: redis
+  environment:
+    CACHE_MAX_MEMORY: ${CACHE_MAX_MEMORY}
+  volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro"]
+  entrypoint: [sh, /scripts/redis.sh, server]
+  healthcheck:
+    test: [CMD, sh, /scripts/redis.sh, check_server]
+    interval: 10s
+    start_period: 300s
+
+x-sentinel: &sentinel
+  <<: *redis
+  environment: {}
+  mem_limit: 64m
+  entrypoint: [sh, /scripts/redis.sh, sentinel]
+  healthcheck:
+    test: [CMD, sh, /scripts/redis.sh, check_sentinel]
+    interval: 10s
+    start_period: 300s
+
+# The nodes must not depend on each other: after a stop of the whole cluster, none becomes healthy alone.
+x-rabbitmq: &rabbitmq
+  <<: *service
+  image: rabbitmq:4.3.8-management
+  user: rabbitmq
+  environment:
+    HOME: /var/lib/rabbitmq
+    RABBITMQ_CONFIG_FILE: /tmp/rabbitmq.conf
+    RABBITMQ_ENABLED_PLUGINS_FILE: /tmp/enabled_plugins
+    RABBITMQ_LOGS: "-"
+    RABBITMQ_LOG_BASE: /tmp
+    # Each scheduler takes memory, and by default there is one for each core of the machine.
+    RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +S 2:2 -kernel net_ticktime 10
+  mem_limit: 640m
+  stop_grace_period: 60s
+  entrypoint: [sh, /scripts/rabbitmq.sh]
+  # The port opens when the node has joined. rabbitmq-diagnostics would take a second of CPU time for each check.
+  healthcheck:
+    test: [CMD, bash, -c, "</dev/tcp/127.0.0.1/5672"]
+    interval: 10s
+    start_period: 300s
 
 services:
+  # Creates the secrets and the configuration of NGINX, then ends.
+  setup:
+    <<: *job
+    build:
+      context: ../..
+      dockerfile: deploy/compose/Dockerfile
+      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}", VERSION: "${KVCORE_VERSION}"}
+    user: root # the owner of new volumes
+    working_dir: /secrets/admin
+    environment:
+      GATEWAY: ${KVCORE_NETWORK}.1
+      NGINX_OPTIONS: ${KVCORE_NGINX_OPTIONS}
+    volumes:
+      - ./scripts:/scripts:ro
+      - ./kvcore.toml:/etc/kvcore/kvcore.toml:ro
+      - ../nginx:/source/deploy/nginx:ro
+      - nginx:/nginx
+      - admin-secrets:/secrets/admin
+      - kvcore-secrets:/secrets/kvcore
+      - redis-secrets:/secrets/redis
+      - rabbitmq-secrets:/secrets/rabbitmq
+      - database-secrets:/secrets/database
+      - grafana-secrets:/secrets/grafana
+    entrypoint: [env]
+    command: [sh, /scripts/setup.sh]
+
   nginx:
     <<: *service
     image: nginx:1.31.10-trixie
@@ -49,7 +145,7 @@ services:
     tmpfs: ["/tmp:mode=1777,size=768m"] # for request bodies
     volumes:
       - ./nginx/nginx.conf:/etc/nginx/nginx.conf:ro
-      - ./nginx/kvcore.conf:/etc/nginx/kvcore.conf:ro
+      - nginx:/etc/kvcore:ro
     mem_limit: 1g
     entrypoint: [nginx, -g, "daemon off;"]
     healthcheck:
@@ -83,124 +179,93 @@ services:
 
   # Creates or updates the database schema, then ends.
   migrate:
-    <<: *kvcore
-    build:
-      context: ../..
-      dockerfile: deploy/compose/Dockerfile
-      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}", VERSION: "${KVCORE_VERSION}"}
+    <<: *job
     command: [store, migrate]
-    restart: "no"
-    healthcheck: {disable: true}
-    depends_on:
-      postgresql: {condition: service_healthy}
 
-  # Writes, reads and deletes a key through NGINX: docker-compose run --rm smoke-test
+  # docker compose run --rm smoke-test
   smoke-test:
-    <<: *kvcore
+    <<: *job
     profiles: [smoke-test]
-    environment:
-      KVCORE_URL: http://nginx:8080
-    entrypoint:
-      - sh
-      - -ec
-      - |
-        KVCORE_TOKEN=$$(cat /run/secrets/api_token)
-        export KVCORE_TOKEN
-        tries=0 # the machine is busy right after the start
-        until kvctl health; do
-            tries=$$((tries + 1))
-            [ "$$tries" -lt 30 ]
-            sleep 2
-        done
-        kvctl put smoke-test hello --ack stored
-        [ "$$(kvctl get smoke-test)" = hello ]
-        kvctl delete smoke-test
-    secrets: [api_token]
-    restart: "no"
-    healthcheck: {disable: true}
-    depends_on: {}
+    environment: {}
+    volumes: ["./scripts:/scripts:ro", "admin-secrets:/secrets/admin:ro"]
+    entrypoint: [sh, /scripts/smoke-test.sh]
 
-  redis:
-    <<: *service
-    image: redis:8.10.2-trixie
-    user: redis
+  redis-1:
+    <<: *redis
+    hostname: redis-1
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.21"}
-    secrets: [redis_password]
-    mem_limit: 256m
-    # kvcore never uses data from before a restart, so nothing is saved.
-    entrypoint:
-      - sh
-      - -c
-      - |
-        exec redis-server - <<END
-        requirepass $$(cat /run/secrets/redis_password)
-        maxmemory 150mb
-        maxmemory-policy volatile-ttl
-        save ""
-        dir /tmp
-        END
-    healthcheck:
-      test: REDISCLI_AUTH="$$(cat /run/secrets/redis_password)" redis-cli ping | grep -q PONG
-      interval: 5s
-      start_period: 300s
 
-  rabbitmq:
-    <<: *service
-    image: rabbitmq:4.3.8-management
-    user: rabbitmq
-    hostname: rabbitmq # part of the name under which RabbitMQ stores its data
+  redis-2:
+    <<: *redis
+    hostname: redis-2
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.22"}
-    ports: ["127.0.0.1:${RABBITMQ_CONSOLE_PORT}:15672"]
-    environment:
-      HOME: /var/lib/rabbitmq
-      RABBITMQ_CONFIG_FILE: /tmp/rabbitmq.conf
-      RABBITMQ_ENABLED_PLUGINS_FILE: /tmp/enabled_plugins
-      RABBITMQ_LOGS: "-"
-      RABBITMQ_LOG_BASE: /tmp
-    volumes:
-      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
-      - rabbitmq:/var/lib/rabbitmq
-    secrets: [rabbitmq_password]
-    mem_limit: 1g
-    stop_grace_period: 60s
-    entrypoint:
-      - sh
-      - -ec
-      - |
-        umask 077
-        { cat /etc/kvcore/rabbitmq.conf; echo "default_pass = $$(cat /run/secrets/rabbitmq_password)"; } >/tmp/rabbitmq.conf
-        echo '[rabbitmq_management, rabbitmq_prometheus].' >/tmp/enabled_plugins
-        exec rabbitmq-server
-    healthcheck:
-      test: [CMD, bash, -c, "</dev/tcp/127.0.0.1/5672"]
-      interval: 5s
-      start_period: 300s
 
-  postgresql:
-    <<: *service
-    image: postgres:18.6-trixie
-    user: "999:999" # the user postgres; /var/run/postgresql must belong to it
-    tmpfs: ["/tmp:mode=1777,size=64m", "/var/run/postgresql:uid=999,gid=999,size=1m"]
+  redis-3:
+    <<: *redis
+    hostname: redis-3
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.23"}
-    environment:
-      POSTGRES_USER: kvcore
-      POSTGRES_PASSWORD_FILE: /run/secrets/database_password
-      POSTGRES_INITDB_ARGS: --encoding=UTF8 --data-checksums
-    volumes: ["postgresql:/var/lib/postgresql"]
-    secrets: [database_password]
-    shm_size: 128m
-    mem_limit: 1g
-    stop_grace_period: 60s
-    healthcheck:
-      test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=kvcore]
-      interval: 5s
-      start_period: 300s
+
+  sentinel-1:
+    <<: *sentinel
+    hostname: sentinel-1
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.31"}
+    volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro", "sentinel-1:/data"]
+
+  sentinel-2:
+    <<: *sentinel
+    hostname: sentinel-2
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.32"}
+    volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro", "sentinel-2:/data"]
+
+  sentinel-3:
+    <<: *sentinel
+    hostname: sentinel-3
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.33"}
+    volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro", "sentinel-3:/data"]
+
+  rabbitmq-1:
+    <<: *rabbitmq
+    hostname: rabbitmq-1
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.41"}
+    ports: ["127.0.0.1:${RABBITMQ_CONSOLE_PORT}:15672"]
+    volumes:
+      - ./scripts:/scripts:ro
+      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
+      - rabbitmq-secrets:/run/secrets:ro
+      - rabbitmq-1:/var/lib/rabbitmq
+
+  rabbitmq-2:
+    <<: *rabbitmq
+    hostname: rabbitmq-2
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.42"}
+    volumes:
+      - ./scripts:/scripts:ro
+      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
+      - rabbitmq-secrets:/run/secrets:ro
+      - rabbitmq-2:/var/lib/rabbitmq
+
+  rabbitmq-3:
+    <<: *rabbitmq
+    hostname: rabbitmq-3
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.43"}
+    volumes:
+      - ./scripts:/scripts:ro
+      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
+      - rabbitmq-secrets:/run/secrets:ro
+      - rabbitmq-3:/var/lib/rabbitmq
 
   prometheus:
     <<: *service
+    profiles: [monitoring]
     image: prom/prometheus:v3.13.3
     ports: ["127.0.0.1:${PROMETHEUS_PORT}:9090"]
     command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus]
@@ -216,6 +281,7 @@ services:
 
   grafana:
     <<: *service
+    profiles: [monitoring]
     image: grafana/grafana:13.3.2
     ports: ["127.0.0.1:${GRAFANA_PORT}:3000"]
     environment:
@@ -227,7 +293,7 @@ services:
       - ./grafana/dashboards.yml:/etc/grafana/provisioning/dashboards/kvcore.yml:ro
       - ../monitoring/dashboards:/etc/kvcore-dashboards:ro
       - grafana:/var/lib/grafana
-    secrets: [grafana_password]
+      - grafana-secrets:/run/secrets:ro
     mem_limit: 512m
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:3000/api/health"]
@@ -241,16 +307,21 @@ networks:
       config:
         - subnet: ${KVCORE_NETWORK}.0/24
           ip_range: ${KVCORE_NETWORK}.128/25
+          gateway: ${KVCORE_NETWORK}.1
 
 volumes:
-  rabbitmq:
-  postgresql:
+  admin-secrets:
+  kvcore-secrets:
+  redis-secrets:
+  rabbitmq-secrets:
+  database-secrets:
+  grafana-secrets:
+  nginx:
+  sentinel-1:
+  sentinel-2:
+  sentinel-3:
+  rabbitmq-1:
+  rabbitmq-2:
+  rabbitmq-3:
   prometheus:
   grafana:
-
-secrets:
-  redis_password: {file: ./secrets/redis_password}
-  rabbitmq_password: {file: ./secrets/rabbitmq_password}
-  database_password: {file: ./secrets/database_password}
-  grafana_password: {file: ./secrets/grafana_password}
-  api_token: {file: ./secrets/api_token}

@@ -1,5 +1,5 @@
 #!/bin/sh
-# `./start.sh production [down]` runs this script. docs/deployment/compose.md describes it.
+# `./start.sh production` runs this script. docs/deployment/compose.md describes it.
 set -eu
 
 say() {
@@ -13,63 +13,63 @@ fail() {
 
 cd -- "$(dirname -- "$0")"
 
-# Print the value of a variable: from the environment, or else from .env.
-setting() {
-    eval "value=\${$1-}"
-    [ -n "$value" ] || value=$(sed -n "s/^$1=//p" .env)
-    echo "$value"
+# The same order as for `docker compose` in the root: the environment, then the user's .env, then the defaults.
+environment=$(export -p)
+set -a
+for file in ./.env ../../.env; do
+    # shellcheck disable=SC1090 # only variables
+    [ ! -e "$file" ] || . "$file"
+done
+set +a
+eval "$environment"
+: "${KVCORE_DATABASE:=cockroach}" "${KVCORE_TRANSPORT:=plain}"
+
+no_docker() {
+    fail "$1
+
+Without Docker, the same servers can run as processes (docs/deployment/local.md). On Debian:
+    apt install redis-server rabbitmq-server postgresql nginx-light
+    ./start.sh --help    # creates .venv
+    .venv/bin/pip install -e plugins/cache_redis -e plugins/queue_rabbitmq -e plugins/store_cockroach
+    .venv/bin/python -m deploy.local up"
 }
 
 find_docker() {
-    command -v docker >/dev/null || fail "install Docker: https://docs.docker.com/engine/install/ (Debian: apt install docker.io docker-compose)"
-    docker version >/dev/null 2>&1 || fail "Docker is not running, or you may not use it: $(docker version 2>&1 >/dev/null | tail -n 1)"
+    command -v docker >/dev/null || no_docker "install Docker: https://docs.docker.com/engine/install/"
+    docker version >/dev/null 2>&1 || no_docker "Docker is not running, or you may not use it: $(docker version 2>&1 >/dev/null | tail -n 1)"
     if docker compose version >/dev/null 2>&1; then
         compose='docker compose'
     elif docker-compose version >/dev/null 2>&1; then
         compose=docker-compose
     else
-        fail "install Docker Compose (Debian: apt install docker-compose)"
+        no_docker "install Docker Compose (Debian: apt install docker-compose)"
     fi
+    export COMPOSE_FILE="${COMPOSE_FILE:-docker-compose.yml:docker-compose.$KVCORE_DATABASE.yml:docker-compose.$KVCORE_TRANSPORT.yml}"
 }
 
-# Run a program of the image as the current user, with the repository as its folder.
-run_in_image() {
-    program=$1
-    shift
-    docker run --rm --network none --user "$(id -u):$(id -g)" --volume "$(cd ../.. && pwd):/source:ro" --workdir /source \
-        --volume "$PWD/secrets/tokens:/tokens" --entrypoint "$program" "kvcore:$(setting KVCORE_VERSION)" "$@"
+refuse_previous_layout() {
+    [ ! -e secrets/database_password ] || fail "$PWD/secrets/database_password belongs to an earlier installation, whose data this stack would not see.
+Export and import it: see \"Earlier installations\" in docs/deployment/compose.md"
 }
 
-# Containers read the secrets as different users, so the files are readable by everyone. Only their folder is private.
-make_secrets() {
-    mkdir -p secrets/tokens
-    chmod 700 secrets
-    for name in redis_password rabbitmq_password database_password grafana_password; do
-        [ -s "secrets/$name" ] || od -An -v -N 24 -t x1 /dev/urandom | tr -d ' \n' >"secrets/$name"
-    done
-    if [ ! -s secrets/api_token ]; then
-        run_in_image kvctl token create "start-$(date +%s)" --scope read --scope write --file /tokens/tokens.toml >secrets/api_token ||
-            fail "could not create a token, see above"
-    fi
-    chmod 755 secrets/tokens
-    chmod 444 secrets/*_* secrets/tokens/tokens.toml
+# Save the choice. Otherwise the next start without the option would switch to an empty CockroachDB.
+choose_postgres() {
+    KVCORE_DATABASE=postgres
+    find_docker
+    grep -qsx KVCORE_DATABASE=postgres ../../.env || printf '\nKVCORE_DATABASE=postgres\n' >>../../.env
+    say "KVCORE_DATABASE=postgres is saved in .env"
 }
 
-render_nginx() {
-    case $(setting COMPOSE_FILE) in
-    *tls*) set -- --listen 8443 --redirect-from 8080 --certificate /run/secrets/tls_certificate --key /run/secrets/tls_key ;;
-    *) set -- --listen 8080 ;;
-    esac
-    # shellcheck disable=SC2046 # the setting is a list of words
-    run_in_image python -m deploy.nginx --node api-1:8000 --node api-2:8000 --node api-3:8000 --access-log /dev/stdout \
-        --maintenance-file /tmp/kvcore.maintenance "$@" $(setting KVCORE_NGINX_OPTIONS) >nginx/kvcore.conf ||
-        fail "could not render the configuration of NGINX, see above"
-    chmod 644 nginx/kvcore.conf
+warn_about_licence() {
+    [ "$KVCORE_DATABASE" != cockroach ] || [ -n "$COCKROACH_LICENSE" ] ||
+        say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
+the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs), or use ./start.sh production --postgres"
 }
 
 # Print the name and status of each container that is not healthy. Jobs that ended well do not count.
 not_ready() {
-    docker ps --all --filter "label=com.docker.compose.project=$(setting COMPOSE_PROJECT_NAME)" --format '{{.Names}}	{{.Status}}' |
+    docker ps --all --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" \
+        --filter label=com.docker.compose.oneoff=False --format '{{.Names}}	{{.Status}}' |
         grep -v -e '(healthy)' -e '	Exited (0) '
 }
 
@@ -94,41 +94,69 @@ wait_until_ready() {
     done
 }
 
+print_addresses() {
+    token=$($compose run --rm -T setup cat api_token)
+    url=http://127.0.0.1:$KVCORE_PORT
+    [ "$KVCORE_TRANSPORT" != tls ] || url=https://$KVCORE_TLS_NAME:$KVCORE_TLS_PORT
+    echo "
+Console      $url/
+API          $url/docs
+Token        $token
+RabbitMQ     http://127.0.0.1:$RABBITMQ_CONSOLE_PORT/  user: kvcore, password file: rabbitmq_password"
+    [ "$KVCORE_DATABASE" != cockroach ] ||
+        echo "CockroachDB  https://127.0.0.1:$COCKROACH_CONSOLE_PORT/  user: kvcore, password file: database_password"
+    case ${COMPOSE_PROFILES-} in *monitoring*)
+        echo "Prometheus   http://127.0.0.1:$PROMETHEUS_PORT/"
+        echo "Grafana      http://127.0.0.1:$GRAFANA_PORT/  user: admin, password file: grafana_password"
+        ;;
+    esac
+    echo "
+To show a password: ./start.sh production compose run --rm setup cat rabbitmq_password
+To stop everything and keep the data: ./start.sh production down"
+}
+
 up() {
+    refuse_previous_layout
     find_docker
+    warn_about_licence
+    if [ "$KVCORE_TRANSPORT" = tls ]; then
+        # NGINX reads the files as another user, so only their folder is private.
+        { chmod 700 secrets && chmod 644 secrets/tls_certificate secrets/tls_key; } || fail "TLS needs these files in $PWD"
+    fi
     say "building the image"
     $compose build >&2 || fail "could not build the image, see above"
-    make_secrets
-    render_nginx
-    say "starting the containers, which takes a minute or two"
+    say "starting the containers, which takes a few minutes"
     $compose up --detach --remove-orphans >&2 || give_up "could not start the containers, see above"
     wait_until_ready
     $compose exec -T nginx nginx -s reload
     say "testing"
-    $compose run --rm smoke-test >&2 || give_up "the test failed, see above"
-
-    case $(setting COMPOSE_FILE) in
-    *tls*) url=https://$(setting KVCORE_TLS_NAME):$(setting KVCORE_TLS_PORT) ;;
-    *) url=http://127.0.0.1:$(setting KVCORE_PORT) ;;
-    esac
-    cat <<EOF
-
-kvcore       $url/  token: $PWD/secrets/api_token
-RabbitMQ     http://127.0.0.1:$(setting RABBITMQ_CONSOLE_PORT)/  user: kvcore, password: secrets/rabbitmq_password
-Prometheus   http://127.0.0.1:$(setting PROMETHEUS_PORT)/
-Grafana      http://127.0.0.1:$(setting GRAFANA_PORT)/  user: admin, password: secrets/grafana_password
-
-To stop everything and keep the data: ./start.sh production down
-EOF
+    $compose run --rm -T smoke-test >&2 || give_up "the test failed, see above"
+    print_addresses
+    warn_about_licence # the first warning has scrolled away
 }
 
-down() {
+case $* in
+'' | up) up ;;
+--postgres)
+    refuse_previous_layout
+    choose_postgres
+    up
+    ;;
+down | 'down --volumes')
     find_docker
-    $compose down --remove-orphans >&2
-    say "the data is still there. To delete it: cd $PWD && $compose down --volumes"
-}
-
-case ${1-up}${2+ } in
-up | down) "${1-up}" ;;
-*) fail "usage: ./start.sh production [down]" ;;
+    $compose --profile monitoring "$@" --remove-orphans >&2
+    if [ $# = 2 ]; then # Compose removes only the volumes that its files name
+        for database in cockroach postgres; do
+            [ "$database" = "$KVCORE_DATABASE" ] ||
+                COMPOSE_FILE=docker-compose.yml:docker-compose.$database.yml:docker-compose.plain.yml $compose --profile monitoring "$@" --remove-orphans >&2
+        done
+    fi
+    [ $# = 2 ] || say "the data is still there. To delete it: ./start.sh production down --volumes"
+    ;;
+'compose '*)
+    find_docker
+    shift
+    $compose "$@"
+    ;;
+*) fail "usage: ./start.sh production [--postgres | down [--volumes] | compose ARGUMENT...]" ;;
 esac

@@ -17,4 +17,4 @@ scrape_configs:
 
   - job_name: rabbitmq
     static_configs:
-      - targets: ["rabbitmq:15692"]
+      - targets: ["rabbitmq-1:15692", "rabbitmq-2:15692", "rabbitmq-3:15692"]

@@ -49,16 +49,9 @@ class Engine:
         done = subprocess.run(command, env=self._environment, check=True, text=True, stdout=subprocess.PIPE)
         return done.stdout.strip()
 
-    def has(self, image: str) -> bool:
-        """Return True if the engine has an image, or can pull it."""
-        return self._succeeds("image", "inspect", image) or (not self.is_own and self._succeeds("pull", image))
-
     def answers(self) -> bool:
         """Return True if the engine runs."""
-        return self._succeeds("version")
-
-    def _succeeds(self, *arguments: str) -> bool:
-        command = ["docker", *arguments]
+        command = ["docker", "version"]
         return subprocess.run(command, env=self._environment, check=False, capture_output=True).returncode == 0
 
 

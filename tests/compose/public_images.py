@@ -17,13 +17,13 @@ _OWN_AUTHORITIES = Path("usr/local/share/ca-certificates")
 
 
 def make_stand_ins(engine: Engine, images: list[str], folder: Path) -> None:
-    """Build an image of each name, such as "prom/prometheus:v3.13.3", from Debian's package of that server.
+    """Build an image of each name, such as "redis:8.10.2-trixie", from Debian's package of that server.
 
     This takes two minutes, with temporary files in `folder`.
     """
     _import_debian(engine, folder / "debian")
     for image in images:
-        target = image.rpartition(":")[0].rpartition("/")[2]
+        target = image.rpartition(":")[0]
         engine.docker("build", "--quiet", f"--target={target}", f"--tag={image}", str(_STAND_INS))
 
 

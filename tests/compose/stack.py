@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 from collections.abc import Iterator
@@ -22,23 +23,19 @@ _REPOSITORY = Path(__file__).parents[2]
 _COMPOSE = _REPOSITORY / "deploy/compose"
 _FOLDERS = ("deploy", "kvcore", "plugins", "scripts", "tests/compose/stand_ins")
 _FILES = (".dockerignore", "constraints.txt", "LICENSE", "pyproject.toml", "README.md", "start.sh")
-_WITHOUT_GRAFANA = "../../tests/compose/stand_ins/without_grafana.yml"
 _PROJECT = "kvcore-test"
 _TLS_FILES = ("docker-compose.tls.yml", "../../tests/compose/stand_ins/own_authority.yml")
-_PORTS = ("KVCORE_PORT", "KVCORE_TLS_PORT", "RABBITMQ_CONSOLE_PORT", "PROMETHEUS_PORT", "GRAFANA_PORT")
+_PORTS = ("KVCORE_PORT", "KVCORE_TLS_PORT", "RABBITMQ_CONSOLE_PORT", "COCKROACH_CONSOLE_PORT")
 _HEALTHY_WITHIN_S = 300.0
 
 
-def _images() -> set[str]:
-    """Return the images that the services name."""
-    services = yaml.safe_load((_COMPOSE / "docker-compose.yml").read_text())["services"]
-    return {service["image"] for service in services.values()}
-
-
 def public_images() -> list[str]:
-    """Return the images that are not built here, without Grafana."""
+    """Return the images that need a stand-in. There is none for CockroachDB and for monitoring."""
+    files = (_COMPOSE / "docker-compose.yml", _COMPOSE / "docker-compose.postgres.yml")
+    services = [service for file in files for service in yaml.safe_load(file.read_text())["services"].values()]
+    images = {service["image"] for service in services if "image" in service and "profiles" not in service}
     built_on = (_COMPOSE / ".env").read_text().partition("PYTHON_IMAGE=")[2].split()[0]
-    return sorted({name for name in _images() if not name.startswith(("kvcore:", "grafana/"))} | {built_on})
+    return sorted({name for name in images if not name.startswith("kvcore:")} | {built_on})
 
 
 class Stack:
@@ -47,6 +44,7 @@ class Stack:
     Attributes:
         url: URL of NGINX.
         tls_url: The same with TLS. Only the smoke test can resolve its name.
+        database: "cockroach" or "postgres".
         said: Output of the last start.
     """
 
@@ -67,26 +65,25 @@ class Stack:
         ports = {name: str(free_port()) for name in _PORTS}
         self.url = f"http://127.0.0.1:{ports['KVCORE_PORT']}"
         self.tls_url = f"https://{self.tls_name}:{ports['KVCORE_TLS_PORT']}"
-        (grafana,) = (name for name in _images() if name.startswith("grafana/"))
-        self._files = ("docker-compose.yml", *(() if engine.has(grafana) else (_WITHOUT_GRAFANA,)))
+        self.database = "postgres" if engine.is_own else os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
         self._environment = engine.environment(
             ports
             | {"COMPOSE_PROJECT_NAME": _PROJECT, "KVCORE_NETWORK": "172.30.78", "KVCORE_ADDRESS": "127.0.0.1"}
-            | {"KVCORE_TLS_NAME": self.tls_name}
+            | {"KVCORE_TLS_NAME": self.tls_name, "KVCORE_DATABASE": self.database}
         )
 
     @property
     def secrets(self) -> Path:
-        """The folder with the secrets."""
+        """The folder for the files of TLS."""
         return self.folder / "deploy/compose/secrets"
 
     def production(self, *arguments: str, tls: bool = False) -> subprocess.CompletedProcess[str]:
         """Run `./start.sh production`, with TLS if asked to."""
-        files = (*self._files, *_TLS_FILES) if tls else self._files
+        files = ("docker-compose.yml", f"docker-compose.{self.database}.yml", *_TLS_FILES)
         return subprocess.run(
             ["./start.sh", "production", *arguments],
             cwd=self.folder,
-            env=self._environment | {"COMPOSE_FILE": ":".join(files)},
+            env=self._environment | ({"KVCORE_TRANSPORT": "tls", "COMPOSE_FILE": ":".join(files)} if tls else {}),
             check=False,
             capture_output=True,
             text=True,
@@ -100,7 +97,7 @@ class Stack:
 
     def client(self) -> httpx.Client:
         """Return a client with the token. Each request uses a new connection, since NGINX may have restarted."""
-        token = (self.secrets / "api_token").read_text().strip()
+        token = self.said.partition("Token")[2].split()[0]
         return httpx.Client(
             base_url=self.url,
             headers={"Authorization": f"Bearer {token}", "Connection": "close"},
@@ -115,9 +112,7 @@ class Stack:
 
     def remove(self) -> None:
         """Stop everything and remove the data."""
-        self.production("down")
-        if volumes := self.remains("volume ls"):
-            self._engine.docker("volume", "rm", *volumes)
+        self.production("down", "--volumes")
 
     def container(self, service: str) -> str:
         """Return the id of the first container of a service."""
@@ -137,8 +132,8 @@ class Stack:
         try:
             yield
         finally:
+            self._engine.docker("start", *containers)
             for container in containers:
-                self._engine.docker("start", container)
                 is_healthy = partial(self._is_healthy, container)
                 wait_until(is_healthy, within_s=_HEALTHY_WITHIN_S, what=f"{container} is healthy")
 

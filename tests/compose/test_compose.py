@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import stat
 import subprocess
 import uuid
 from pathlib import Path
@@ -27,12 +26,11 @@ print(json.dumps({one.name.lower().replace('_', '-'): one.version for one in imp
 " """
 
 
-def test_the_start_prints_addresses_and_no_secrets(stack: Stack) -> None:
-    """`./start.sh production` prints the addresses. Only the owner can read the secrets."""
-    for address in (f"{stack.url}/ ", "RabbitMQ ", "Prometheus "):
-        assert address in stack.said
-    assert not [file.name for file in stack.secrets.glob("*_*") if file.read_text().strip() in stack.said]
-    assert stat.S_IMODE(stack.secrets.stat().st_mode) == 0o700
+def test_the_printed_token_opens_every_page(stack: Stack, client: httpx.Client) -> None:
+    """`./start.sh production` prints the address and a token for all that the console shows."""
+    assert f"{stack.url}/docs" in stack.said
+    for path in ("/", "/docs", "/keys", "/metrics", "/admin/config", "/admin/queue"):
+        assert client.get(path).status_code == 200, path
 
 
 def test_the_image_has_the_tested_versions(stack: Stack) -> None:
@@ -59,7 +57,7 @@ def test_a_container_has_no_rights_and_no_tools(stack: Stack) -> None:
     assert stack.run_in("api-1", f"({tools}; {tests}) 2>/dev/null || true") == ""
 
 
-@pytest.mark.parametrize("service", ["api-1", "worker", "redis", "rabbitmq"])
+@pytest.mark.parametrize("service", ["api-1", "worker", "redis-1", "sentinel-1", "rabbitmq-1"])
 def test_requests_succeed_while_a_container_is_down(stack: Stack, client: httpx.Client, service: str) -> None:
     """Reads never fail, and writes soon work again."""
     key = _write_soon(client)
@@ -77,7 +75,8 @@ def test_requests_succeed_while_a_container_is_down(stack: Stack, client: httpx.
 def test_writes_are_accepted_while_the_database_is_down(stack: Stack, client: httpx.Client) -> None:
     """The queue accepts a write without the database. It is stored when the database is back."""
     key = str(uuid.uuid4())
-    with stack.killed("postgresql"):
+    servers = ["postgresql"] if stack.database == "postgres" else ["cockroach-1", "cockroach-2", "cockroach-3"]
+    with stack.killed(*servers):
         answer = client.put(f"/kv/{key}", content=b"kept")
         assert answer.status_code == 202
     version = answer.headers["ETag"].strip('"')
@@ -105,23 +104,24 @@ def test_nginx_starts_while_a_node_is_down(stack: Stack, client: httpx.Client) -
     wait_until(all_serve, within_s=_RECOVERS_WITHIN_S, what="all three nodes serve requests")
 
 
-def test_down_keeps_only_volumes_and_secrets(stack: Stack) -> None:
+def test_down_keeps_only_volumes(stack: Stack) -> None:
     """`./start.sh production down` removes containers and networks. The next start uses the same data and tokens."""
     with stack.client() as client:
         key = _write_soon(client)
-    secrets = {file.name: file.read_text() for file in stack.secrets.glob("*_*")}
+    printed = stack.said
     ended = stack.production("down")
     assert ended.returncode == 0, ended.stderr
     assert (stack.remains("ps --all"), stack.remains("network ls")) == ([], [])
     assert stack.remains("volume ls")
     stack.start()
-    assert {file.name: file.read_text() for file in stack.secrets.glob("*_*")} == secrets
+    assert stack.said == printed
     with stack.client() as client:
         assert _read(client, key) == 200
 
 
 def test_tls(stack: Stack) -> None:
     """With docker-compose.tls.yml the smoke test verifies the certificate, and plain HTTP is redirected."""
+    stack.secrets.mkdir()
     certificate, key = stack.secrets / "tls_certificate", stack.secrets / "tls_key"
     form = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2"
     names = ["-subj", f"/CN={stack.tls_name}", "-addext", f"subjectAltName=DNS:{stack.tls_name}"]
@@ -129,18 +129,11 @@ def test_tls(stack: Stack) -> None:
     try:
         started = stack.production(tls=True)
         assert started.returncode == 0, started.stderr[-4000:]
-        assert f"{stack.tls_url}/ " in started.stdout
+        assert f"{stack.tls_url}/docs" in started.stdout
         with stack.client() as client:
             assert client.get("/docs").headers["Location"].startswith("https://")
     finally:
         stack.start()
-
-
-def test_an_unknown_argument_is_refused(stack: Stack) -> None:
-    """`./start.sh production` prints its usage if it does not know an argument."""
-    refused = stack.production("dwon")
-    assert refused.returncode == 1
-    assert "usage" in refused.stderr
 
 
 def _write(client: httpx.Client) -> str | None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any, Final
@@ -30,10 +32,76 @@ def read(name: str) -> dict[str, Any]:
     return document
 
 
-@pytest.mark.parametrize("name", ["docker-compose.yml", "docker-compose.tls.yml"])
-def test_a_compose_file_is_valid(name: str) -> None:
-    """The file follows the Compose specification, and all networks, volumes and secrets that it uses exist."""
-    compose_spec.PyCompose.from_json(json.dumps(read(name))).validate()
+def merge(first: Any, second: Any) -> Any:
+    """Merge two compose files."""
+    if isinstance(first, dict):
+        return first | {key: merge(first.get(key), value) for key, value in second.items()}
+    return first + second if isinstance(first, list) else second
+
+
+@pytest.fixture(scope="module", params=["cockroach", "postgres"])
+def stack(request: pytest.FixtureRequest) -> Any:
+    """Give the compose file with each database."""
+    return merge(read("docker-compose.yml"), read(f"docker-compose.{request.param}.yml"))
+
+
+@pytest.fixture
+def clone(tmp_path: Path) -> Path:
+    """Give a copy of the scripts, with a `docker` that prints a token and records its compose files."""
+    (tmp_path / "deploy/compose").mkdir(parents=True)
+    for name in ("start.sh", "deploy/compose/production.sh", "deploy/compose/.env"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    script = f'case $* in *api_token) echo kvc_test; echo "$COMPOSE_FILE" >"{tmp_path}/files" ;; esac'
+    (tmp_path / "docker").write_text(f"#!/bin/sh\n{script}\nexit $DOCKER_EXIT_CODE\n")
+    (tmp_path / "docker").chmod(0o755)
+    return tmp_path
+
+
+def start(clone: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run `./start.sh production`."""
+    command = [str(clone / "start.sh"), "production", *arguments]
+    environment = {"PATH": f"{clone}:{os.defpath}"} | variables
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
+
+
+def test_the_start_prints_addresses_and_warns_without_a_licence(clone: Path) -> None:
+    """The script prints the consoles and the token, and the environment overrides .env, which overrides the defaults."""
+    (clone / ".env").write_text("KVCORE_PORT=1\nRABBITMQ_CONSOLE_PORT=2\n")
+    done = start(clone, KVCORE_PORT="3")
+    assert re.findall(r"127.0.0.1:(\S+)", done.stdout) == ["3/", "3/docs", "2/", "8081/"]
+    assert (done.returncode, "kvc_test" in done.stdout, "7 days" in done.stderr) == (0, True, True)
+    assert "7 days" not in start(clone, COCKROACH_LICENSE="key").stderr
+
+
+def test_the_choice_of_postgresql_is_kept(clone: Path) -> None:
+    """A later start without the option uses the same database."""
+    for arguments in (["--postgres"], []):
+        done = start(clone, *arguments)
+        assert (done.returncode, "Cockroach" in done.stdout + done.stderr) == (0, False)
+        assert "docker-compose.postgres.yml" in (clone / "files").read_text()
+
+
+@pytest.mark.parametrize(("argument", "advice"), [("up", "-m deploy.local up"), ("dwon", "usage")])
+def test_a_failed_start_says_what_to_do(clone: Path, argument: str, advice: str) -> None:
+    """Without Docker the script names the alternative, and for an unknown argument it prints its usage."""
+    done = start(clone, argument, DOCKER_EXIT_CODE="1")
+    assert (done.returncode, advice in done.stderr) == (1, True)
+
+
+@pytest.mark.parametrize("transport", ["plain", "tls"])
+def test_a_compose_file_is_valid(stack: dict[str, Any], transport: str) -> None:
+    """The files follow the Compose specification, and all networks, volumes and secrets that they use exist."""
+    compose_spec.PyCompose.from_json(json.dumps(merge(stack, read(f"docker-compose.{transport}.yml")))).validate()
+
+
+def test_the_stack_has_its_clusters(stack: dict[str, Any]) -> None:
+    """There are two workers and three servers of each kind, at the addresses under which the others know them."""
+    services = stack["services"]
+    kinds = ["api", "redis", "sentinel", "rabbitmq", *([] if "postgresql" in services else ["cockroach"])]
+    for name in (f"{kind}-{number}" for kind in kinds for number in (1, 2, 3)):
+        host = f"{name}:{services[name]['networks']['default']['ipv4_address']}"
+        assert host in set(services["worker"]["extra_hosts"]) & set(services[name]["extra_hosts"])
+    assert services["worker"]["scale"] == 2
 
 
 @pytest.mark.parametrize("path", ["deploy/compose/Dockerfile", "deploy/terraform/Dockerfile"])
@@ -52,23 +120,28 @@ def test_a_script_has_no_findings() -> None:
     assert done.returncode == 0, done.stdout
 
 
-def test_secrets_and_ports_are_closed() -> None:
-    """No container has a secret in its environment or extra rights, and other machines can reach only NGINX."""
-    for name, service in read("docker-compose.yml")["services"].items():
+def test_secrets_and_ports_are_closed(stack: dict[str, Any]) -> None:
+    """No container has a password in its environment or extra rights, and other machines can reach only NGINX."""
+    for name, service in stack["services"].items():
         variables = service.get("environment", {})
         assert not [one for one in variables if re.search(r"(PASSWORD|TOKEN|SECRET|COOKIE)(?!.*_FILE$)", one)], name
         assert (service["cap_drop"], service["read_only"]) == (["ALL"], True), name
         assert name == "nginx" or all(port.startswith("127.0.0.1:") for port in service.get("ports", ())), name
 
 
-def test_kvcore_accepts_the_settings(tmp_path: Path) -> None:
-    """The settings are valid, and name containers."""
-    services = read("docker-compose.yml")["services"]
+def test_kvcore_accepts_the_settings(stack: dict[str, Any], tmp_path: Path) -> None:
+    """The settings are valid, name containers, and limit the cache to 100 MB and 10,000 keys."""
+    services = stack["services"]
     text = (COMPOSE / "kvcore.toml").read_text(encoding="utf-8")
     copy = tmp_path / "kvcore.toml"
-    copy.write_text(re.sub(r'_file = "/run/secrets/\w+"', ' = "secret"', text), encoding="utf-8")
-    backends: Any = resolve(load_plugins(), file=copy, environment=services["api-1"]["environment"]).backends
-    named = [backends["cache"].url.partition("//")[2], *backends["queue"].hosts, *backends["store"].hosts]
+    copy.write_text(text.replace("/run/secrets", str(tmp_path)), encoding="utf-8")
+    for name in ("redis_password", "rabbitmq_password", "database_password", "ca.crt"):
+        (tmp_path / name).write_text("secret")
+    variables = services["api-1"]["environment"]
+    environment = {name: str(value).replace("/run/secrets", str(tmp_path)) for name, value in variables.items()}
+    backends: Any = resolve(load_plugins(), file=copy, environment=environment).backends
+    assert (services["redis-1"]["environment"]["CACHE_MAX_MEMORY"], backends["cache"].max_keys) == ("100mb", 10_000)
+    named = [*backends["cache"].sentinels, *backends["queue"].hosts, *backends["store"].hosts]
     assert {address.partition(":")[0] for address in named} <= services.keys()
 
 
@@ -79,3 +152,18 @@ def test_versions_agree() -> None:
     text = "".join(path.read_text(encoding="utf-8") for path in files)
     versions = re.findall(r"(?:newTag: |ARG VERSION=|ARG IMAGE=kvcore:)([\w.]+)", text)
     assert versions == [__version__] * 4
+
+
+def test_an_earlier_installation_is_refused(clone: Path) -> None:
+    """The new stack would not see its data."""
+    (clone / "deploy/compose/secrets").mkdir()
+    (clone / "deploy/compose/secrets/database_password").touch()
+    done = start(clone)
+    assert (done.returncode, "compose.md" in done.stderr) == (1, True)
+
+
+def test_down_removes_the_volumes_of_both_databases(clone: Path) -> None:
+    """The other one may have been used before."""
+    (clone / "docker").write_text('#!/bin/sh\necho "$COMPOSE_FILE $*"\n')
+    output = start(clone, "down", "--volumes").stderr
+    assert re.findall(r"(cockroach|postgres)\.yml.*--volumes", output) == ["cockroach", "postgres"]

@@ -12,7 +12,8 @@ RUN apt-get install -y --no-install-recommends python3 python3-pip python3-venv 
 CMD ["python"]
 
 FROM debian AS redis
-RUN apt-get install -y --no-install-recommends redis-server && apt-get clean
+RUN apt-get install -y --no-install-recommends redis-server && apt-get clean && install -d -o redis -g redis /data
+WORKDIR /data
 
 FROM debian AS rabbitmq
 RUN apt-get install -y --no-install-recommends rabbitmq-server && apt-get clean \
@@ -26,12 +27,6 @@ RUN apt-get install -y --no-install-recommends nginx-light curl && apt-get clean
 ENTRYPOINT []
 CMD ["nginx", "-g", "daemon off;"]
 STOPSIGNAL SIGQUIT
-
-FROM debian AS prometheus
-RUN apt-get install -y --no-install-recommends prometheus wget && apt-get clean \
-    && mkdir /prometheus && chown nobody:nogroup /prometheus
-USER nobody
-ENTRYPOINT ["prometheus"]
 
 FROM debian AS postgres
 RUN groupadd --gid 999 postgres && useradd --uid 999 --gid 999 postgres \

@@ -1,0 +1,51 @@
+# KVCORE_DATABASE=postgres: one PostgreSQL server.
+
+x-store: &store
+  environment:
+    KVCORE_STORE__BACKEND: postgres
+    KVCORE_STORE__POSTGRES__HOSTS: '["postgresql:5432"]'
+    KVCORE_STORE__POSTGRES__PASSWORD_FILE: /run/secrets/database_password
+
+services:
+  api-1: *store
+  api-2: *store
+  api-3: *store
+  worker: *store
+
+  migrate:
+    <<: *store
+    depends_on:
+      postgresql: {condition: service_healthy}
+
+  postgresql:
+    restart: unless-stopped
+    read_only: true
+    cap_drop: [ALL]
+    security_opt: ["no-new-privileges:true"]
+    ulimits:
+      nofile: {soft: 16384, hard: 16384}
+    logging:
+      driver: json-file
+      options: {max-size: 10m, max-file: "5"}
+    image: postgres:18.6-trixie
+    user: "999:999" # the user postgres; /var/run/postgresql must belong to it
+    tmpfs: ["/tmp:mode=1777,size=64m", "/var/run/postgresql:uid=999,gid=999,size=1m"]
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.61"}
+    environment:
+      POSTGRES_USER: kvcore
+      POSTGRES_PASSWORD_FILE: /run/secrets/database_password
+      POSTGRES_INITDB_ARGS: --encoding=UTF8 --data-checksums
+    volumes: ["postgresql:/var/lib/postgresql", "database-secrets:/run/secrets:ro"]
+    shm_size: 128m
+    mem_limit: 1g
+    stop_grace_period: 60s
+    healthcheck:
+      test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=kvcore]
+      interval: 5s
+      start_period: 300s
+    depends_on:
+      setup: {condition: service_completed_successfully}
+
+volumes:
+  postgresql:

@@ -1,0 +1,46 @@
+#!/bin/sh
+# Usage: cockroach.sh certificates|node|init. Each of them can run again.
+set -eu
+umask 077
+
+# Passwords need TLS. The keys of the authority and of the user root stay in /certs, which nodes do not get.
+certificates() {
+    [ -e /certs/ca.crt ] || cockroach cert create-ca --certs-dir=/certs --ca-key=/certs/ca.key --allow-ca-key-reuse
+    [ -e /certs/client.root.key ] || cockroach cert create-client root --certs-dir=/certs --ca-key=/certs/ca.key --overwrite
+    for folder in /nodes /kvcore; do
+        [ -s "$folder/ca.crt" ] || install -m 0644 /certs/ca.crt "$folder/ca.crt"
+    done
+    [ -e /nodes/node.key ] || cockroach cert create-node cockroach-1 cockroach-2 cockroach-3 localhost 127.0.0.1 \
+        --certs-dir=/nodes --ca-key=/certs/ca.key --overwrite
+}
+
+node() {
+    exec cockroach start --certs-dir=/certs --store=/cockroach/cockroach-data --advertise-addr="$(uname -n)" \
+        --join=cockroach-1,cockroach-2,cockroach-3 --cache=64MiB --max-sql-memory=256MiB --log='sinks: {stderr: {filter: WARNING}}'
+}
+
+init() {
+    tries=0
+    until output=$(cockroach init 2>&1); do
+        case $output in *'already been initialized'*) break ;; esac
+        echo "$output" >&2
+        tries=$((tries + 1))
+        [ "$tries" -lt 60 ]
+        sleep 2 # the node does not listen yet
+    done
+    # Standard input hides the secrets from other processes. The system privileges are for the DB Console.
+    cockroach sql <<END
+CREATE USER IF NOT EXISTS kvcore;
+ALTER USER kvcore WITH PASSWORD '$(cat /run/secrets/database_password)';
+CREATE DATABASE IF NOT EXISTS kvcore;
+GRANT ALL ON DATABASE kvcore TO kvcore;
+GRANT SYSTEM VIEWACTIVITY, VIEWCLUSTERMETADATA, VIEWCLUSTERSETTING TO kvcore;
+END
+    if [ -n "$LICENSE_KEY" ]; then
+        echo "SET CLUSTER SETTING enterprise.license = '$LICENSE_KEY';" | cockroach sql
+    else
+        echo "COCKROACH_LICENSE is not set. After 7 days without a key, CockroachDB runs only 5 transactions at once." >&2
+    fi
+}
+
+"$1"

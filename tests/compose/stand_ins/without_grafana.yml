@@ -1,4 +1,0 @@
-# Debian has no package of Grafana.
-services:
-  grafana:
-    profiles: [never]
