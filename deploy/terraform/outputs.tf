@@ -1,5 +1,5 @@
 output "load_balancer" {
-  description = "Point the DNS name of your certificate to this name."
+  description = "With certificate_arn, point the DNS name of your certificate to this name."
   value       = aws_lb.this.dns_name
 }
 

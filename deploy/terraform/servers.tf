@@ -93,6 +93,8 @@ resource "aws_db_instance" "this" {
   vpc_security_group_ids     = [aws_security_group.servers.id]
 
   backup_retention_period   = 14
+  backup_window             = "01:00-02:00" # these windows must not overlap the snapshot of backups.tf
+  maintenance_window        = "sun:02:30-sun:03:30"
   copy_tags_to_snapshot     = true
   deletion_protection       = true
   final_snapshot_identifier = "${var.name}-final"

@@ -2,9 +2,11 @@
 
 locals {
   processes = {
-    node   = { command = "serve", port = 8000, count = var.nodes }
-    worker = { command = "worker", port = 8001, count = var.workers }
+    node   = { port = 8000, min = var.nodes, max = var.max_nodes }
+    worker = { port = 8001, min = var.workers, max = var.max_workers }
   }
+
+  commands = { node = ["serve"], worker = ["worker"], migrate = ["store", "migrate"] }
 
   settings = {
     KVCORE_PROFILE            = "production"
@@ -12,22 +14,25 @@ locals {
     KVCORE_AUTH__TOKENS       = jsonencode(var.tokens)
     KVCORE_AUTH__OPEN_METRICS = "false" # clients can reach /metrics through the load balancer
 
+    KVCORE_LIMITS__ADDRESS_RATE_PER_S = tostring(var.address_rate_per_s)
+
     KVCORE_CACHE__REDIS__URL = "rediss://${aws_elasticache_replication_group.this.primary_endpoint_address}:6379"
 
     KVCORE_QUEUE__RABBITMQ__HOSTS    = jsonencode([trimprefix(aws_mq_broker.this.instances[0].endpoints[0], "amqps://")])
     KVCORE_QUEUE__RABBITMQ__USERNAME = "kvcore"
     KVCORE_QUEUE__RABBITMQ__TLS      = "true"
 
-    KVCORE_STORE__COCKROACH__HOSTS    = jsonencode([aws_db_instance.this.endpoint])
-    KVCORE_STORE__COCKROACH__USERNAME = "kvcore"
-    KVCORE_STORE__COCKROACH__TLS      = "verify-full"
-    KVCORE_STORE__COCKROACH__CA_FILE  = "/etc/kvcore/rds.pem" # from the Dockerfile in this folder
+    KVCORE_STORE__BACKEND            = "postgres"
+    KVCORE_STORE__POSTGRES__HOSTS    = jsonencode([aws_db_instance.this.endpoint])
+    KVCORE_STORE__POSTGRES__USERNAME = "kvcore"
+    KVCORE_STORE__POSTGRES__TLS      = "verify-full"
+    KVCORE_STORE__POSTGRES__CA_FILE  = "/etc/kvcore/rds.pem" # from the Dockerfile in this folder
   }
 
   passwords = {
-    KVCORE_CACHE__REDIS__PASSWORD     = "cache"
-    KVCORE_QUEUE__RABBITMQ__PASSWORD  = "queue"
-    KVCORE_STORE__COCKROACH__PASSWORD = "store"
+    KVCORE_CACHE__REDIS__PASSWORD    = "cache"
+    KVCORE_QUEUE__RABBITMQ__PASSWORD = "queue"
+    KVCORE_STORE__POSTGRES__PASSWORD = "store"
   }
 }
 
@@ -41,7 +46,7 @@ resource "aws_cloudwatch_log_group" "this" {
 }
 
 resource "aws_ecs_task_definition" "this" {
-  for_each = local.processes
+  for_each = local.commands
 
   family                   = "${var.name}-${each.key}"
   requires_compatibilities = ["FARGATE"]
@@ -53,15 +58,15 @@ resource "aws_ecs_task_definition" "this" {
   container_definitions = jsonencode([{
     name                   = "kvcore"
     image                  = var.image
-    command                = [each.value.command]
+    command                = each.value
     readonlyRootFilesystem = true
     stopTimeout            = 30 # longer than http.drain_s and http.shutdown_s together
-    portMappings           = [{ containerPort = each.value.port }]
-    environment            = [for name, value in local.settings : { name = name, value = value }]
+    portMappings           = each.key == "migrate" ? [] : [{ containerPort = local.processes[each.key].port }]
+    environment            = [for name, value in local.settings : { name = name, value = value } if value != null]
     secrets = [for name, key in local.passwords : {
       name = name, valueFrom = "${aws_secretsmanager_secret_version.passwords.arn}:${key}::"
     }]
-    healthCheck = {
+    healthCheck = each.key == "migrate" ? null : {
       command     = ["CMD", "python", "-I", "/opt/kvcore/is_ready.py"]
       interval    = 10
       startPeriod = 60
@@ -84,7 +89,7 @@ resource "aws_ecs_service" "this" {
   cluster                       = aws_ecs_cluster.this.arn
   task_definition               = aws_ecs_task_definition.this[each.key].arn
   launch_type                   = "FARGATE"
-  desired_count                 = each.value.count
+  desired_count                 = each.value.min
   availability_zone_rebalancing = "ENABLED"
 
   deployment_circuit_breaker {
@@ -112,6 +117,42 @@ resource "aws_ecs_service" "this" {
   }
 
   depends_on = [aws_lb_listener.https, aws_iam_role_policy.secrets]
+
+  lifecycle {
+    ignore_changes = [desired_count] # autoscaling sets it
+  }
+}
+
+# --- autoscaling ------------------------------------------------------------------------------------------------------
+
+resource "aws_appautoscaling_target" "this" {
+  for_each = local.processes
+
+  service_namespace  = "ecs"
+  scalable_dimension = "ecs:service:DesiredCount"
+  resource_id        = "service/${aws_ecs_cluster.this.name}/${aws_ecs_service.this[each.key].name}"
+  min_capacity       = min(each.value.min, each.value.max)
+  max_capacity       = each.value.max
+}
+
+resource "aws_appautoscaling_policy" "cpu" {
+  for_each = aws_appautoscaling_target.this
+
+  name               = "${var.name}-${each.key}-cpu"
+  policy_type        = "TargetTrackingScaling"
+  service_namespace  = each.value.service_namespace
+  scalable_dimension = each.value.scalable_dimension
+  resource_id        = each.value.resource_id
+
+  target_tracking_scaling_policy_configuration {
+    target_value       = 50 # two zones can then take over the load of the third
+    scale_out_cooldown = 60
+    scale_in_cooldown  = 300
+
+    predefined_metric_specification {
+      predefined_metric_type = "ECSServiceAverageCPUUtilization"
+    }
+  }
 }
 
 # --- load balancer ----------------------------------------------------------------------------------------------------
@@ -147,7 +188,7 @@ resource "aws_lb_listener" "https" {
   port              = 443
   protocol          = "TLS"
   ssl_policy        = "ELBSecurityPolicy-TLS13-1-2-Res-2021-06"
-  certificate_arn   = var.certificate_arn
+  certificate_arn   = var.dns == null ? var.certificate_arn : aws_acm_certificate_validation.this[0].certificate_arn
 
   default_action {
     type             = "forward"

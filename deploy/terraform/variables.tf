@@ -30,8 +30,31 @@ variable "client_networks" {
   type        = list(string)
 }
 
+variable "address_rate_per_s" {
+  description = "Requests per second that each node accepts from one address. Default: no limit."
+  type        = number
+  default     = null
+}
+
+variable "dns" {
+  description = "Name that clients use, and its public zone in Route 53. Terraform creates the record and the certificate."
+  type        = object({ name = string, zone_id = string })
+  default     = null
+}
+
 variable "certificate_arn" {
-  description = "ARN of the ACM certificate for the name that clients use."
+  description = "Without Route 53: ARN of the ACM certificate for the name that clients use."
+  type        = string
+  default     = null
+
+  validation {
+    condition     = (var.certificate_arn == null) != (var.dns == null)
+    error_message = "Set either dns or certificate_arn."
+  }
+}
+
+variable "alarm_email" {
+  description = "Address that receives the alarms."
   type        = string
 }
 
@@ -46,15 +69,27 @@ variable "tokens" {
 }
 
 variable "nodes" {
-  description = "Number of API nodes. Each uses one core."
+  description = "Minimum number of API nodes. Each uses one core."
   type        = number
   default     = 3
 }
 
+variable "max_nodes" {
+  description = "Maximum number of API nodes. 0 stops them."
+  type        = number
+  default     = 12
+}
+
 variable "workers" {
-  description = "Number of workers."
+  description = "Minimum number of workers."
   type        = number
   default     = 2
+}
+
+variable "max_workers" {
+  description = "Maximum number of workers. 0 stops them."
+  type        = number
+  default     = 6
 }
 
 variable "cache_node_type" {

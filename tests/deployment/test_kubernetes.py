@@ -38,23 +38,24 @@ MODELS: Final = {
 
 @pytest.fixture(scope="module", params=OVERLAYS)
 def overlay(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[Resource]:
-    """Give the resources that `kubectl apply -k` sends for an overlay."""
+    """Give the resources of an installation."""
     return render(request.param, tmp_path_factory.mktemp("overlay"))
 
 
 def render(name: str, folder: Path) -> list[Resource]:
-    """Build an overlay, with secrets as docs/deployment/kubernetes.md creates them."""
+    """Build an overlay with its secrets, and add the gateway and the monitoring."""
     copy = folder / "kubernetes"
     shutil.copytree(ROOT / "deploy/kubernetes", copy, ignore=shutil.ignore_patterns("secrets"))
     secrets = copy / "overlays/production/secrets"
     secrets.mkdir()
-    for secret in ("redis", "rabbitmq", "database", "database-ca.crt"):
+    for secret in ("redis", "rabbitmq", "database", "database-ca.crt", "backup-token"):
         (secrets / secret).write_text("secret", encoding="utf-8")
     (secrets / "tokens.toml").write_text("tokens = []", encoding="utf-8")
     kubectl = required(lambda: find_executable("kubectl", package="kubernetes-client"))
     command = [kubectl, "kustomize", str(copy / "overlays" / name)]
     text = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
-    return list(yaml.safe_load_all(text))
+    additions = [*copy.glob("gateway/*.yaml"), *copy.glob("monitoring/*.yaml")]
+    return [*yaml.safe_load_all(text), *(yaml.safe_load(file.read_bytes()) for file in additions)]
 
 
 def is_custom(resource: Resource) -> bool:
@@ -89,7 +90,7 @@ def test_operators_accept_the_resources(tmp_path: Path) -> None:
     ((script,),) = [re.findall(r"^ *(\{ printf .*alerts\.yml; \}) \| kubectl", page, re.MULTILINE)]
     alerts = subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     resources = [*filter(is_custom, render("production", tmp_path)), yaml.safe_load(alerts)]
-    assert {one["kind"] for one in resources} == {"HTTPRoute", "PodMonitor", "PrometheusRule"}
+    assert {one["kind"] for one in resources} == {"Gateway", "HTTPRoute", "PodMonitor", "PrometheusRule"}
     for number, resource in enumerate(resources):
         group, _, version = resource["apiVersion"].partition("/")
         folder = tmp_path / str(number)
@@ -116,11 +117,12 @@ def forbid_unknown_fields(schema: object) -> None:
 
 def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> None:
     """The settings in the Secret are valid, and a process listens on the port of its pod, and has time to stop."""
-    (secret,) = (one for one in overlay if one["kind"] == "Secret")
+    (secret,) = (one for one in overlay if "kvcore.toml" in one.get("data", {}))
     for name, data in secret["data"].items():
         text = base64.b64decode(data).decode().replace("/etc/kvcore/", f"{tmp_path}/")
         (tmp_path / name).write_text(text, encoding="utf-8")
     settings = resolve(load_plugins(), file=tmp_path / "kvcore.toml", environment={}).settings
+    assert settings.store.backend == "postgres"
     expected = {
         "serve": (settings.http.port, settings.http.drain_s + settings.http.shutdown_s),
         "worker": (settings.worker.port, settings.worker.shutdown_s),
@@ -132,6 +134,16 @@ def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> Non
         port, stops_within_s = expected[container["args"][0]]
         assert [one["containerPort"] for one in container["ports"]] == [port]
         assert pod["terminationGracePeriodSeconds"] > stops_within_s
+
+
+def test_the_settings_for_the_operators_are_valid(tmp_path: Path) -> None:
+    """A node accepts the settings for the servers of the operators."""
+    for name in ("redis", "rabbitmq", "database"):
+        (tmp_path / name).write_text("secret", encoding="utf-8")
+    text = (ROOT / "deploy/kubernetes/servers/kvcore.toml").read_text(encoding="utf-8")
+    file = tmp_path / "kvcore.toml"
+    file.write_text(text.replace("/etc/kvcore/", f"{tmp_path}/"), encoding="utf-8")
+    assert resolve(load_plugins(), file=file, environment={}).settings.store.backend == "cockroach"
 
 
 def test_selectors_match_pods(overlay: list[Resource]) -> None:

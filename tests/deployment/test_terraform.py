@@ -62,15 +62,16 @@ def test_terraform_accepts_the_configuration(terraform: Terraform) -> None:
 
 
 def test_tasks_get_valid_settings(terraform: Terraform) -> None:
-    """After an apply with mocked providers, kvcore accepts the environment of nodes and workers."""
+    """After an apply with mocked providers, kvcore accepts the environment of each task."""
     lines = terraform("test", "-json", "-verbose", "-var-file=terraform.tfvars.example").splitlines()
-    (state,) = (message["test_state"] for message in map(json.loads, lines) if message["type"] == "test_state")
-    resources: list[dict[str, Any]] = state["root_module"]["resources"]
+    states = [message["test_state"] for message in map(json.loads, lines) if message["type"] == "test_state"]
+    resources: list[dict[str, Any]] = [resource for state in states for resource in state["root_module"]["resources"]]
     definitions = [one["values"] for one in resources if one["type"] == "aws_ecs_task_definition"]
-    assert len(definitions) == 2
+    assert {task["family"] for task in definitions} == {"kvcore-node", "kvcore-worker", "kvcore-migrate"}
     for definition in definitions:
         (container,) = json.loads(definition["container_definitions"])
         environment = {one["name"]: one["value"] for one in container["environment"]}
         environment |= {one["name"]: "secret" for one in container["secrets"]}
-        http = resolve(load_plugins(), environment=environment).settings.http
-        assert container["stopTimeout"] > http.drain_s + http.shutdown_s
+        settings = resolve(load_plugins(), environment=environment).settings
+        assert settings.store.backend == "postgres"
+        assert container["stopTimeout"] > settings.http.drain_s + settings.http.shutdown_s

@@ -4,9 +4,11 @@ kind: Kustomization
 resources:
   - node.yaml
   - worker.yaml
+  - migrate.yaml
+  - autoscalers.yaml
   - network-policy.yaml
 patches:
   - path: pod.yaml
-    target: {kind: Deployment}
+    target: {kind: Deployment|Job}
 images:
   - {name: kvcore, newTag: 0.1.0}

@@ -1,4 +1,4 @@
-# Only namespaces labelled kvcore-client=true may connect: those of your gateway, of Prometheus and of client applications.
+# Only these may connect: namespaces labelled kvcore-client=true, the gateway, Prometheus and the backup.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -11,5 +11,10 @@ spec:
     - from:
         - namespaceSelector:
             matchLabels: {kvcore-client: "true"}
+        - namespaceSelector:
+            matchExpressions:
+              - {key: kubernetes.io/metadata.name, operator: In, values: [envoy-gateway-system, monitoring]}
+        - podSelector:
+            matchLabels: {app.kubernetes.io/component: kvcore-backup}
       ports:
         - {port: http}

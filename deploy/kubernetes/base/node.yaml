@@ -3,7 +3,6 @@ kind: Deployment
 metadata:
   name: kvcore-node
 spec:
-  replicas: 3
   selector:
     matchLabels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-node}
   strategy:

@@ -1,4 +1,4 @@
-# What all pods have in common. kustomization.yaml merges this into both Deployments.
+# kustomization.yaml merges this into both Deployments and the Job.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -3,7 +3,6 @@ kind: Deployment
 metadata:
   name: kvcore-worker
 spec:
-  replicas: 2
   selector:
     matchLabels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-worker}
   template:
@@ -11,20 +10,12 @@ spec:
       labels: {app.kubernetes.io/name: kvcore, app.kubernetes.io/component: kvcore-worker}
     spec:
       terminationGracePeriodSeconds: 20 # longer than worker.shutdown_s
-      initContainers:
-        # Creates or updates the database schema. Several pods may do this at the same time.
-        - name: migrate
-          image: kvcore
-          args: [store, migrate]
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: {drop: [ALL]}
-          volumeMounts:
-            - {name: settings, mountPath: /etc/kvcore, readOnly: true}
-            - {name: temporary, mountPath: /tmp}
-          resources:
-            limits: {memory: 512Mi}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app.kubernetes.io/component: kvcore-worker}
       containers:
         - name: kvcore
           args: [worker]

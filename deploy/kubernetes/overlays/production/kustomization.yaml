@@ -5,8 +5,7 @@ namespace: kvcore
 resources:
   - namespace.yaml
   - ../../base
-  - route.yaml        # needs the Gateway API
-  - pod-monitor.yaml  # needs the Prometheus Operator
+  - backup.yaml
 secretGenerator:
   - name: kvcore
     files:
@@ -16,5 +15,7 @@ secretGenerator:
       - secrets/rabbitmq
       - secrets/database
       - secrets/database-ca.crt
+  - name: kvcore-backup
+    files: [secrets/backup-token]
 images:
   - {name: kvcore, newName: registry.example.com/kvcore, newTag: 0.1.0}

@@ -9,6 +9,9 @@ secretGenerator:
   - name: kvcore
     files: [kvcore.toml]
 patches:
+  - target: {kind: HorizontalPodAutoscaler}
+    patch: |
+      - {op: replace, path: /spec/maxReplicas, value: 3}
   - target: {kind: Deployment}
     patch: |
       - op: replace

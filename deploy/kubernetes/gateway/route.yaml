@@ -6,8 +6,7 @@ metadata:
   name: kvcore
 spec:
   parentRefs:
-    - {name: gateway, namespace: gateway}
-  hostnames: [kvcore.example.com]
+    - {name: kvcore}
   rules:
     - matches:
         - path: {type: Exact, value: /}

@@ -1,0 +1,92 @@
+"""A real Kubernetes control plane without machines: it admits and creates pods, but does not run them."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+import pytest
+import yaml
+
+from deploy.servers.ports import HOST, free_port, is_free
+from deploy.servers.process import ServerProcess, clean_environment, run_tool
+
+__all__ = ("control_plane", "install")
+
+PACKAGES: Final = ("kubernetes-server=1.34", "kubernetes-client=1.34", "etcd")
+
+
+def install(folder: Path) -> Path:
+    """Install Kubernetes and etcd, and return the folder of their programs. Skip the test if that is not possible."""
+    micromamba = shutil.which("micromamba")
+    if micromamba is None:
+        pytest.skip("micromamba is needed to install kube-apiserver and etcd")
+    command = [micromamba, "create", "--quiet", "--yes", "--prefix", str(folder), "--channel", "conda-forge", *PACKAGES]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
+    if done.returncode:
+        pytest.skip(f"micromamba cannot install kube-apiserver and etcd: {done.stderr.strip()}")
+    return folder / "bin"
+
+
+@contextmanager
+def control_plane(programs: Path, folder: Path, certificate: Path) -> Iterator[dict[str, str]]:
+    """Run etcd, the API server and the controllers, and give an environment in which kubectl reaches only them."""
+    etcd_port, api_port, token = free_port(), free_port(), secrets.token_hex(16)
+    etcd_url, key, file = f"http://{HOST}:{etcd_port}", certificate.with_name("key.pem"), folder / "kubeconfig"
+    cluster = {"server": f"https://{HOST}:{api_port}", "certificate-authority": str(certificate)}
+    kubeconfig = {
+        "clusters": [{"name": "test", "cluster": cluster}],
+        "users": [{"name": "test", "user": {"token": token}}],
+        "contexts": [{"name": "test", "context": {"cluster": "test", "user": "test"}}],
+        "current-context": "test",
+    }
+    file.write_text(yaml.safe_dump(kubeconfig), encoding="utf-8")
+    (folder / "tokens.csv").write_text(f"{token},test,test,system:masters\n", encoding="utf-8")
+    environment = clean_environment(folder)
+    environment |= {"KUBECONFIG": str(file), "PATH": f"{programs}:{environment['PATH']}"}
+
+    def responds(path: str) -> bool:
+        return bool(run_tool(["kubectl", "get", "--raw", path], environment=environment, folder=folder))
+
+    etcd = [
+        f"--listen-client-urls={etcd_url}",
+        f"--advertise-client-urls={etcd_url}",
+        f"--listen-peer-urls=http://{HOST}:{free_port()}",
+    ]
+    api = [
+        f"--etcd-servers={etcd_url}",
+        f"--bind-address={HOST}",
+        f"--advertise-address={HOST}",
+        "--endpoint-reconciler-type=none",  # it refuses a loopback address
+        f"--secure-port={api_port}",
+        f"--tls-cert-file={certificate}",
+        f"--tls-private-key-file={key}",
+        "--token-auth-file=tokens.csv",
+        "--authorization-mode=RBAC",
+        "--service-cluster-ip-range=10.96.0.0/16",
+        "--service-account-issuer=https://localhost",
+        f"--service-account-key-file={certificate}",
+        f"--service-account-signing-key-file={key}",
+    ]
+    controllers = [f"--kubeconfig={file}", "--secure-port=0", "--leader-elect=false"]
+    with ExitStack() as stack:
+        for name, options, port, is_ready in (
+            ("etcd", etcd, etcd_port, lambda: not is_free(etcd_port)),
+            ("kube-apiserver", api, api_port, lambda: responds("/readyz")),
+            (
+                "kube-controller-manager",
+                controllers,
+                0,
+                lambda: responds("/api/v1/namespaces/default/serviceaccounts/default"),
+            ),
+        ):
+            command = [str(programs / name), *options]
+            server = ServerProcess(name, command, folder=folder, port=port, is_ready=is_ready, start_within_s=120)
+            stack.callback(server.kill)
+            server.start()
+        yield environment
