@@ -327,14 +327,15 @@ class _Model:
             store, stored = self._commit(state.store, job.number)
             yield f"K commits {name}", state._replace(store=store, jobs=_with(others, Job(job.number, stored)))
         else:
-            slot = self._refreshed(state.slot, job.number, job.stored, f"w{job.number}")
-            yield f"K refreshes {name}, acknowledges", without._replace(slot=slot)
-            if left := _less(state.chances, "worker_crashes"):
-                queue = _with(state.queue, job.number)
-                yield f"K refreshes {name}, crashes", without._replace(slot=slot, queue=queue, chances=left)
+            for token in ("", f"w{job.number}"):  # a writer that got no response to its reserve sends none
+                slot = self._refreshed(state.slot, job.number, job.stored, token)
+                yield f"K refreshes {name}, acknowledges", without._replace(slot=slot)
+                if left := _less(state.chances, "worker_crashes"):
+                    queue = _with(state.queue, job.number)
+                    yield f"K refreshes {name}, crashes", without._replace(slot=slot, queue=queue, chances=left)
             if left := _less(state.chances, "put_off"):
                 is_logged = bool(state.rounds) and job.stored == job.number
-                version = self._told(job.number, job.stored, f"w{job.number}").version
+                version = self._told(job.number, job.stored, "").version
                 channel = state.channel if is_logged else _with(state.channel, version)
                 yield f"K puts {name}'s refresh off, acknowledges", without._replace(channel=channel, chances=left)
             if left := _less(state.chances, "lost"):

@@ -608,8 +608,10 @@ def run_suites(pytester: pytest.Pytester, backends: Iterable[type[Any]], *option
         for backend in backends
     ]
     pytester.makepyfile(test_suites="import sys\nfrom kvcore.testing import *\n" + "".join(suites))
-    # Schemathesis is loaded on each run otherwise, which takes a second.
-    return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-p", "no:schemathesis", *options)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("CI", raising=False)  # with it, pytest computes a full diff for each expected failure
+        # Schemathesis is loaded on each run otherwise, which takes a second.
+        return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-p", "no:schemathesis", *options)
 
 
 @pytest.mark.parametrize("at_random", [False, pytest.param(True, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])])

@@ -272,7 +272,7 @@ async def test_background_tasks_survive_an_unexpected_error(
         {"url": "redis://a:0"},
         {"url": "redis://a:99999"},
         {"url": "redis://a/x"},
-        {"url": "redis://a?ssl=true"},
+        {"url": "redis://a?unknown=true"},
         {"url": "redis://a/1", "database": 2},
         {"url": "redis://[a"},
         {"sentinels": ("a/b",)},
