@@ -170,7 +170,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         """Fences above this version concern the mutation. None: it is restored, or cannot create its key."""
         if self.restored or self.expected not in (None, ZERO):
             return None
-        return self.entry.version if self.expected is None else version_stamp(self.entry.version)
+        return self.entry.version
 
     @property
     def size_bytes(self) -> int:
@@ -225,11 +225,9 @@ def judge(mutation: Mutation, held: Entry | None, now_ms: int, fences: Iterable[
         return Outcome(Verdict.SUPERSEDED, stored, exists)
     if stored > mutation.version:
         return Outcome(Verdict.SUPERSEDED, stored, exists)
-    if (bound := mutation.fenced_above) and (later := [fence for fence in fences if fence > bound]):
-        # The deletion finds a key that has existed since before it began, so such a key needs no fence.
-        awaits_deletion = exists and version_stamp(stored) < min(later)
-        if not awaits_deletion:
-            return Outcome(Verdict.SUPERSEDED, max(later), exists, FENCED)
+    # No key is created below a fence. So a key that exists here did before the fence too, and the deletion finds it.
+    if not exists and (bound := mutation.fenced_above) and (fence := max(fences, default=ZERO)) > bound:
+        return Outcome(Verdict.SUPERSEDED, fence, exists, FENCED)
     return Outcome(Verdict.APPLIED, mutation.version, mutation.entry.is_live(now_ms))
 
 

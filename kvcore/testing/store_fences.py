@@ -31,13 +31,13 @@ def _old_write(key: str) -> Mutation:
 class FenceTests(StoreOpening):
     """A fence stops older plain writes and creates below its prefix."""
 
-    async def test_compares_a_create_by_its_stamp(self, store: Store, prefix: str) -> None:
-        """Its base is always old. An older create could arrive after the listing, and let queued writes through."""
+    async def test_compares_a_create_by_its_base(self, store: Store, prefix: str) -> None:
+        """A key that was created below a fence would let queued writes through."""
         if (fences := self.fences(store)) is None:
             return
         await fences.fence(prefix, _unique(20))
         creates = [
-            Mutation(f"{prefix}{ms}", Entry(successor(version(5), version_at(ms)), b""), ZERO) for ms in (10, 30)
+            Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b""), ZERO) for ms in (10, 30)
         ]
         assert [outcome.verdict for outcome in await store.apply(creates)] == [Verdict.SUPERSEDED, Verdict.APPLIED]
 

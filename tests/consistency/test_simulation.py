@@ -19,7 +19,7 @@ from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation import simulate
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(30), 9753])  # 9753: a condition after an unfinished deletion by prefix
 def test_seed(seed: int) -> None:
     """The promises hold; `python -m tests.consistency --seed N` shows why not."""
     assert simulate(seed).violations == []

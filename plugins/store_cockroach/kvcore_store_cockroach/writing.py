@@ -204,7 +204,7 @@ class Writing:
     def _kind(self, mutation: Mutation) -> tuple[str, bool]:
         """Return the name of the statement that writes a mutation, and whether it is restored."""
         if mutation.expected is None:
-            return "overwrite" if mutation.key in self._pinned else "upsert", mutation.restored
+            return "update" if mutation.key in self._pinned else "upsert", mutation.restored
         name = "create" if mutation.expected == ZERO else "update"
         return f"{name}_once" if mutation.request_id else name, mutation.restored
 
@@ -220,15 +220,13 @@ class Writing:
             "deletions": Integers([version_ms(entry.version) if entry.value is None else None for entry in entries]),
             "lane": next(self._database.lanes),
         }
-        if statement in ("upsert", "overwrite"):
-            parameters["fences_after"] = min(parameters["versions"]) if mutations[0].is_plain else _NO_FENCES
-        elif statement.startswith("create"):
+        if statement in ("upsert", "create", "create_once"):
             parameters["fences_after"] = min(mutation.fenced_above or _NO_FENCES for mutation in mutations)
         if statement == "upsert":
             parameters["restored"] = mutations[0].restored
         else:
             parameters["now_ms"] = Int8(now_ms)
-        if statement in ("update", "update_once", "overwrite"):
+        if statement in ("update", "update_once"):
             parameters["expected"] = Texts([mutation.expected or self._pinned[mutation.key] for mutation in mutations])
         if statement.endswith("_once"):
             parameters |= _answers([(mutation, _when_written(mutation, now_ms)) for mutation in mutations])

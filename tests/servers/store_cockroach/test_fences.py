@@ -59,26 +59,27 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
         await write
 
 
-@pytest.mark.parametrize("meanwhile", ["deletion", "write", "fence"])
+@pytest.mark.parametrize("meanwhile", ["deletion", "write"])
 async def test_a_write_passes_a_fence_only_in_the_state_that_was_judged(
     store: CockroachStore, monkeypatch: pytest.MonkeyPatch, meanwhile: str
 ) -> None:
-    """It is judged again if the key or its fences change before it is written."""
+    """It is judged again if the key changes before it is written. Only a deletion stops it."""
     held, newer = successor(version(1), version(6)), successor(version(1), version(9))
     await store.apply([Mutation("key", Entry(held, b""), ZERO)])
     await store.fence("k", version(8))
     run = Connection.run
 
     async def interfering(connection: Connection, name: str, parameters: Any = None) -> Any:
-        if name == "overwrite" and meanwhile == "fence":
-            await store.fence("k", version(5))
-        elif name == "overwrite":
+        if name == "update":
+            monkeypatch.setattr(Connection, "run", run)
             await store.apply([Mutation("key", Entry(newer, b"" if meanwhile == "write" else None), held)])
         return await run(connection, name, parameters)
 
     monkeypatch.setattr(Connection, "run", interfering)
     assert await store.apply([put("key", 2)]) == [
-        Outcome(Verdict.SUPERSEDED, version(8), meanwhile != "deletion", FENCED)
+        Outcome(Verdict.SUPERSEDED, version(8), False, FENCED)
+        if meanwhile == "deletion"
+        else Outcome(Verdict.APPLIED, version(2), True)
     ]
 
 

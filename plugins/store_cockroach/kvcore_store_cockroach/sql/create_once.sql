@@ -23,7 +23,7 @@ written AS (
         SELECT 1
         FROM kvcore_fences AS fence
         WHERE fence.version > %(fences_after)b::text -- for the index
-            AND fence.version > right(mutation.version, 24)
+            AND fence.version > mutation.version
             AND left(mutation.key, length(fence.prefix)) = fence.prefix
     )
     ON CONFLICT (key) DO UPDATE
