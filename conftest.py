@@ -9,7 +9,7 @@ import pytest
 
 from kvcore import secret
 
-pytest_plugins = ["tests.fixtures"]
+pytest_plugins = ["tests.support.fixtures"]
 
 # No test depends on the speed of the machine.
 hypothesis.settings.register_profile("kvcore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -31,4 +31,4 @@ def anyio_backend() -> tuple[str, dict[str, object]]:
 @pytest.fixture(autouse=True)
 def _forget_passwords() -> None:
     """Keep the passwords of one test from being hidden in the messages of the next."""
-    secret._known.clear()  # noqa: SLF001 - a process never forgets one
+    secret._secret_patterns.clear()  # noqa: SLF001 - a process never forgets one

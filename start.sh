@@ -2,8 +2,8 @@
 # Runs a node on the embedded profile at 127.0.0.1:8000, in the foreground: SQLite, nothing else to install.
 # `./start.sh production` starts the whole production stack in Docker instead: docs/deployment/compose.md
 #
-# Makes .venv beside this file first, when that is not there or not up to date. Arguments are those of `kvctl serve`.
-# KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the place of the data, as does any other setting.
+# Creates .venv beside this file if it is missing or out of date. Arguments are those of `kvctl serve`.
+# KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the database path, as does any other setting.
 set -eu
 
 fail() {
@@ -23,9 +23,9 @@ fi
 venv=$here/.venv
 stamp=$venv/installed
 # What was installed, and where from; the code itself is read from this folder and needs no new installation.
-wanted=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml plugins/*/pyproject.toml)
+fingerprint=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml plugins/*/pyproject.toml)
 
-if [ "$(cat "$stamp" 2>/dev/null)" != "$wanted" ] || ! "$venv/bin/python" -P -c 'import kvcore' 2>/dev/null; then
+if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -P -c 'import kvcore' 2>/dev/null; then
     python=$(find_python) || exit 1
     echo "start.sh: installing into $venv, which takes about a minute" >&2
     rm -f "$stamp" 2>/dev/null || fail "cannot write to $here"
@@ -33,29 +33,29 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "$wanted" ] || ! "$venv/bin/python" -P -c 
     (cd "$here" && "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt \
         -e '.[embedded,memory]' -e plugins/cache_memory -e plugins/queue_memory -e plugins/store_memory \
         -e plugins/store_sqlite >&2) || fail "the installation failed, see above"
-    echo "$wanted" >"$stamp"
+    echo "$fingerprint" >"$stamp"
 fi
 
 # The drivers of the servers are installed when they are first needed.
 settings="$* $(env | grep '^KVCORE_' || true) $(grep -v '^#' "${KVCORE_CONFIG:-kvcore.toml}" 2>/dev/null || true)"
 case $settings in
 *://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
-    if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$wanted" ]; then
+    if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$fingerprint" ]; then
         echo "start.sh: installing the plugins for PostgreSQL, Redis and RabbitMQ" >&2
         (cd "$here" && "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt \
             -e plugins/cache_redis -e plugins/queue_rabbitmq -e plugins/store_cockroach >&2) ||
             fail "the installation failed, see above"
-        echo "$wanted" >"$stamp-servers"
+        echo "$fingerprint" >"$stamp-servers"
     fi
     ;;
 esac
 
-# The data stay beside this file wherever it is started from, unless somebody has said where they are.
+# Keep the data beside this file, unless the settings choose another path.
 if [ -z "${KVCORE_STORE__SQLITE__PATH:-}${KVCORE_CONFIG:-}" ] && [ ! -e kvcore.toml ]; then
     case " $*" in
     *" --config"*) ;;
     *) export KVCORE_STORE__SQLITE__PATH="$here/data/kvcore.db" ;;
     esac
 fi
-# -P: a folder that this is started in may hold modules of its own, which must not be taken for kvcore's.
+# -P: modules in the current folder must not shadow kvcore's.
 exec "$venv/bin/python" -P -m kvcore.cli serve "$@"

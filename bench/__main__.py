@@ -20,13 +20,13 @@ from typing import Final
 import msgspec
 
 from bench import changes, comparisons, goals, guard, report
-from bench.lab import Lab, progress
+from bench.context import BenchContext, progress
 from bench.measure import Sample
-from bench.results import FIGURES, Result, label, number
+from bench.results import FIGURES, Result, format_label, format_number
 from bench.systems import ROOT, SYSTEMS
 from kvcore import __version__
 
-_PARTS: Final[dict[str, Callable[[Lab, ExitStack, range], Iterator[Sample]]]] = {
+_PARTS: Final[dict[str, Callable[[BenchContext, ExitStack, range], Iterator[Sample]]]] = {
     "goals": goals.goals,
     "systems": comparisons.systems,
     "ycsb": comparisons.ycsb,
@@ -46,7 +46,7 @@ _NO_WRK: Final = "wrk is not installed (Debian: apt install wrk)"
 
 def main() -> bool:
     """Run the command line. Return True on success."""
-    options = _options()
+    options = _parse_options()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     open_files = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(65536, open_files), open_files))
@@ -57,18 +57,18 @@ def main() -> bool:
         if not shutil.which("wrk"):
             sys.exit(_NO_WRK)
         with ExitStack() as stack:
-            lab = Lab(stack, options.seconds or (1 if options.quick else 2), options.quick, options.only)
-            completed = [_run_part(part, lab, options) for part in options.parts or _PARTS]
+            context = BenchContext(stack, options.seconds or (1 if options.quick else 2), options.quick, options.only)
+            completed = [_run_part(part, context, options) for part in options.parts or _PARTS]
     _report(options)
     return all(completed)
 
 
-def _options() -> argparse.Namespace:
-    described = {name: part.__doc__ for name, part in _PARTS.items()} | _COMMANDS
+def _parse_options() -> argparse.Namespace:
+    descriptions = {name: part.__doc__ for name, part in _PARTS.items()} | _COMMANDS
     parser = argparse.ArgumentParser(
         prog="./bench.sh",
         description=__doc__,
-        epilog="parts and commands:\n" + "\n".join(f"  {name:13}{text}" for name, text in described.items()),
+        epilog="parts and commands:\n" + "\n".join(f"  {name:13}{text}" for name, text in descriptions.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
@@ -82,7 +82,7 @@ def _options() -> argparse.Namespace:
     )
     add("--publish", action="store_true", help="copy the saved results to docs/performance.md")
     options = parser.parse_args()
-    if not set(options.parts) <= (described if len(options.parts) == 1 else _PARTS).keys():
+    if not set(options.parts) <= (descriptions if len(options.parts) == 1 else _PARTS).keys():
         parser.error(f"choose any of {', '.join(_PARTS)}, or one of {', '.join(_COMMANDS)}")
     return options
 
@@ -91,47 +91,53 @@ def _guard(options: argparse.Namespace) -> bool:
     samples: list[Sample] = []
     if shutil.which("wrk"):
         with ExitStack() as stack:
-            lab = Lab(stack, options.seconds or 1, options.quick, options.only)
-            samples += _announce("guard", goals.ratios(lab, stack, range(1, 1 + (options.runs or 3)), latency=False))
+            context = BenchContext(stack, options.seconds or 1, options.quick, options.only)
+            samples += _log_samples(
+                "guard", goals.ratios(context, stack, range(1, 1 + (options.runs or 3)), latency=False)
+            )
     else:
         progress(_NO_WRK)
     return guard.run(samples, refresh=options.parts == ["baseline"])
 
 
-def _run_part(part: str, lab: Lab, options: argparse.Namespace) -> bool:
-    runs = options.runs or (3 if part in ("goals", "systems") and not lab.quick else 1)
-    began_s, completed = time.monotonic(), True
+def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> bool:
+    runs = options.runs or (3 if part in ("goals", "systems") and not context.quick else 1)
+    started_at, completed = time.monotonic(), True
     samples: list[Sample] = []
-    lab.skipped.clear()
+    context.skipped.clear()
     try:
         with ExitStack() as stack:
-            samples += _announce(part, _PARTS[part](lab, stack, range(1, 1 + runs)))
+            samples += _log_samples(part, _PARTS[part](context, stack, range(1, 1 + runs)))
     except Exception as error:  # noqa: BLE001 - keep the completed measurements and run the other parts
         traceback.print_exc()
-        lab.skipped.add(f"the rest of this part, which failed with {type(error).__name__}")
+        context.skipped.add(f"the rest of this part, which failed with {type(error).__name__}")
         completed = False
-    result = Result(part, _environment(lab, runs), lab.quick, sorted(lab.skipped), samples)
+    result = Result(part, _describe_environment(context, runs), context.quick, sorted(context.skipped), samples)
     report.save(result, options.output)
-    progress(f"{part} took {time.monotonic() - began_s:.0f} s")
+    progress(f"{part} took {time.monotonic() - started_at:.0f} s")
     print(f"\n{report.table(result)}", flush=True)
     return completed
 
 
-def _announce(part: str, samples: Iterable[Sample]) -> Iterator[Sample]:
+def _log_samples(part: str, samples: Iterable[Sample]) -> Iterator[Sample]:
     for sample in samples:
         sample.figures = {name: round(value, 4) for name, value in sample.figures.items()}
-        shown = [f"{FIGURES[name]} {number(value)}" for name, value in sample.figures.items() if name in FIGURES]
-        progress(f"{part}: {label(sample)}: {'; '.join([*shown, f'{sample.errors} errors', *sample.notes])}")
+        figures = [
+            f"{FIGURES[name]} {format_number(value)}" for name, value in sample.figures.items() if name in FIGURES
+        ]
+        progress(f"{part}: {format_label(sample)}: {'; '.join([*figures, f'{sample.errors} errors', *sample.notes])}")
         yield sample
 
 
-def _environment(lab: Lab, runs: int) -> str:
+def _describe_environment(context: BenchContext, runs: int) -> str:
     git = ["git", "-C", str(ROOT), "describe", "--always", "--dirty"]
     commit = shutil.which("git") and subprocess.run(git, check=False, capture_output=True, text=True).stdout.strip()
-    versions = [f"kvcore {commit or __version__}", f"Python {platform.python_version()}", *sorted(lab.versions)]
+    versions = [f"kvcore {commit or __version__}", f"Python {platform.python_version()}", *sorted(context.versions)]
     memory_gb = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 1e9
     machine = f"{len(os.sched_getaffinity(0))} {platform.machine()} cores and {memory_gb:.0f} GB"
-    return f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, {runs} × {lab.seconds} s: {', '.join(versions)}"
+    return (
+        f"Measured on {time.strftime('%Y-%m-%d')} with {machine}, {runs} × {context.seconds} s: {', '.join(versions)}"
+    )
 
 
 def _report(options: argparse.Namespace) -> None:

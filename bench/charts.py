@@ -12,19 +12,19 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
 from bench.measure import Sample
-from bench.results import AXES, FIGURES, Result, number
+from bench.results import AXES, FIGURES, Result, format_number
 from bench.systems import SYSTEMS
 
 # The Okabe-Ito palette suits readers with color blindness.
 _PALETTE: Final = ("#888888", "#56b4e9", "#000000", "#0072b2", "#009e73", "#e69f00", "#cc79a7", "#d55e00")
 _COLORS: Final = {kind.name: color for kind, color in zip(SYSTEMS.values(), _PALETTE, strict=True)}
-_SHOWN: Final = {"systems": ("per_s", "cpu_us", "p99_ms"), "ycsb": ("per_s",)}
+_CHART_FIGURES: Final = {"systems": ("per_s", "cpu_us", "p99_ms"), "ycsb": ("per_s",)}
 
 
 def draw(result: Result, path: Path) -> None:
     """Draw a panel for each case and figure."""
-    samples, shown = result.medians(), _SHOWN.get(result.part, ("per_s", "cpu_us"))
-    panels = list(product(sorted({sample.case for sample in samples}), shown))
+    samples, figures = result.medians(), _CHART_FIGURES.get(result.part, ("per_s", "cpu_us"))
+    panels = list(product(sorted({sample.case for sample in samples}), figures))
     has_lines = result.part in AXES
     with mpl.rc_context(
         {"svg.fonttype": "none", "svg.hashsalt": "kvcore", "font.sans-serif": ["DejaVu Sans", "Arial"]}
@@ -35,27 +35,27 @@ def draw(result: Result, path: Path) -> None:
             better = "higher" if figure == "per_s" else "lower"
             axes.set_title(f"{case}: {FIGURES[figure]} ({better} is better)", loc="left", fontsize=10)
             axes.spines[["top", "right"]].set_visible(False)
-            chosen = [sample for sample in samples if sample.case == case]
+            case_samples = [sample for sample in samples if sample.case == case]
             if has_lines:
-                _lines(axes, [sample for sample in chosen if figure in sample.figures], figure, result.part)
+                _draw_lines(axes, [sample for sample in case_samples if figure in sample.figures], figure, result.part)
             else:
-                _bars(axes, chosen, figure)
+                _draw_bars(axes, case_samples, figure)
                 axes.tick_params(left=False, labelleft=index % 3 == 0)
         if has_lines:
             chart.legend(*chart.axes[0].get_legend_handles_labels(), loc="outside upper center", ncols=4, frameon=False)
         chart.savefig(path, metadata={"Date": None, "Creator": None})
 
 
-def _bars(axes: Axes, samples: list[Sample], figure: str) -> None:
-    names, lengths = [one.system for one in samples], [one.figures.get(figure, 0) for one in samples]
+def _draw_bars(axes: Axes, samples: list[Sample], figure: str) -> None:
+    names, lengths = [sample.system for sample in samples], [sample.figures.get(figure, 0) for sample in samples]
     bars = axes.barh(names, lengths, color=[_COLORS[name] for name in names])
-    axes.bar_label(bars, [number(sample.figures.get(figure)) for sample in samples], padding=3)
+    axes.bar_label(bars, [format_number(sample.figures.get(figure)) for sample in samples], padding=3)
     axes.invert_yaxis()
     axes.set(xticks=[], xmargin=0.3)
     axes.spines["bottom"].set_visible(False)
 
 
-def _lines(axes: Axes, samples: list[Sample], figure: str, part: str) -> None:
+def _draw_lines(axes: Axes, samples: list[Sample], figure: str, part: str) -> None:
     for name, color in _COLORS.items():
         if points := {sample.x: sample.figures[figure] for sample in samples if sample.system == name}:
             style = "o-" if name.startswith("kvcore") else ".--"
@@ -67,7 +67,7 @@ def _lines(axes: Axes, samples: list[Sample], figure: str, part: str) -> None:
         axes.set_yscale("log")
         axes.yaxis.set_major_locator(LogLocator(subs=(1, 3), numticks=20))
     ticks = sorted({sample.x for sample in samples})
-    axes.set_xticks(ticks, [number(tick) for tick in ticks])
+    axes.set_xticks(ticks, [format_number(tick) for tick in ticks])
     axes.yaxis.set_major_formatter("{x:,.0f}")
     axes.minorticks_off()
     axes.grid(axis="y", color="#e5e5e5")

@@ -37,7 +37,7 @@ Operation = Generator[bytes, tuple[int, bytes], bool]
 
 
 @dataclass
-class Tally:
+class LoadStats:
     """The result of a load. `delays_s` has the part of each latency that the generator caused by sending late."""
 
     succeeded: int = 0
@@ -71,20 +71,22 @@ def percentile(values: Sequence[float], percent: float) -> float:
     return sorted(values)[math.ceil(round(len(values) * percent / 100, 6)) - 1]
 
 
-def wrk(port: int, template: Request, keys: int, seconds: int) -> Tally:
+def wrk(port: int, template: Request, keys: int, seconds: int) -> LoadStats:
     """Apply full load. wrk replaces ######## in the template with numbers below `keys`."""
     with tempfile.NamedTemporaryFile(prefix="kvcore-bench-", buffering=0) as file:
         file.write(template.wire)
         command = ["wrk", "-t1", f"-c{CONNECTIONS}", f"-d{seconds}s", f"--timeout={_TIMEOUT_S}s"]
         command += ["-s", str(Path(__file__).with_name("requests.lua")), f"http://{HOST}:{port}", "--", file.name]
         command += map(str, (template.status, keys, random.randrange(keys)))
-        done = subprocess.run(command, check=False, capture_output=True, text=True)
-    if done.returncode:
-        raise ConnectionError(f"wrk failed: {done.stderr.strip()}")
-    return Tally(**json.loads(done.stdout.splitlines()[-1]))
+        result = subprocess.run(command, check=False, capture_output=True, text=True)
+    if result.returncode:
+        raise ConnectionError(f"wrk failed: {result.stderr.strip()}")
+    return LoadStats(**json.loads(result.stdout.splitlines()[-1]))
 
 
-def drive(port: int, operations: Iterable[Operation], *, connections: int = CONNECTIONS, rate: float = 0) -> Tally:
+def run_load(
+    port: int, operations: Iterable[Operation], *, connections: int = CONNECTIONS, rate: float = 0
+) -> LoadStats:
     """Run operations, one at a time on each connection.
 
     With `rate`, the loop is open: operation n is due after n / rate seconds, and its latency counts from then, even if it
@@ -97,16 +99,16 @@ def drive(port: int, operations: Iterable[Operation], *, connections: int = CONN
 
 
 @contextmanager
-def connect(port: int, connections: int) -> Iterator[_Loop]:
+def connect(port: int, connections: int) -> Iterator[_LoadGenerator]:
     """Open the connections for one run."""
     with ExitStack() as stack:
         sockets = [stack.enter_context(socket.create_connection((HOST, port), _TIMEOUT_S)) for _ in range(connections)]
-        yield _Loop(stack.enter_context(select.epoll()), sockets)
+        yield _LoadGenerator(stack.enter_context(select.epoll()), sockets)
 
 
 class _Connection:
     operation: Operation | None = None
-    due_s: float
+    due_at: float
 
     def __init__(self, stream: socket.socket) -> None:
         stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -128,38 +130,38 @@ class _Connection:
             self.socket.sendall(wire)
 
 
-class _Loop:
+class _LoadGenerator:
     """Uses epoll directly, because the timers of asyncio and uvloop would add up to a millisecond to each latency."""
 
     def __init__(self, poller: select.epoll, sockets: list[socket.socket]) -> None:
         self._poller = poller
         self._open = {stream.fileno(): _Connection(stream) for stream in sockets}
         self._idle = deque(self._open.values())
-        self._tally = Tally()
+        self._tally = LoadStats()
         for stream in sockets:
             poller.register(stream, select.EPOLLIN)
 
-    def run(self, operations: Iterator[Operation], rate: float = 0) -> Tally:
-        began_s = due_s = perf_counter()
-        waiting = next(operations, None)
-        while self._open and (waiting or len(self._idle) < len(self._open)):
-            while waiting and self._idle and due_s <= (now_s := perf_counter()):
+    def run(self, operations: Iterator[Operation], rate: float = 0) -> LoadStats:
+        started_at = due_at = perf_counter()
+        next_operation = next(operations, None)
+        while self._open and (next_operation or len(self._idle) < len(self._open)):
+            while next_operation and self._idle and due_at <= (now_s := perf_counter()):
                 connection = self._idle.popleft()
-                connection.operation, connection.due_s = waiting, due_s if rate else now_s
-                connection.send(next(waiting))
+                connection.operation, connection.due_at = next_operation, due_at if rate else now_s
+                connection.send(next(next_operation))
                 if rate:
-                    self._tally.delays_s.append(now_s - max(due_s, connection.idle_since_s))
-                    due_s += 1 / rate
-                waiting = next(operations, None)
-            if waiting and self._idle:
-                select.select([self._poller], [], [], max(0, due_s - perf_counter()))
+                    self._tally.delays_s.append(now_s - max(due_at, connection.idle_since_s))
+                    due_at += 1 / rate
+                next_operation = next(operations, None)
+            if next_operation and self._idle:
+                select.select([self._poller], [], [], max(0, due_at - perf_counter()))
                 events = self._poller.poll(0)
             elif not (events := self._poller.poll(_TIMEOUT_S)):
                 for descriptor in list(self._open):
                     self._drop(descriptor)
             for descriptor, _ in events:
                 self._receive(descriptor)
-        self._tally.seconds = perf_counter() - began_s
+        self._tally.seconds = perf_counter() - started_at
         return self._tally
 
     def _receive(self, descriptor: int) -> None:
@@ -187,6 +189,6 @@ class _Loop:
 
     def _finish(self, connection: _Connection, *, succeeded: bool) -> None:
         connection.operation, connection.idle_since_s = None, perf_counter()
-        self._tally.latencies_s.append(connection.idle_since_s - connection.due_s)
+        self._tally.latencies_s.append(connection.idle_since_s - connection.due_at)
         self._tally.succeeded += succeeded
         self._tally.errors += not succeeded

@@ -11,60 +11,70 @@ from itertools import product
 from typing import Final
 
 from bench.client import Operation, wrk
+from bench.context import BenchContext
 from bench.data import KEY_TEMPLATE, VALUE_BYTES
-from bench.lab import Lab
-from bench.measure import HOT_KEYS, Method, Sample, complete_load, full_load, half_load, reads, repeat, settle
-from bench.systems import SYSTEMS, Bare, Embedded, Kvcore, Production, System, start_available
+from bench.measure import (
+    HOT_KEYS,
+    Method,
+    Sample,
+    closed_loop_load,
+    full_load,
+    half_load,
+    reads,
+    repeat,
+    wait_until_idle,
+)
+from bench.systems import SYSTEMS, Embedded, EmptyAsgi, Kvcore, Production, System, start_available
 from bench.ycsb import READ_SHARES, RECORD_BYTES, Workloads
 from deploy.servers import ServerError
 
 _METHODS: Final = ("GET", "PUT")
 
 
-def systems(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def systems(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Throughput, CPU time, memory and latency of each system."""
 
-    def turn(system: System, case: str, _: int) -> Sample:
+    def measure_case(system: System, case: str, _: int) -> Sample:
         full = full_load(system, _method(system, case))
         system.recover()
         half = half_load(system, _method(system, case), full)
         return Sample(full.figures | half.figures, full.errors + half.errors, full.notes + half.notes)
 
-    return _take_turns(_start(lab, stack), turn, product(runs, [0], _METHODS))
+    return _run_interleaved(_start(context, stack), measure_case, product(runs, [0], _METHODS))
 
 
-def values(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def values(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Values from 100 bytes to 1 MiB."""
     keys = 32
 
-    def turn(system: System, case: str, size: int) -> Sample:
+    def measure_case(system: System, case: str, size: int) -> Sample:
         if system.size != size:
             system.load(keys, size)
-            settle(system)
-        return complete_load(system, repeat(_method(system, case), keys), connections=16)
+            wait_until_idle(system)
+        return closed_loop_load(system, repeat(_method(system, case), keys), connections=16)
 
-    sizes = (100, 1 << 20) if lab.quick else (100, 10 << 10, 1 << 20)
-    return _take_turns(_start(lab, stack, keys), turn, product(runs, sizes, _METHODS))
+    sizes = (100, 1 << 20) if context.quick else (100, 10 << 10, 1 << 20)
+    return _run_interleaved(_start(context, stack, keys), measure_case, product(runs, sizes, _METHODS))
 
 
-def connections(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def connections(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """From 1 to 4,096 connections."""
 
-    def turn(system: System, case: str, count: int) -> Sample:
-        return complete_load(system, repeat(_method(system, case)), count)
+    def measure_case(system: System, case: str, count: int) -> Sample:
+        return closed_loop_load(system, repeat(_method(system, case)), count)
 
-    counts = (1, 4096) if lab.quick else (1, 64, 4096)
-    return _take_turns(_start(lab, stack), turn, product(runs, counts, _METHODS))
+    counts = (1, 4096) if context.quick else (1, 64, 4096)
+    return _run_interleaved(_start(context, stack), measure_case, product(runs, counts, _METHODS))
 
 
-def writes(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def writes(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Accepted, stored and conditional writes in production, at 1, 8 and 64 connections."""
-    for node in start_available([Production(lab, stack)]):
+    for node in start_available([Production(context, stack)]):
         node.load(HOT_KEYS)
         for run, count in product(runs, (1, 8, 64)):
             cases = {"accepted": repeat(node.put), "stored": repeat(node.put_stored), "conditional": _updates(node)}
             for case, operations in cases.items():
-                yield complete_load(node, operations, count).of(node, f"PUT {case}", run, count)
+                yield closed_loop_load(node, operations, count).with_labels(node, f"PUT {case}", run, count)
 
 
 def _updates(node: Kvcore) -> Iterator[Operation]:
@@ -82,58 +92,62 @@ def _updates(node: Kvcore) -> Iterator[Operation]:
         yield update()
 
 
-def ycsb(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def ycsb(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """YCSB workloads A, B, C, D and F."""
-    records = 1000 if lab.quick else 5000
-    workloads = {system: Workloads(system, records) for system in _start(lab, stack, records, RECORD_BYTES)}
+    records = 1000 if context.quick else 5000
+    workloads = {system: Workloads(system, records) for system in _start(context, stack, records, RECORD_BYTES)}
 
-    def turn(system: System, case: str, _: int) -> Sample:
-        return complete_load(system, workloads[system].operations(case))
+    def measure_case(system: System, case: str, _: int) -> Sample:
+        return closed_loop_load(system, workloads[system].operations(case))
 
-    return _take_turns(list(workloads), turn, product(runs, [0], READ_SHARES))
+    return _run_interleaved(list(workloads), measure_case, product(runs, [0], READ_SHARES))
 
 
-def stores(lab: Lab, stack: ExitStack, runs: range, between: tuple[int, ...] = (100_000,)) -> Iterator[Sample]:
+def stores(
+    context: BenchContext, stack: ExitStack, runs: range, intermediate_sizes: tuple[int, ...] = (100_000,)
+) -> Iterator[Sample]:
     """Stores with 1,000 to 10 million keys."""
-    sizes = (1000, 20_000) if lab.quick else (1000, *between, 10_000_000)
+    sizes = (1000, 20_000) if context.quick else (1000, *intermediate_sizes, 10_000_000)
     for kind in (Embedded, Production):
-        with stack.enter_context(ExitStack()) as running:
-            nodes = start_available(kind(lab, running, keys, cold=True) for keys in sizes)
+        with stack.enter_context(ExitStack()) as run_stack:
+            nodes = start_available(kind(context, run_stack, keys, cold=True) for keys in sizes)
             for node in nodes:
                 wrk(node.port, node.get(KEY_TEMPLATE), node.keys, seconds=1)  # warm-up
             for run, node in product(runs, nodes):
-                yield reads(node, "miss", node.keys).of(node, "GET miss", run, node.keys)
+                yield reads(node, "miss", node.keys).with_labels(node, "GET miss", run, node.keys)
             for run, node in product(runs, nodes):
-                yield full_load(node, node.put_stored, node.keys).of(node, "PUT stored", run, node.keys)
+                yield full_load(node, node.put_stored, node.keys).with_labels(node, "PUT stored", run, node.keys)
 
 
 def _method(system: System, case: str) -> Method:
     return system.get if case == "GET" else system.put
 
 
-def _start(lab: Lab, stack: ExitStack, keys: int = HOT_KEYS, size: int = VALUE_BYTES) -> list[System]:
-    running = start_available(kind(lab, stack) for kind in SYSTEMS.values())
-    for system in running:
+def _start(context: BenchContext, stack: ExitStack, keys: int = HOT_KEYS, size: int = VALUE_BYTES) -> list[System]:
+    active_systems = start_available(kind(context, stack) for kind in SYSTEMS.values())
+    for system in active_systems:
         system.load(keys, size)
-        settle(system)
-    return running
+        wait_until_idle(system)
+    return active_systems
 
 
-def _take_turns(
-    running: list[System], turn: Callable[[System, str, int], Sample], rounds: Iterable[tuple[int, int, str]]
+def _run_interleaved(
+    active_systems: list[System],
+    measure_case: Callable[[System, str, int], Sample],
+    rounds: Iterable[tuple[int, int, str]],
 ) -> Iterator[Sample]:
     """Measure each system once per round, starting with the reference. A system that fails does not stop the others."""
     for run, x, case in rounds:
         reference_us = None
-        for system in running:
+        for system in active_systems:
             try:
                 system.recover()
-                sample = turn(system, case, x)
+                sample = measure_case(system, case, x)
             except (OSError, ServerError) as error:
                 sample = Sample(errors=1, notes=[f"failed: {str(error).splitlines()[0]}"])
             cpu_us = sample.figures.get("cpu_us")
-            if isinstance(system, Bare):
+            if isinstance(system, EmptyAsgi):
                 reference_us = cpu_us
             if reference_us and cpu_us:
                 sample.figures["ratio"] = reference_us / cpu_us
-            yield sample.of(system, case, run, x)
+            yield sample.with_labels(system, case, run, x)

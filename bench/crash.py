@@ -13,18 +13,18 @@ from random import Random
 from threading import Timer
 from typing import Any, Final
 
-from bench.client import Operation, drive, request
+from bench.client import Operation, request, run_load
 from deploy.servers.nodes import running_node
 
-_KILL_WITHIN_S: Final = 0.005
+_MAX_KILL_DELAY_S: Final = 0.005
 
 
-class Ledger:
+class WriteHistory:
     """The newest acknowledged version and value of each key, and the values of writes with an unknown outcome."""
 
     def __init__(self) -> None:
         self.acknowledged = 0
-        self.faults: dict[str, str] = {}
+        self.errors: dict[str, str] = {}
         self._newest: defaultdict[str, tuple[str, str]] = defaultdict(lambda: ("", ""))
         self._unknown: defaultdict[str, set[str]] = defaultdict(set)
 
@@ -38,45 +38,45 @@ class Ledger:
         return status == 200
 
     def verify(self, port: int) -> None:
-        """Read all keys back. A key remains in `faults` unless its response is correct."""
-        self.faults = dict.fromkeys(self._unknown, "no response")
-        drive(port, map(self._read, sorted(self._unknown)))
+        """Read all keys back. A key remains in `errors` unless its response is correct."""
+        self.errors = dict.fromkeys(self._unknown, "no response")
+        run_load(port, map(self._read, sorted(self._unknown)))
 
     def _read(self, key: str) -> Operation:
         # Unlike GET, a batch returns the version in its body.
         status, body = yield request("POST", "/batch", json.dumps({"operations": [{"op": "get", "key": key}]})).wire
-        found: dict[str, Any] = json.loads(body)["data"][0] if status == 200 else {"status": None}
+        result: dict[str, Any] = json.loads(body)["data"][0] if status == 200 else {"status": None}
         version, value = self._newest[key]
-        correct = found["status"] == 404 and not version
-        if found["status"] == 200:
-            allowed = {value} if found["version"] == version else self._unknown[key]
-            correct = found["version"] >= version and found["value"] in allowed
+        correct = result["status"] == 404 and not version
+        if result["status"] == 200:
+            allowed = {value} if result["version"] == version else self._unknown[key]
+            correct = result["version"] >= version and result["value"] in allowed
         if correct:
-            del self.faults[key]
+            del self.errors[key]
         else:
-            self.faults[key] = f"version {version!r} was acknowledged, but the response is {status} {body!r}"
+            self.errors[key] = f"version {version!r} was acknowledged, but the response is {status} {body!r}"
         return correct
 
 
-def crash(seed: int, puts: int) -> Ledger:
+def crash(seed: int, puts: int) -> WriteHistory:
     """Run one round. Half of the writes create keys, and half overwrite a few keys."""
-    random, ledger = Random(seed), Ledger()
-    moment = random.randrange(puts // 20, puts * 8 // 10)
+    random, history = Random(seed), WriteHistory()
+    kill_after = random.randrange(puts // 20, puts * 8 // 10)
 
     def writes() -> Iterator[Operation]:
         for number in range(puts):
-            if number == moment:
-                Timer(random.uniform(0, _KILL_WITHIN_S), victim.signal, [signal.SIGKILL]).start()
+            if number == kill_after:
+                Timer(random.uniform(0, _MAX_KILL_DELAY_S), node.signal, [signal.SIGKILL]).start()
             key = f"again/{random.randrange(1 + puts // 1000)}" if random.random() < 0.5 else f"once/{number}"
-            yield ledger.write(key, f"{number:0100}")
+            yield history.write(key, f"{number:0100}")
 
     with tempfile.TemporaryDirectory(prefix="kvcore-crash-") as folder:
         settings = {"profile": "embedded", "store.sqlite.path": f"{folder}/kvcore.db"}
-        with running_node(settings) as victim:
-            drive(victim.port, writes())
-        with running_node(settings) as restarted:
-            ledger.verify(restarted.port)
-    return ledger
+        with running_node(settings) as node:
+            run_load(node.port, writes())
+        with running_node(settings) as restarted_node:
+            history.verify(restarted_node.port)
+    return history
 
 
 def main() -> None:
@@ -88,10 +88,12 @@ def main() -> None:
     options = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     for seed in range(options.seed, options.seed + options.rounds):
-        ledger = crash(seed, options.puts)
-        print(f"seed {seed}: {ledger.acknowledged:,} writes acknowledged, {len(ledger.faults)} keys wrong", flush=True)
-        if ledger.faults or not ledger.acknowledged:
-            sys.exit("\n".join(f"{key}: {fault}" for key, fault in list(ledger.faults.items())[:5]))
+        history = crash(seed, options.puts)
+        print(
+            f"seed {seed}: {history.acknowledged:,} writes acknowledged, {len(history.errors)} keys wrong", flush=True
+        )
+        if history.errors or not history.acknowledged:
+            sys.exit("\n".join(f"{key}: {error}" for key, error in list(history.errors.items())[:5]))
 
 
 if __name__ == "__main__":

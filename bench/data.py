@@ -30,7 +30,7 @@ _GUARDED_UPSERT: Final = """
 """
 
 
-def key_of(number: int) -> str:
+def make_key(number: int) -> str:
     """Return a key. It is also valid Base64, which etcd requires."""
     return f"user{number:08}"
 
@@ -42,7 +42,7 @@ def new_batches(keys: int) -> list[list[str]]:
 
 
 @cache
-def value_of(size: int = VALUE_BYTES) -> str:
+def make_value(size: int = VALUE_BYTES) -> str:
     """Return a JSON string of `size` bytes, including its quotes. It is random, so it compresses poorly."""
     return f'"{base64.urlsafe_b64encode(Random(size).randbytes(size)).decode()[: size - 2]}"'
 
@@ -51,19 +51,19 @@ def fill_sqlite(path: Path, keys: int) -> None:
     """Fill the empty database of a stopped node."""
     with closing(apsw.Connection(str(path))) as connection:
         connection.pragma("journal_mode", "off")
-        connection.execute(_FILL_SQLITE, (keys, version_at(1), JSON, value_of().encode()))
+        connection.execute(_FILL_SQLITE, (keys, version_at(1), JSON, make_value().encode()))
         connection.pragma("journal_mode", "wal")
 
 
 def fill_postgresql(url: str, keys: int) -> None:
     """Fill an empty database, and complete the background work that would disturb measurements."""
-    rest = f"\t{version_at(1)}\t{value_of()}\t{JSON}\n"
+    rest = f"\t{version_at(1)}\t{make_value()}\t{JSON}\n"
     with psycopg.connect(url, autocommit=True) as connection:
         with connection.transaction():
             connection.execute("TRUNCATE kv")  # required by FREEZE
             with connection.cursor().copy("COPY kv (key, version, value, media_type) FROM STDIN (FREEZE)") as copy:
                 for first in range(0, keys, BATCH):
-                    copy.write(rest.join(map(key_of, range(first, min(first + BATCH, keys)))) + rest)
+                    copy.write(rest.join(map(make_key, range(first, min(first + BATCH, keys)))) + rest)
         connection.execute("VACUUM ANALYZE kv")
         connection.execute("CHECKPOINT")
     os.sync()
@@ -71,9 +71,9 @@ def fill_postgresql(url: str, keys: int) -> None:
 
 def upsert_rate(url: str, keys: int) -> float:
     """Return the new rows per second of a plain guarded upsert on one connection, with a commit after each batch."""
-    batches, columns = new_batches(keys), (version_at(1), value_of().encode(), JSON)
+    batches, columns = new_batches(keys), (version_at(1), make_value().encode(), JSON)
     with psycopg.connect(url, autocommit=True) as connection:
-        began_s = time.perf_counter()
+        started_at = time.perf_counter()
         for batch in batches:
             connection.execute(_GUARDED_UPSERT, [batch, *([column] * len(batch) for column in columns)])
-        return keys / (time.perf_counter() - began_s)
+        return keys / (time.perf_counter() - started_at)

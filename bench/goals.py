@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 import httpx
 import msgspec
 
-from bench.client import Operation, drive, request
+from bench.client import Operation, request, run_load
 from bench.comparisons import stores
-from bench.data import new_batches, upsert_rate, value_of
-from bench.lab import Lab
-from bench.measure import HOT_KEYS, Sample, full_load, half_load, memory_mb, reads, settle
-from bench.systems import Bare, Embedded, Kvcore, Production, start_available
+from bench.context import BenchContext
+from bench.data import make_value, new_batches, upsert_rate
+from bench.measure import HOT_KEYS, Sample, full_load, half_load, memory_mb, reads, wait_until_idle
+from bench.systems import Embedded, EmptyAsgi, Kvcore, Production, start_available
 from deploy.servers import ServerError
 from deploy.servers.process import clean_environment
 
@@ -31,8 +31,8 @@ class Goal(NamedTuple):
     limit: float
     is_maximum: bool = False
 
-    def verdict(self, samples: Sequence[Sample]) -> str:
-        """Judge the median of the runs. A measurement with errors cannot meet a goal."""
+    def evaluate(self, samples: Sequence[Sample]) -> str:
+        """Compare the median of the runs with the limit. A measurement with errors cannot meet a goal."""
         if not samples:
             return "not measured"
         if any(sample.errors for sample in samples):
@@ -48,7 +48,11 @@ GOALS: Final = (
     Goal("GET miss, PostgreSQL", "ratio", 0.6),
     Goal("PUT stored, SQLite with fsync", "ratio", 0.4),
     Goal("PUT accepted, RabbitMQ", "ratio", 0.4),
-    *(Goal(f"{way}, {store}", "keys_per_s", 30_000) for way in ("/batch", "import") for store in _STORES.values()),
+    *(
+        Goal(f"{method}, {store}", "keys_per_s", 30_000)
+        for method in ("/batch", "import")
+        for store in _STORES.values()
+    ),
     Goal("worker", "upsert_ratio", 0.5),
     Goal("GET hit, memory cache, half load", "p99_ms", 5, is_maximum=True),
     Goal("GET hit, Redis, half load", "p99_ms", 5, is_maximum=True),
@@ -64,31 +68,33 @@ GOALS: Final = (
 )
 
 
-def goals(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def goals(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """The performance goals of kvcore."""
     for step in (_idle_memory, ratios, _bulk, _growth):
-        with stack.enter_context(ExitStack()) as running:
-            yield from step(lab, running, runs)
+        with stack.enter_context(ExitStack()) as step_stack:
+            yield from step(context, step_stack, runs)
 
 
-def ratios(lab: Lab, stack: ExitStack, runs: range, *, latency: bool = True) -> Iterator[Sample]:
+def ratios(context: BenchContext, stack: ExitStack, runs: range, *, latency: bool = True) -> Iterator[Sample]:
     """Compare the CPU time of requests with the mean of the reference before and after each node's turn."""
-    (bare,) = start_available([Bare(lab, stack)])
+    (reference,) = start_available([EmptyAsgi(context, stack)])
     # There are enough rows that no measurement of misses reads one twice.
-    nodes = start_available([Embedded(lab, stack), Production(lab, stack, 200_000 * lab.seconds)])
-    bare.load(HOT_KEYS)
-    after = full_load(bare, bare.get)
+    nodes = start_available([Embedded(context, stack), Production(context, stack, 200_000 * context.seconds)])
+    reference.load(HOT_KEYS)
+    after = full_load(reference, reference.get)
     for run in runs:
         for node in nodes:
             samples = list(_requests(node, run))
-            before, after = after, full_load(bare, bare.get)
+            before, after = after, full_load(reference, reference.get)
             reference_us = (before.figures["cpu_us"] + after.figures["cpu_us"]) / 2
             for sample in samples:
                 sample.figures |= {"reference_us": reference_us, "ratio": reference_us / sample.figures["cpu_us"]}
                 yield sample
                 case = f"{sample.case}, half load"
                 if latency and any(goal.case == case for goal in GOALS):
-                    yield half_load(node, node.get if case.startswith("GET") else node.put, sample).of(node, case, run)
+                    yield half_load(node, node.get if case.startswith("GET") else node.put, sample).with_labels(
+                        node, case, run
+                    )
 
 
 def _requests(node: Kvcore, run: int) -> Iterator[Sample]:
@@ -96,29 +102,29 @@ def _requests(node: Kvcore, run: int) -> Iterator[Sample]:
     if isinstance(node, Production):
         hit, write = "GET hit, Redis", "PUT accepted, RabbitMQ"
         node.clear_cache()
-        yield reads(node, "miss", node.keys).of(node, "GET miss, PostgreSQL", run)
+        yield reads(node, "miss", node.keys).with_labels(node, "GET miss, PostgreSQL", run)
     node.load(HOT_KEYS)
-    settle(node)
-    yield reads(node, "hit").of(node, hit, run)
-    yield full_load(node, node.put).of(node, write, run)
+    wait_until_idle(node)
+    yield reads(node, "hit").with_labels(node, hit, run)
+    yield full_load(node, node.put).with_labels(node, write, run)
 
 
-def _idle_memory(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
+def _idle_memory(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     for run in runs:
-        for node in start_available([Embedded(lab, stack)]):
-            settle(node)
-            yield Sample({"memory_mb": memory_mb(node)}).of(node, "idle embedded node", run)
+        for node in start_available([Embedded(context, stack)]):
+            wait_until_idle(node)
+            yield Sample({"memory_mb": memory_mb(node)}).with_labels(node, "idle embedded node", run)
 
 
-def _bulk(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    keys = 10_000 if lab.quick else 100_000
-    nodes = start_available([Embedded(lab, stack), Production(lab, stack)])
+def _bulk(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    keys = 10_000 if context.quick else 100_000
+    nodes = start_available([Embedded(context, stack), Production(context, stack)])
     for run in runs:
         for node in nodes:
-            yield batches(node, keys // 2, "stored").of(node, f"/batch, {node.store}", run)
-            yield _import(node, keys).of(node, f"import, {node.store}", run)
+            yield batches(node, keys // 2, "stored").with_labels(node, f"/batch, {node.store}", run)
+            yield _import(node, keys).with_labels(node, f"import, {node.store}", run)
             if isinstance(node, Production):
-                yield _drain(node, keys).of(node, "worker", run)
+                yield _drain(node, keys).with_labels(node, "worker", run)
 
 
 class _Result(msgspec.Struct):
@@ -134,28 +140,30 @@ def batches(node: Kvcore, keys: int, ack: str) -> Sample:
     statuses: list[int] = []
 
     def post(batch: list[str]) -> Operation:
-        puts = ",".join(f'{{"op":"put","key":"{key}","value":{value_of()}}}' for key in batch)
+        puts = ",".join(f'{{"op":"put","key":"{key}","value":{make_value()}}}' for key in batch)
         status, body = yield request("POST", f"/batch?ack={ack}", f'{{"operations":[{puts}]}}', token=node.token).wire
         if status == 200:
             statuses.extend(result.status for result in msgspec.json.decode(body, type=_Results).data)
         return status == 200
 
-    seconds = drive(node.port, map(post, new_batches(keys)), connections=4).seconds
+    seconds = run_load(node.port, map(post, new_batches(keys)), connections=4).seconds
     written = statuses.count(200 if ack == "stored" else 202)
     return Sample({"keys_per_s": written / seconds}, keys - written)
 
 
 def _import(node: Kvcore, keys: int) -> Sample:
     file = node.folder / "import.jsonl"
-    file.write_text("".join(f'{{"key":"{key}","value":{value_of()}}}\n' for some in new_batches(keys) for key in some))
+    file.write_text(
+        "".join(f'{{"key":"{key}","value":{make_value()}}}\n' for batch in new_batches(keys) for key in batch)
+    )
     command = [sys.executable, "-m", "kvcore.cli", "import", f"--url=http://{node.server.address}", str(file)]
     environment = clean_environment(node.folder) | {"KVCORE_TOKEN": node.token}
-    began_s = time.perf_counter()
-    done = subprocess.run(command, check=False, env=environment, cwd=node.folder, capture_output=True, text=True)
-    seconds = time.perf_counter() - began_s
-    settle(node)
-    if done.returncode:
-        return Sample({"keys_per_s": 0}, errors=1, notes=done.stderr.splitlines()[-1:])
+    started_at = time.perf_counter()
+    result = subprocess.run(command, check=False, env=environment, cwd=node.folder, capture_output=True, text=True)
+    seconds = time.perf_counter() - started_at
+    wait_until_idle(node)
+    if result.returncode:
+        return Sample({"keys_per_s": 0}, errors=1, notes=result.stderr.splitlines()[-1:])
     return Sample({"keys_per_s": keys / seconds})
 
 
@@ -165,25 +173,25 @@ def _drain(node: Production, keys: int) -> Sample:
     worker.stop()
     errors = batches(node, keys, "accepted").errors
     worker.start(wait=False)
-    deadline_s = time.perf_counter() + 120
+    deadline_at = time.perf_counter() + 120
     readings: list[tuple[float, float]] = []
     while not readings or readings[-1][0] < keys - errors:
-        if time.perf_counter() > deadline_s:
+        if time.perf_counter() > deadline_at:
             raise ServerError(f"the worker did not drain the queue\n{worker.log_tail()}")
         time.sleep(0.2)  # each reading takes some of the worker's time
         with suppress(httpx.ConnectError):  # it is still starting
-            if applied := node.metric('kvcore_mutations_total{verdict="applied"}', worker):
+            if applied := node.metric('kvcore_mutations_total{apply_status="applied"}', worker):
                 readings.append((applied, time.perf_counter()))
-    settle(node)
+    wait_until_idle(node)
     if len(readings) == 1:
         return Sample({"upsert_ratio": 0}, errors=1, notes=["the backlog was too small to measure"])
-    (first, began_s), (last, ended_s) = readings[0], readings[-1]
-    rate, plain = (last - first) / (ended_s - began_s), upsert_rate(node.database_url, keys)
-    return Sample({"keys_per_s": rate, "upserts_per_s": plain, "upsert_ratio": rate / plain}, errors)
+    (first, started_at), (last, ended_at) = readings[0], readings[-1]
+    rate, baseline = (last - first) / (ended_at - started_at), upsert_rate(node.database_url, keys)
+    return Sample({"keys_per_s": rate, "upserts_per_s": baseline, "upsert_ratio": rate / baseline}, errors)
 
 
-def _growth(lab: Lab, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    samples = stores(lab, stack, runs, between=())
+def _growth(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    samples = stores(context, stack, runs, intermediate_sizes=())
     for small in samples:
         large = next(samples)
         large.figures |= {

@@ -17,7 +17,9 @@ BASELINE: Final = Path(__file__).with_name("baseline.json")
 def medians(samples: Sequence[Sample]) -> dict[str, float]:
     """Return the median ratio of each case. A run with errors counts as 0, so one bad run in three is tolerated."""
     return {
-        case: round(median(0 if one.errors else one.figures["ratio"] for one in samples if one.case == case), 3)
+        case: round(
+            median(0 if sample.errors else sample.figures["ratio"] for sample in samples if sample.case == case), 3
+        )
         for case in sorted({sample.case for sample in samples})
     }
 
@@ -26,9 +28,9 @@ def check(measured: Mapping[str, float], baseline: Mapping[str, float]) -> bool:
     """Print the comparison. Return False if a ratio fell by more than a third, or is missing while CI is set."""
     passed = True
     for case, expected in baseline.items():
-        holds = 3 * measured[case] >= 2 * expected if case in measured else not os.environ.get("CI")
-        print(f"{case}: {measured.get(case, 'skipped')} (baseline {expected}){'' if holds else ' FAILED'}")
-        passed &= holds
+        is_ok = 3 * measured[case] >= 2 * expected if case in measured else not os.environ.get("CI")
+        print(f"{case}: {measured.get(case, 'skipped')} (baseline {expected}){'' if is_ok else ' FAILED'}")
+        passed &= is_ok
     return passed
 
 

@@ -12,16 +12,16 @@ from typing import Final, Literal
 
 import msgspec
 
-from bench.client import CONNECTIONS, Operation, Request, Tally, connect, drive, percentile, send, wrk
-from bench.data import KEY_TEMPLATE, key_of
+from bench.client import CONNECTIONS, LoadStats, Operation, Request, connect, percentile, run_load, send, wrk
+from bench.data import KEY_TEMPLATE, make_key
 from bench.systems import Kvcore, System
 from deploy.servers import ServerError, ServerProcess
 from deploy.servers.process import wait_until
-from deploy.servers.process_tree import members
+from deploy.servers.process_tree import list_process_tree
 
 HOT_KEYS: Final = 1000
-_LATE_MS: Final = 2
-_SATURATED: Final = 0.9
+_MAX_SEND_DELAY_MS: Final = 2
+_SATURATION_THRESHOLD: Final = 0.9
 
 Method = Callable[[str], Request]
 
@@ -37,7 +37,7 @@ class Sample(msgspec.Struct):
     run: int = 0
     x: int = 0
 
-    def of(self, system: System, case: str, run: int, x: int = 0) -> Sample:
+    def with_labels(self, system: System, case: str, run: int, x: int = 0) -> Sample:
         """Return a copy that says what was measured."""
         return msgspec.structs.replace(self, system=system.name, case=case, run=run, x=x)
 
@@ -46,7 +46,7 @@ def cpu_s(processes: Iterable[ServerProcess]) -> float:
     """Return the user and system time of processes and their descendants."""
     ticks = 0
     for process in processes:
-        for member in members(process.pid):
+        for member in list_process_tree(process.pid):
             with suppress(FileNotFoundError, ProcessLookupError):  # it has exited, and its parent has the time
                 ticks += sum(map(int, Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()[11:15]))
     return ticks / os.sysconf("SC_CLK_TCK")
@@ -58,66 +58,66 @@ def memory_mb(system: System, *, with_files: bool = True) -> float:
     return (resident if with_files else resident - files) * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
-def settle(system: System) -> None:
+def wait_until_idle(system: System) -> None:
     """Wait until a system has processed its backlog, which would slow down the next measurement."""
 
     def is_idle() -> bool:
         before_s = cpu_s([system.server, *system.workers])
         time.sleep(0.05)
         quiet = cpu_s([system.server, *system.workers]) == before_s
-        return quiet and (not system.queue or system.lab.backends.is_drained(system.queue))
+        return quiet and (not system.queue or system.context.backends.is_drained(system.queue))
 
-    wait_until(is_idle, within_s=120, what=f"{system.name} is idle")
+    wait_until(is_idle, timeout_s=120, what=f"{system.name} is idle")
 
 
-def measure(system: System, load: Callable[[], Tally]) -> Sample:
+def measure(system: System, load: Callable[[], LoadStats]) -> Sample:
     """Measure throughput and cost. Only successful requests count, and CPU time includes processing the backlog."""
     others = [*system.workers, *system.backends]
     others_s, server_s, generator_s = cpu_s(others), cpu_s([system.server]), sum(os.times()[:4])
-    tally = load()
+    stats = load()
     generator_s, memory = sum(os.times()[:4]) - generator_s, memory_mb(system)
-    settle(system)
+    wait_until_idle(system)
     server_s, others_s = cpu_s([system.server]) - server_s, cpu_s(others) - others_s
-    if not tally.succeeded:
-        raise ServerError(f"{system.name} completed no request ({tally.errors:,} errors)")
+    if not stats.succeeded:
+        raise ServerError(f"{system.name} completed no request ({stats.errors:,} errors)")
     figures = {
-        "per_s": tally.succeeded / tally.seconds,
-        "cpu_us": server_s * 1e6 / tally.succeeded,
-        "total_cpu_us": (server_s + others_s) * 1e6 / tally.succeeded,
+        "per_s": stats.succeeded / stats.seconds,
+        "cpu_us": server_s * 1e6 / stats.succeeded,
+        "total_cpu_us": (server_s + others_s) * 1e6 / stats.succeeded,
         "memory_mb": memory,
         "anonymous_mb": memory_mb(system, with_files=False),
     }
-    saturated = generator_s > _SATURATED * tally.seconds
-    return Sample(figures, tally.errors, ["the load generator limited the throughput"] if saturated else [])
+    saturated = generator_s > _SATURATION_THRESHOLD * stats.seconds
+    return Sample(figures, stats.errors, ["the load generator limited the throughput"] if saturated else [])
 
 
 def full_load(system: System, method: Method, keys: int = HOT_KEYS) -> Sample:
     """Measure a closed loop: each connection sends its next request as soon as it has a response."""
-    return measure(system, lambda: wrk(system.port, method(KEY_TEMPLATE), keys, system.lab.seconds))
+    return measure(system, lambda: wrk(system.port, method(KEY_TEMPLATE), keys, system.context.seconds))
 
 
-def complete_load(system: System, operations: Iterable[Operation], connections: int = CONNECTIONS) -> Sample:
+def closed_loop_load(system: System, operations: Iterable[Operation], connections: int = CONNECTIONS) -> Sample:
     """Measure a closed loop from when all connections are open until the last response.
 
     wrk abandons the requests in progress when its time is up, which distorts the figures if they are many or slow.
     """
 
-    def load() -> Tally:
-        end_s = time.perf_counter() + system.lab.seconds
-        return client.run(takewhile(lambda _: time.perf_counter() < end_s, operations))
+    def load() -> LoadStats:
+        deadline_at = time.perf_counter() + system.context.seconds
+        return client.run(takewhile(lambda _: time.perf_counter() < deadline_at, operations))
 
     with connect(system.port, connections) as client:
         if connections > CONNECTIONS:
-            settle(system)
+            wait_until_idle(system)
         sample = measure(system, load)
     if connections > CONNECTIONS:
-        settle(system)
+        wait_until_idle(system)
     return sample
 
 
 def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
     """Return an endless series of requests for the first keys."""
-    return map(send, cycle([method(key_of(number)) for number in range(keys)]))
+    return map(send, cycle([method(make_key(number)) for number in range(keys)]))
 
 
 def reads(node: Kvcore, result: Literal["hit", "miss"], keys: int = HOT_KEYS) -> Sample:
@@ -138,10 +138,14 @@ def reads(node: Kvcore, result: Literal["hit", "miss"], keys: int = HOT_KEYS) ->
 def half_load(system: System, method: Method, full: Sample) -> Sample:
     """Measure latency in an open loop, at half the throughput of `full`."""
     rate = full.figures["per_s"] / 2
-    count = max(1, round(rate * system.lab.seconds))
-    tally = drive(system.port, islice(repeat(method), count), rate=rate)
-    settle(system)
-    figures = {f"p{percent}_ms": 1000 * percentile(tally.latencies_s, percent) for percent in (50, 99, 99.9)}
-    late_ms = 1000 * percentile(tally.delays_s, 99)
-    notes = [f"the load generator did not keep up (p99 of its delay: {late_ms:.1f} ms)"] if late_ms > _LATE_MS else []
-    return Sample(figures | {"offered_per_s": rate, "late_ms": late_ms}, count - tally.succeeded, notes)
+    count = max(1, round(rate * system.context.seconds))
+    stats = run_load(system.port, islice(repeat(method), count), rate=rate)
+    wait_until_idle(system)
+    figures = {f"p{percent}_ms": 1000 * percentile(stats.latencies_s, percent) for percent in (50, 99, 99.9)}
+    late_ms = 1000 * percentile(stats.delays_s, 99)
+    notes = (
+        [f"the load generator did not keep up (p99 of its delay: {late_ms:.1f} ms)"]
+        if late_ms > _MAX_SEND_DELAY_MS
+        else []
+    )
+    return Sample(figures | {"offered_per_s": rate, "late_ms": late_ms}, count - stats.succeeded, notes)

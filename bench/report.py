@@ -9,7 +9,7 @@ import msgspec
 
 from bench.charts import draw
 from bench.goals import GOALS
-from bench.results import AXES, FIGURES, Result, label, number
+from bench.results import AXES, FIGURES, Result, format_label, format_number
 
 
 def save(result: Result, folder: Path) -> None:
@@ -37,23 +37,26 @@ def publish(results: Sequence[Result], page: Path) -> None:
 def table(result: Result) -> str:
     """Return the table of a part and its notes. Columns are aligned for terminals."""
     tables = [_goal_rows(result)] if result.part == "goals" else map(_comparison_rows, _split(result))
-    lines = [line for rows in tables for line in (*_aligned(rows), "")]
+    lines = [line for rows in tables for line in (*_align_columns(rows), "")]
     notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
     if result.quick:
         notes.insert(0, "**Measured with `--quick` on small data sets: do not rely on these figures**")
-    notes += [f"{label(sample)}: {note}" for sample in result.samples for note in sample.notes]
+    notes += [f"{format_label(sample)}: {note}" for sample in result.samples for note in sample.notes]
     return "\n".join([*lines, *(f"* {note}." for note in notes), ""])
 
 
 def _split(result: Result) -> list[Result]:
-    """Give each kind of measurement of the change feed its own table, because they share no figure."""
+    """Provide each kind of measurement of the change feed its own table, because they share no figure."""
     if result.part != "changes":
         return [result]
-    kinds = ([one for one in result.samples if name in one.figures] for name in ("keys_per_s", "p50_ms", "cpu_percent"))
+    kinds = (
+        [sample for sample in result.samples if name in sample.figures]
+        for name in ("keys_per_s", "p50_ms", "cpu_percent")
+    )
     return [msgspec.structs.replace(result, samples=samples) for samples in kinds]
 
 
-def _aligned(rows: list[list[str]]) -> list[str]:
+def _align_columns(rows: list[list[str]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     rows.insert(1, ["-" * width for width in widths])
     return [f"| {' | '.join(map(str.ljust, row, widths))} |" for row in rows]
@@ -74,9 +77,9 @@ def _goal_rows(result: Result) -> list[list[str]]:
     for goal in GOALS:
         samples = [sample for sample in result.samples if sample.case == goal.case]
         values = {sample.run: sample.figures[goal.figure] for sample in samples}
-        row = [goal.case, FIGURES[goal.figure], f"{'≤' if goal.is_maximum else '≥'} {number(goal.limit)}"]
-        row += [number(values.get(run)) for run in runs]
-        rows.append([*row, number(sum(sample.errors for sample in samples)), goal.verdict(samples)])
+        row = [goal.case, FIGURES[goal.figure], f"{'≤' if goal.is_maximum else '≥'} {format_number(goal.limit)}"]
+        row += [format_number(values.get(run)) for run in runs]
+        rows.append([*row, format_number(sum(sample.errors for sample in samples)), goal.evaluate(samples)])
     return rows
 
 
@@ -86,6 +89,6 @@ def _comparison_rows(result: Result) -> list[list[str]]:
     axis = [AXES[result.part]] if result.part in AXES else []
     rows = [["case", *axis, "system", *(FIGURES[name] for name in names), "errors"]]
     for sample in samples:
-        row = [sample.case, *([number(sample.x)] if axis else []), sample.system]
-        rows.append([*row, *(number(sample.figures.get(name)) for name in names), number(sample.errors)])
+        row = [sample.case, *([format_number(sample.x)] if axis else []), sample.system]
+        rows.append([*row, *(format_number(sample.figures.get(name)) for name in names), format_number(sample.errors)])
     return rows

@@ -49,18 +49,18 @@ class Result(msgspec.Struct):
         combined = []
         for (system, case, x), runs in groups.items():
             values = {name: [run.figures[name] for run in runs if name in run.figures] for name in FIGURES}
-            figures = {name: median(found) for name, found in values.items() if found}
+            figures = {name: median(series) for name, series in values.items() if series}
             combined.append(Sample(figures, sum(run.errors for run in runs), system=system, case=case, x=x))
         return combined
 
 
-def number(value: float | None) -> str:
+def format_number(value: float | None) -> str:
     """Format a figure with at least three significant digits."""
     if value is None:
         return "–"
     return f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 3):.3g}"
 
 
-def label(sample: Sample) -> str:
+def format_label(sample: Sample) -> str:
     """Say what a sample measures."""
     return f"{sample.system}, {sample.case}{f' at {sample.x:,}' if sample.x else ''}, run {sample.run}"

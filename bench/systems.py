@@ -17,15 +17,15 @@ from typing import ClassVar, Final, TypeVar
 import httpx
 import psycopg
 
-from bench.client import Operation, Request, drive, request, send
-from bench.data import VALUE_BYTES, fill_postgresql, fill_sqlite, key_of, value_of
-from bench.lab import Lab, progress, temporary_folder
+from bench.client import Operation, Request, request, run_load, send
+from bench.context import BenchContext, progress, temporary_folder
+from bench.data import VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
 from deploy.servers import MissingServerError, ServerError, ServerProcess, Service
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import SettingValue
-from kvcore.auth.tokens import digest_of, new_token
+from kvcore.auth.tokens import hash_token, new_token
 
 ROOT: Final = Path(__file__).parents[1]
 _MAX_CONNECTIONS: Final = 8192
@@ -50,8 +50,8 @@ class System(ABC):
     token = ""
     size = VALUE_BYTES
 
-    def __init__(self, lab: Lab, stack: ExitStack) -> None:
-        self.lab = lab
+    def __init__(self, context: BenchContext, stack: ExitStack) -> None:
+        self.context = context
         self.folder = temporary_folder(stack)
         self.port = free_port()
         self._stack = stack
@@ -79,13 +79,13 @@ class System(ABC):
             status, body = yield self.get(key).wire
             return status == 200 and len(body) >= size
 
-        operations = (write_and_read(key_of(number)) for number in range(keys))
-        loaded = drive(self.port, operations, connections=min(64, keys // 16)).succeeded
+        operations = (write_and_read(make_key(number)) for number in range(keys))
+        loaded = run_load(self.port, operations, connections=min(64, keys // 16)).succeeded
         if loaded != keys:
             raise ServerError(f"{self.name} returned only {loaded} of {keys} values")
 
     def _document(self, key: str) -> str:
-        return f'{{"data":{{"key":"{key}","value":{value_of(self.size)}}}}}'
+        return f'{{"data":{{"key":"{key}","value":{make_value(self.size)}}}}}'
 
     def _run(self, command: list[str], environment: Mapping[str, str] | None = None) -> ServerProcess:
         process = ServerProcess(
@@ -93,7 +93,7 @@ class System(ABC):
             command,
             folder=self.folder,
             port=self.port,
-            is_ready=lambda: drive(self.port, [send(self.put(key_of(0)))], connections=1).succeeded == 1,
+            is_ready=lambda: run_load(self.port, [send(self.put(make_key(0)))], connections=1).succeeded == 1,
             environment={"PYTHONPATH": str(ROOT), **(environment or {})},
         )
         self._stack.callback(process.kill)
@@ -101,7 +101,7 @@ class System(ABC):
         return process
 
     def _uvicorn(self, module: str) -> list[str]:
-        self.lab.versions.add(f"uvicorn {version('uvicorn')}")
+        self.context.versions.add(f"uvicorn {version('uvicorn')}")
         command = [sys.executable, "-m", "uvicorn", f"{module}:app", f"--host={HOST}", f"--port={self.port}"]
         command += ["--loop=uvloop", "--http=httptools", "--ws=none", f"--backlog={_MAX_CONNECTIONS}"]
         return [*command, "--log-level=warning", "--no-access-log", "--no-proxy-headers", "--no-server-header"]
@@ -113,16 +113,16 @@ class System(ABC):
 
     def _record_version(self, executable: str) -> None:
         number = subprocess.check_output([executable, "--version"], text=True).splitlines()[0].split()[-1]
-        self.lab.versions.add(f"{self.name} {number}")
+        self.context.versions.add(f"{self.name} {number}")
 
 
-class Bare(System):
+class EmptyAsgi(System):
     """The reference for all ratios."""
 
     name = "empty ASGI"
 
     def start(self) -> None:
-        self.server = self._run([*self._uvicorn("bench.bare"), "--lifespan=off"])
+        self.server = self._run([*self._uvicorn("bench.empty_asgi"), "--lifespan=off"])
 
     def get(self, key: str) -> Request:
         return request("GET", f"/{self.size}?key={key}")
@@ -138,8 +138,8 @@ class Kvcore(System):
     node_count: ClassVar = 1
     nodes: Sequence[ServerProcess]
 
-    def __init__(self, lab: Lab, stack: ExitStack, keys: int = 0, *, cold: bool = False) -> None:
-        super().__init__(lab, stack)
+    def __init__(self, context: BenchContext, stack: ExitStack, keys: int = 0, *, cold: bool = False) -> None:
+        super().__init__(context, stack)
         self.keys = keys
         self._cold = cold
         self._http = stack.enter_context(httpx.Client(timeout=60, trust_env=False))
@@ -183,21 +183,21 @@ class Embedded(Kvcore):
         service.start()
 
 
-class OnPostgres(Kvcore):
+class PostgresBacked(Kvcore):
     """kvcore with a database of its own and a token."""
 
     store = "PostgreSQL"
 
     def _create_database(self) -> str:
-        shared = self.lab.backends
-        database = shared.postgres.create_database()
-        self._stack.callback(shared.postgres.execute, f"DROP DATABASE {database} WITH (FORCE)")
-        self.database_url = shared.database_url(database)
+        backends = self.context.backends
+        database = backends.postgres.create_database()
+        self._stack.callback(backends.postgres.execute, f"DROP DATABASE {database} WITH (FORCE)")
+        self.database_url = backends.database_url(database)
         return database
 
     def _start_with(self, settings: Mapping[str, SettingValue], workers: int = 0) -> None:
         self.token = new_token()
-        tokens, digest = self.folder / "tokens.toml", digest_of(self.token).hex()
+        tokens, digest = self.folder / "tokens.toml", hash_token(self.token).hex()
         tokens.write_text(f'[[tokens]]\nname = "bench"\nsha256 = "{digest}"\nscopes = ["read", "write", "admin"]\n')
         service = self._service({**settings, "auth.file": str(tokens)}, workers)
         migrate(service.config)
@@ -206,46 +206,46 @@ class OnPostgres(Kvcore):
         service.start()
 
 
-class PostgresAlone(OnPostgres):
+class PostgresOnly(PostgresBacked):
     """kvcore without a cache and a queue."""
 
     name = "kvcore PostgreSQL"
 
     def start(self) -> None:
         self._create_database()
-        self.backends = self.lab.backends.postgres.processes
+        self.backends = self.context.backends.postgres.processes
         self._start_with({"store": self.database_url})
 
 
-class Production(OnPostgres):
+class Production(PostgresBacked):
     """kvcore with Redis, RabbitMQ and a worker."""
 
     name = "kvcore production"
 
     def start(self) -> None:
-        shared, name = self.lab.backends, f"bench{secrets.token_hex(2)}"
-        self.backends, self.queue = shared.processes, f"{name}.writes"
-        settings = connection_settings(*shared.groups, name=name, database_name=self._create_database())
+        backends, name = self.context.backends, f"bench{secrets.token_hex(2)}"
+        self.backends, self.queue = backends.processes, f"{name}.writes"
+        settings = connection_settings(*backends.groups, name=name, database_name=self._create_database())
         cache = {"cache.ttl_s": 0.001} if self._cold else {}
         self._start_with({**settings, **cache}, workers=1)
 
 
-class Rival(System):
+class FastApiService(System):
     """The FastAPI service and its worker."""
 
     name = "FastAPI"
 
     def start(self) -> None:
-        shared = self.lab.backends
-        self.backends, self.queue, self.token = shared.processes, f"rival{secrets.token_hex(2)}", new_token()
-        url = shared.database_url(shared.postgres.create_database())
+        backends = self.context.backends
+        self.backends, self.queue, self.token = backends.processes, f"rival{secrets.token_hex(2)}", new_token()
+        url = backends.database_url(backends.postgres.create_database())
         with psycopg.connect(url) as connection:
             connection.execute('CREATE TABLE kv (key text COLLATE "C" PRIMARY KEY, version bigint, value text)')
-        environment = {"DATABASE_URL": url, "AMQP_URL": shared.amqp_url, "QUEUE": self.queue, "TOKEN": self.token}
-        environment["REDIS_URL"] = f"redis://:{shared.redis.password}@{shared.redis.master.address}/1"
-        self.server = self._run(self._uvicorn("bench.rival"), environment)
-        self.workers = [self._run([sys.executable, "-m", "bench.rival"], environment)]
-        self.lab.versions.add(f"FastAPI {version('fastapi')}")
+        environment = {"DATABASE_URL": url, "AMQP_URL": backends.amqp_url, "QUEUE": self.queue, "TOKEN": self.token}
+        environment["REDIS_URL"] = f"redis://:{backends.redis.password}@{backends.redis.master.address}/1"
+        self.server = self._run(self._uvicorn("bench.fastapi_service"), environment)
+        self.workers = [self._run([sys.executable, "-m", "bench.fastapi_service"], environment)]
+        self.context.versions.add(f"FastAPI {version('fastapi')}")
 
 
 class Etcd(System):
@@ -265,7 +265,7 @@ class Etcd(System):
         return request("POST", "/v3/kv/range", f'{{"key":"{key}"}}')
 
     def put(self, key: str) -> Request:
-        value = base64.b64encode(value_of(self.size).encode()).decode()
+        value = base64.b64encode(make_value(self.size).encode()).decode()
         return request("POST", "/v3/kv/put", f'{{"key":"{key}","value":"{value}"}}')
 
 
@@ -289,7 +289,7 @@ class Consul(System):
         return request("GET", f"/v1/kv/{key}?raw")
 
     def put(self, key: str) -> Request:
-        return request("PUT", f"/v1/kv/{key}", value_of(self.size))
+        return request("PUT", f"/v1/kv/{key}", make_value(self.size))
 
 
 class Webdis(System):
@@ -298,7 +298,7 @@ class Webdis(System):
     name = "webdis"
 
     def start(self) -> None:
-        webdis, redis = find_executable("webdis", package="webdis"), self.lab.backends.redis
+        webdis, redis = find_executable("webdis", package="webdis"), self.context.backends.redis
         config = {"redis_host": HOST, "redis_port": redis.master.port, "redis_auth": redis.password, "database": 2}
         config |= {"http_host": HOST, "http_port": self.port, "threads": 2, "daemonize": False, "verbosity": 0}
         self.server, self.backends = self._run([webdis, self._write_config(config)]), redis.processes
@@ -312,15 +312,15 @@ class Webdis(System):
         return request("GET", f"/GET/{key}.txt")
 
     def put(self, key: str) -> Request:
-        return request("PUT", f"/SET/{key}", value_of(self.size))
+        return request("PUT", f"/SET/{key}", make_value(self.size))
 
 
 SYSTEMS: Final[dict[str, type[System]]] = {
-    "asgi": Bare,
+    "asgi": EmptyAsgi,
     "embedded": Embedded,
-    "postgres": PostgresAlone,
+    "postgres": PostgresOnly,
     "production": Production,
-    "fastapi": Rival,
+    "fastapi": FastApiService,
     "etcd": Etcd,
     "consul": Consul,
     "webdis": Webdis,
@@ -333,11 +333,11 @@ def start_available(systems: Iterable[S]) -> list[S]:
     """Start and return the systems that are selected and installed. The reference is always selected."""
     running = []
     for system in systems:
-        if isinstance(system, (Bare, *(SYSTEMS[name] for name in system.lab.only))):
+        if isinstance(system, (EmptyAsgi, *(SYSTEMS[name] for name in system.context.only))):
             progress(f"starting {system.name}")
             try:
                 system.start()
                 running.append(system)
             except MissingServerError as error:
-                system.lab.skip(system.name, error)
+                system.context.skip(system.name, error)
     return running

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 from bench.client import Operation, send
-from bench.data import key_of
+from bench.data import make_key
 from bench.systems import System
 
 READ_SHARES: Final = {"A": 0.5, "B": 0.95, "C": 1.0, "F": 0.5, "D": 0.95}
@@ -38,9 +38,9 @@ class Workloads:
     def __init__(self, system: System, records: int) -> None:
         self._random = Random(1)
         self._ranks = Zipfian(records, self._random)
-        self._keys = [key_of(number) for number in range(records)]
+        self._keys = [make_key(number) for number in range(records)]
         self._random.shuffle(self._keys)  # spreads the popular keys over the key space
-        self._unused = map(key_of, count(records))
+        self._unused = map(make_key, count(records))
         self._get, self._put = cache(system.get), cache(system.put)
 
     def operations(self, workload: str) -> Iterator[Operation]:

@@ -19,17 +19,17 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from kvcore.cli._app import app
-from kvcore.cli._config import literal
+from kvcore.cli._config import format_toml
 from kvcore.config import Setting, describe
-from kvcore.config.plugins import load_plugins
-from kvcore.node.counting import Values
+from kvcore.node.metric_types import LabelValues
 from kvcore.node.metrics import Metrics
+from kvcore.plugins import load_plugins
 from kvcore.secret import Secret
 from kvcore.wire.problems import PROBLEMS
 
 FOLDER: Final = Path(__file__).parent
 
-CLI_HEAD: Final = """\
+CLI_INTRO: Final = """\
 # The command line
 
 <!-- Made by docs/generate.py from the commands themselves: change those. -->
@@ -54,7 +54,7 @@ CLI_HEAD: Final = """\
 
 """
 
-SETTINGS_HEAD: Final = """\
+SETTINGS_INTRO: Final = """\
 # Settings
 
 <!-- Made by docs/generate.py from the settings themselves: change those. -->
@@ -84,7 +84,7 @@ prints each value and its source, `kvctl config check` validates the settings, a
 """
 
 
-PROBLEMS_HEAD: Final = """\
+PROBLEMS_INTRO: Final = """\
 # Problems
 
 <!-- Made by docs/generate.py from the types themselves: change those. -->
@@ -96,16 +96,16 @@ Every error is a problem document (RFC 9457, `application/problem+json`):
  "detail": "the key has 70000 bytes, and at most 65536 are allowed", "limit_bytes": 65536}
 ```
 
-Branch by `type`, which never changes. `detail` says what is wrong and what to do. Answers with the status 503 also have:
+Branch by `type`, which never changes. `detail` says what is wrong and what to do. Responses with the status 503 also have:
 
 * `Retry-After`, the number of seconds to wait before you send the request again;
 * `outcome`, which says whether a write happened: `not-applied` or `unknown`.
 
-There is one exception: `GET /health` of an unhealthy node answers 503 with the health of the node, not with a problem.
+There is one exception: `GET /health` of an unhealthy node returns 503 with the health of the node, not with a problem.
 
 """
 
-METRICS_HEAD: Final = """\
+METRICS_INTRO: Final = """\
 # Metrics
 
 <!-- Made by docs/generate.py from the metrics themselves: change those. -->
@@ -113,8 +113,8 @@ METRICS_HEAD: Final = """\
 `GET /metrics` of a node, and of a worker, shows these in the Prometheus text format, counted since the process began, and what
 prometheus-client knows of every process (`process_*`, `python_*`).
 
-Nodes and workers show the same names. What concerns the queue moves where a worker runs, in `kvctl worker` or in a node with
-`worker.in_node`. Add over all of them; but each worker sees the same queue (`kvcore_queue_*`): take the largest there.
+Nodes and workers show the same names. Queue metrics change only where a worker runs, in `kvctl worker` or in a node with
+`worker.in_node`. Sum over all of them; but each worker sees the same queue (`kvcore_queue_*`): take the largest there.
 
 A label has no other values than are named here, however many keys, addresses and tokens there are. Counters whose labels are all listed
 are there with 0 before anything happens, so that a rate sees the first event; those by tier, for the tiers that the process has.
@@ -145,43 +145,45 @@ def cli_page() -> str:
         )
         title = " ".join(("kvctl", *path))
         sections.append(f"## {title}\n\n```text\n{result.stdout.rstrip()}\n```\n")
-    return CLI_HEAD + "\n".join(sections)
+    return CLI_INTRO + "\n".join(sections)
 
 
 def settings_page() -> str:
     """Return the page about the settings: a table for each group."""
     sections = []
     for table, settings in groupby(describe(load_plugins()), lambda setting: setting.path.rpartition(".")[0]):
-        rows = "\n".join(_row(setting) for setting in settings)
+        rows = "\n".join(_format_setting(setting) for setting in settings)
         title = f"## `[{table}]`" if table else "## At the top"
         sections.append(f"{title}\n\n| setting | type | default | meaning |\n| --- | --- | --- | --- |\n{rows}\n")
-    return SETTINGS_HEAD + "\n".join(sections)
+    return SETTINGS_INTRO + "\n".join(sections)
 
 
 def problems_page() -> str:
     """Return the page about the problems: what each means, by status."""
     rows = "\n".join(f"| {type_.status} | `{type_.uri}` | {type_.meaning} |" for type_ in PROBLEMS.values())
-    return f"{PROBLEMS_HEAD}| status | type | meaning |\n| --- | --- | --- |\n{rows}\n"
+    return f"{PROBLEMS_INTRO}| status | type | meaning |\n| --- | --- | --- |\n{rows}\n"
 
 
 def metrics_page() -> str:
     """Return the page about the metrics: each that is kvcore's own, with its kind, unit and labels."""
     rows = "\n".join(
-        _cells(f"`{metric.name}`", metric.type, _unit(metric.name), _labels(metric.labels), metric.meaning)
-        for metric in Metrics().described()
+        _format_row(
+            f"`{metric.name}`", metric.type, _get_unit(metric.name), _format_labels(metric.labels), metric.description
+        )
+        for metric in Metrics().list_metrics()
     )
-    return f"{METRICS_HEAD}| metric | kind | unit | labels | meaning |\n| --- | --- | --- | --- | --- |\n{rows}\n"
+    return f"{METRICS_INTRO}| metric | kind | unit | labels | meaning |\n| --- | --- | --- | --- | --- |\n{rows}\n"
 
 
-def _cells(*cells: str) -> str:
+def _format_row(*cells: str) -> str:
     return "| " + " | ".join(cell.replace("|", r"\|").replace("\n", " ") for cell in cells) + " |"
 
 
-def _unit(name: str) -> str:
+def _get_unit(name: str) -> str:
     return next((unit for unit in ("seconds", "bytes") if name.removesuffix("_total").endswith(f"_{unit}")), "number")
 
 
-def _labels(labels: Mapping[str, Values]) -> str:
+def _format_labels(labels: Mapping[str, LabelValues]) -> str:
     """Return labels with the values that each can have."""
     return "; ".join(
         f"`{label}`: {values if isinstance(values, str) else ', '.join(f'`{value}`' for value in values)}"
@@ -189,17 +191,17 @@ def _labels(labels: Mapping[str, Values]) -> str:
     )
 
 
-def _row(setting: Setting) -> str:
+def _format_setting(setting: Setting) -> str:
     default = (
         ""
         if setting.default in (msgspec.NODEFAULT, None)
-        else f"`{literal(msgspec.to_builtins(setting.default, enc_hook=str))}`"
+        else f"`{format_toml(msgspec.to_builtins(setting.default, enc_hook=str))}`"
     )
-    cells = (f"`{setting.path}`", type_text(setting.type), default or "no default", setting.description)
+    cells = (f"`{setting.path}`", format_type(setting.type), default or "no default", setting.description)
     return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
 
 
-def type_text(type_: Any) -> str:
+def format_type(type_: Any) -> str:
     """Return what a setting takes, in words."""
     bounds = []
     while hasattr(type_, "__metadata__"):
@@ -213,13 +215,13 @@ def type_text(type_: Any) -> str:
         type_ = type_.__origin__
     if isinstance(type_, type) and issubclass(type_, msgspec.Struct):
         return "tables"
-    words = {bool: "true or false", int: "integer", float: "number", str: "text", Secret: "secret text"}
-    if type_ in words:
-        name = words[type_]
+    type_names = {bool: "true or false", int: "integer", float: "number", str: "text", Secret: "secret text"}
+    if type_ in type_names:
+        name = type_names[type_]
     elif get_origin(type_) in (list, tuple):
-        name = f"list of {type_text(get_args(type_)[0])}"
+        name = f"list of {format_type(get_args(type_)[0])}"
     else:
-        options = [type_text(one) for one in get_args(type_) if one is not type(None)]
+        options = [format_type(member) for member in get_args(type_) if member is not type(None)]
         name = " or ".join(options) or getattr(type_, "__name__", str(type_))
     return ", ".join([name, *bounds])
 
@@ -233,11 +235,11 @@ PAGES: Final = {
 
 
 def stale_pages(folder: Path = FOLDER) -> list[str]:
-    """Return the names of the pages that differ from what the code says."""
+    """Return the names of the pages that are out of date."""
     return [
         name
-        for name, make in PAGES.items()
-        if not (folder / name).exists() or (folder / name).read_text(encoding="utf-8") != make()
+        for name, render in PAGES.items()
+        if not (folder / name).exists() or (folder / name).read_text(encoding="utf-8") != render()
     ]
 
 
@@ -246,13 +248,13 @@ def main(arguments: list[str]) -> int:
     if arguments == ["--check"]:
         stale = stale_pages()
         for name in stale:
-            print(f"docs/{name} is not what the code says: run python docs/generate.py", file=sys.stderr)
+            print(f"docs/{name} is out of date: run python docs/generate.py", file=sys.stderr)
         return 1 if stale else 0
     if arguments:
         print(__doc__, file=sys.stderr)
         return 2
-    for name, make in PAGES.items():
-        (FOLDER / name).write_text(make(), encoding="utf-8")
+    for name, render in PAGES.items():
+        (FOLDER / name).write_text(render(), encoding="utf-8")
     return 0
 
 

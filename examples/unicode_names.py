@@ -25,7 +25,7 @@ from kvcore.errors import KvcoreError
 HIEROGLYPHS: Final = range(0x13000, 0x13430)
 """The block "Egyptian Hieroglyphs", which the example deletes."""
 
-BATCH: Final = 500
+BATCH_SIZE: Final = 500
 """Operations in one request."""
 
 
@@ -37,12 +37,12 @@ def named_characters() -> list[str]:
     return [character for character in map(chr, range(sys.maxunicode + 1)) if unicodedata.name(character, None)]
 
 
-def key_of(character: str) -> str:
+def build_key(character: str) -> str:
     """Return the key of a character, such as "char/é"."""
     return f"char/{character}"
 
 
-def record_of(character: str) -> dict[str, Any]:
+def build_record(character: str) -> dict[str, Any]:
     """Return what the database says about a character: the value to store."""
     return {
         "code_point": f"U+{ord(character):04X}",
@@ -58,84 +58,89 @@ def record_of(character: str) -> dict[str, Any]:
 # --- the program ------------------------------------------------------------------------------------------------------
 
 
-async def do_all(client: AsyncClient, title: str, operations: Sequence[Operation], at_once: int) -> list[Result]:
+async def run_batches(
+    client: AsyncClient, title: str, operations: Sequence[Operation], concurrency: int
+) -> list[Result]:
     """Run operations in concurrent batches, print the throughput, and return the results in order.
 
     Raises:
         KvcoreError: an operation failed.
     """
     results: dict[int, list[Result]] = {}
-    waiting = enumerate(batches(operations))
-    began = time.perf_counter()
+    pending = enumerate(batches(operations))
+    started_at = time.perf_counter()
 
     async def work() -> None:
-        for place, batch in waiting:  # all tasks share this iterator
-            results[place] = await client.batch(batch)
-            done = sum(map(len, results.values()))
+        for index, batch in pending:  # all tasks share this iterator
+            results[index] = await client.batch(batch)
+            completed = sum(map(len, results.values()))
             if sys.stderr.isatty():
-                print(f"{title} {done:,} of {len(operations):,}", end="\r", file=sys.stderr, flush=True)
+                print(f"{title} {completed:,} of {len(operations):,}", end="\r", file=sys.stderr, flush=True)
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(at_once):
+        for _ in range(concurrency):
             group.create_task(work())
-    took = time.perf_counter() - began
-    print(f"{title:<24} {len(operations):>8,} records {took:8.1f} s {len(operations) / took:10,.0f} /s", flush=True)
-    in_order = [result for place in sorted(results) for result in results[place]]
-    for result in in_order:
+    elapsed_s = time.perf_counter() - started_at
+    print(
+        f"{title:<24} {len(operations):>8,} records {elapsed_s:8.1f} s {len(operations) / elapsed_s:10,.0f} /s",
+        flush=True,
+    )
+    ordered_results = [result for index in sorted(results) for result in results[index]]
+    for result in ordered_results:
         if isinstance(result, KvcoreError):
             raise result
-    return in_order
+    return ordered_results
 
 
 def batches(operations: Sequence[Operation]) -> Iterator[list[Operation]]:
     """Split operations into batches."""
-    rest = iter(operations)
-    while batch := list(islice(rest, BATCH)):
+    iterator = iter(operations)
+    while batch := list(islice(iterator, BATCH_SIZE)):
         yield batch
 
 
-async def differences(
-    client: AsyncClient, title: str, characters: Sequence[str], deleted: frozenset[str], at_once: int
+async def find_mismatches(
+    client: AsyncClient, title: str, characters: Sequence[str], deleted: frozenset[str], concurrency: int
 ) -> list[str]:
     """Read the records of all characters and report mismatches."""
-    found = await do_all(client, title, [Get(key_of(character)) for character in characters], at_once)
-    wrong = []
-    for character, result in zip(characters, found, strict=True):
-        expected = None if character in deleted else record_of(character)
+    results = await run_batches(client, title, [Get(build_key(character)) for character in characters], concurrency)
+    mismatches = []
+    for character, result in zip(characters, results, strict=True):
+        expected = None if character in deleted else build_record(character)
         value = result.json() if isinstance(result, Value) else None
         if value != expected:
-            wrong.append(f"U+{ord(character):04X}: expected {expected}, found {value}")
-    return wrong
+            mismatches.append(f"U+{ord(character):04X}: expected {expected}, found {value}")
+    return mismatches
 
 
-async def run(url: str, at_once: int) -> int:
+async def run(url: str, concurrency: int) -> int:
     """Load, read, delete and read again. Return the number of mismatches."""
     characters = named_characters()
     block = [character for character in characters if ord(character) in HIEROGLYPHS]
-    writes = [Put(key_of(character), record_of(character)) for character in characters]
-    deletes = [Delete(key_of(character)) for character in block]
+    writes = [Put(build_key(character), build_record(character)) for character in characters]
+    deletes = [Delete(build_key(character)) for character in block]
 
-    async with AsyncClient(url) as plain:
-        client = plain.session(max_keys=len(characters))
-        await do_all(client, "written", writes, at_once)
-        wrong = await differences(client, "read", characters, frozenset(), at_once)
-        await do_all(client, "deleted", deletes, at_once)
-        wrong += await differences(client, "read after deletion", characters, frozenset(block), at_once)
+    async with AsyncClient(url) as base_client:
+        client = base_client.session(max_keys=len(characters))
+        await run_batches(client, "written", writes, concurrency)
+        mismatches = await find_mismatches(client, "read", characters, frozenset(), concurrency)
+        await run_batches(client, "deleted", deletes, concurrency)
+        mismatches += await find_mismatches(client, "read after deletion", characters, frozenset(block), concurrency)
 
-    for difference in wrong[:10]:
-        print(difference, file=sys.stderr)
-    print(f"{len(characters):,} characters, {len(block):,} of them deleted again, {len(wrong):,} differences")
-    return len(wrong)
+    for mismatch in mismatches[:10]:
+        print(mismatch, file=sys.stderr)
+    print(f"{len(characters):,} characters, {len(block):,} of them deleted again, {len(mismatches):,} differences")
+    return len(mismatches)
 
 
 def main() -> int:
     """Read the arguments, run, and return the exit code."""
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--url", default="http://127.0.0.1:8000", help="URL of the node (http://127.0.0.1:8000)")
-    parser.add_argument("--at-once", type=int, default=4, help="number of concurrent batches (4)")
+    parser.add_argument("--concurrency", type=int, default=4, help="number of concurrent batches (4)")
     arguments = parser.parse_args()
     try:
-        return 1 if asyncio.run(run(arguments.url, arguments.at_once)) else 0
+        return 1 if asyncio.run(run(arguments.url, arguments.concurrency)) else 0
     except* KvcoreError as errors:
         print(f"error: {errors.exceptions[0]}", file=sys.stderr)
     return 1

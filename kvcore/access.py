@@ -10,7 +10,7 @@ import msgspec
 
 from kvcore.errors import ForbiddenError
 
-__all__ = ("ANONYMOUS", "UNRESTRICTED", "Authentication", "Authenticator", "Grant", "Scope")
+__all__ = ("ANONYMOUS", "UNRESTRICTED", "Authenticator", "AuthenticatorFactory", "Grant", "Scope")
 
 Scope = Literal["read", "write", "admin"]
 
@@ -35,7 +35,7 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
             ForbiddenError: it is not allowed.
         """
         if scope not in self.scopes or not key.startswith(self.prefixes):
-            raise ForbiddenError(_REFUSAL)
+            raise ForbiddenError(_FORBIDDEN_MESSAGE)
 
     def check_scope(self, scope: Scope) -> None:
         """Check a scope before the key is known.
@@ -44,10 +44,10 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
             ForbiddenError: it is not allowed.
         """
         if scope not in self.scopes:
-            raise ForbiddenError(_REFUSAL)
+            raise ForbiddenError(_FORBIDDEN_MESSAGE)
 
 
-_REFUSAL: Final = "the token does not allow this: use one with the required scope and key prefix"
+_FORBIDDEN_MESSAGE: Final = "the token does not allow this: use one with the required scope and key prefix"
 
 UNRESTRICTED: Final = Grant("anybody", frozenset(("read", "write", "admin")))
 """The grant of all requests if the node asks for no tokens."""
@@ -61,7 +61,7 @@ class Authenticator(Protocol):
     async def authenticate(self, token: str) -> Grant | None:
         """Return what a bearer token allows. None: it is not valid.
 
-        `token` can be any text, and is empty if there is no token. The duration, logs and errors must not reveal anything about
+        `token` can be any string, and is empty if there is no token. The duration, logs and errors must not reveal anything about
         valid tokens.
 
         Raises:
@@ -70,7 +70,7 @@ class Authenticator(Protocol):
         ...
 
 
-class Authentication(msgspec.Struct, frozen=True, kw_only=True):
+class AuthenticatorFactory(msgspec.Struct, frozen=True, kw_only=True):
     """A way to authenticate. A plugin registers it, and `auth.mode` chooses it by `name`.
 
     Attributes:

@@ -15,10 +15,10 @@ __all__ = (
     "SETTING_PREFIX",
     "TOKEN_VARIABLE",
     "URL_VARIABLE",
+    "decode_text",
+    "get_kvcore_variables",
+    "get_variable_name",
     "is_loopback",
-    "own_variables",
-    "text_of",
-    "variable_of",
 )
 
 SETTING_PREFIX: Final = "KVCORE_"
@@ -29,14 +29,28 @@ URL_VARIABLE: Final = "KVCORE_URL"
 """The URL of the node that `kvctl` uses."""
 TOKEN_VARIABLE: Final = "KVCORE_TOKEN"  # noqa: S105 - the name of a variable, not a token
 """The token that `kvctl` sends."""
-_OF_COMPOSE: Final = ("ADDRESS", "DATABASE", "NETWORK", "NGINX_OPTIONS", "TLS_NAME", "TLS_PORT", "TRANSPORT", "VERSION")
+_COMPOSE_VARIABLES: Final = (
+    "ADDRESS",
+    "DATABASE",
+    "NETWORK",
+    "NGINX_OPTIONS",
+    "TLS_NAME",
+    "TLS_PORT",
+    "TRANSPORT",
+    "VERSION",
+)
 """The variables of deploy/compose. KVCORE_PORT stays an error, since it is a likely mistake for `http.port`."""
-NOT_SETTINGS: Final = (CONFIG_VARIABLE, URL_VARIABLE, TOKEN_VARIABLE, *(SETTING_PREFIX + name for name in _OF_COMPOSE))
+NOT_SETTINGS: Final = (
+    CONFIG_VARIABLE,
+    URL_VARIABLE,
+    TOKEN_VARIABLE,
+    *(SETTING_PREFIX + name for name in _COMPOSE_VARIABLES),
+)
 
 LOCAL_URL: Final = "http://127.0.0.1:8000"
 """The default URL of a node on this machine."""
 
-_OF_A_SERVICE: Final = re.compile(
+_SERVICE_LINK: Final = re.compile(
     r"""KVCORE(?:_[A-Z0-9]+)*?_(?:
         SERVICE_HOST=.* | SERVICE_PORT(?:_[A-Z0-9_]+)?=\d*
         | PORT=(?:tcp|udp|sctp)://.*
@@ -52,17 +66,19 @@ https://docs.docker.com/engine/network/links/#environment-variables.
 """
 
 
-def own_variables(environment: Mapping[str, str]) -> dict[str, str]:
+def get_kvcore_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of kvcore by their names in upper case, without empty ones.
 
     Quotation marks around a value and a line end after it are removed: Docker's `--env-file` keeps them.
     """
-    found: dict[str, str] = {}
+    variables: dict[str, str] = {}
     for name in sorted(environment):  # upper case comes first
-        is_own = name.upper().startswith(SETTING_PREFIX) and not _OF_A_SERVICE.fullmatch(f"{name}={environment[name]}")
-        if is_own and (text := _unquoted(environment[name])):
-            found.setdefault(name.upper(), text)
-    return found
+        is_kvcore = name.upper().startswith(SETTING_PREFIX) and not _SERVICE_LINK.fullmatch(
+            f"{name}={environment[name]}"
+        )
+        if is_kvcore and (text := _unquote(environment[name])):
+            variables.setdefault(name.upper(), text)
+    return variables
 
 
 def is_loopback(host: str) -> bool:
@@ -73,20 +89,20 @@ def is_loopback(host: str) -> bool:
         return f".{host}".lower().endswith(".localhost")  # RFC 6761, section 6.3
 
 
-def variable_of(path: tuple[str, ...]) -> str:
+def get_variable_name(path: tuple[str, ...]) -> str:
     """Return the name of the variable for a setting."""
     return SETTING_PREFIX + "__".join(path).upper()
 
 
-def _unquoted(text: str) -> str:
+def _unquote(text: str) -> str:
     text = text.rstrip("\r\n")
     stripped = text.strip()
     is_quoted = len(stripped) > 1 and stripped[0] == stripped[-1] and stripped[0] in "\"'"
     return stripped[1:-1] if is_quoted else text
 
 
-def text_of(data: bytes) -> str:
-    """Decode a text file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
+def decode_text(data: bytes) -> str:
+    """Decode a string file in UTF-8, UTF-16 or UTF-32, without its byte order mark.
 
     PowerShell's `>` writes UTF-16, and Notepad adds a byte order mark.
 

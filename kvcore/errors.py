@@ -9,9 +9,9 @@
     │   ├── InvalidKeyError
     │   ├── KeyTooLongError
     │   ├── ValueTooLargeError
-    │   ├── AnswerTooLargeError     read fewer keys at once
+    │   ├── ResponseTooLargeError   read fewer keys at once
     │   ├── RejectedError           the store refuses this write
-    │   └── UnsupportedError        the backend does not have the ability
+    │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
     │   ├── UnauthenticatedError    there is no valid token
     │   └── ForbiddenError          the token does not allow this
@@ -38,7 +38,6 @@ from typing import ClassVar, Literal, Self
 
 __all__ = (
     "AccessError",
-    "AnswerTooLargeError",
     "BackendError",
     "CircuitOpenError",
     "ClockSkewError",
@@ -56,6 +55,7 @@ __all__ = (
     "Reading",
     "RejectedError",
     "RequestError",
+    "ResponseTooLargeError",
     "SettingsError",
     "UnauthenticatedError",
     "UnavailableError",
@@ -64,7 +64,7 @@ __all__ = (
     "VersionNotReachedError",
 )
 
-Fate = Literal["not-applied", "unknown"]
+FailureOutcome = Literal["not-applied", "unknown"]
 
 
 class KvcoreError(Exception):
@@ -103,7 +103,7 @@ class ValueTooLargeError(RequestError):
         self.limit_bytes = limit_bytes
 
 
-class AnswerTooLargeError(RequestError):
+class ResponseTooLargeError(RequestError):
     """The values of one request are too large together. This one was left out."""
 
 
@@ -112,7 +112,7 @@ class RejectedError(RequestError):
 
 
 class UnsupportedError(RequestError):
-    """The backend does not have the required ability."""
+    """The backend does not have the required capability."""
 
 
 class AccessError(KvcoreError):
@@ -143,18 +143,18 @@ class CursorExpiredError(KvcoreError):
 
 
 class UnavailableError(KvcoreError):
-    """A backend did not answer or cannot serve now. Send the request again after `retry_after_s` seconds.
+    """A backend did not reply or cannot serve now. Send the request again after `retry_after_s` seconds.
 
     `outcome` is "not-applied" if nothing was changed. With "unknown", the write may have happened, or may still happen. A
     plain write can be sent again in both cases. Send a conditional write again with the same idempotency key, or read the
     key first.
     """
 
-    default_outcome: ClassVar[Fate] = "unknown"
+    default_outcome: ClassVar[FailureOutcome] = "unknown"
 
-    def __init__(self, message: str, *, outcome: Fate | None = None, retry_after_s: float = 1.0) -> None:
+    def __init__(self, message: str, *, outcome: FailureOutcome | None = None, retry_after_s: float = 1.0) -> None:
         super().__init__(message)
-        self.outcome: Fate = outcome or self.default_outcome
+        self.outcome: FailureOutcome = outcome or self.default_outcome
         self.retry_after_s = retry_after_s
 
     def after(self, *, may_have_applied: bool) -> Self:

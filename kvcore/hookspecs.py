@@ -15,10 +15,10 @@ import pluggy
 if TYPE_CHECKING:
     import typer
 
-    from kvcore.access import Authentication
-    from kvcore.backends import Cache, Factory, Queue, Store
+    from kvcore.access import AuthenticatorFactory
+    from kvcore.backends import BackendFactory, Cache, Queue, Store
     from kvcore.model import Mutation
-    from kvcore.tracing import Tracing
+    from kvcore.tracing import TracerFactory
 
 __all__ = ("PROJECT", "hookimpl")
 
@@ -29,27 +29,27 @@ hookimpl = pluggy.HookimplMarker(PROJECT)
 
 
 @hookspec
-def kvcore_caches() -> Iterable[Factory[Cache]]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_caches() -> Iterable[BackendFactory[Cache]]:  # type: ignore[empty-body]  # a specification has no body
     """Return cache backends."""
 
 
 @hookspec
-def kvcore_queues() -> Iterable[Factory[Queue]]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_queues() -> Iterable[BackendFactory[Queue]]:  # type: ignore[empty-body]  # a specification has no body
     """Return queue backends."""
 
 
 @hookspec
-def kvcore_stores() -> Iterable[Factory[Store]]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_stores() -> Iterable[BackendFactory[Store]]:  # type: ignore[empty-body]  # a specification has no body
     """Return store backends."""
 
 
 @hookspec
-def kvcore_authenticate() -> Iterable[Authentication]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_authenticate() -> Iterable[AuthenticatorFactory]:  # type: ignore[empty-body]  # a specification has no body
     """Return ways to authenticate. `auth.mode` chooses one by name."""
 
 
 @hookspec
-def kvcore_tracers() -> Iterable[Tracing]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_tracers() -> Iterable[TracerFactory]:  # type: ignore[empty-body]  # a specification has no body
     """Return ways to export spans. `tracing.exporter` chooses one by name."""
 
 
@@ -58,7 +58,7 @@ def kvcore_routes() -> Iterable[Any]:  # type: ignore[empty-body]  # a specifica
     """Return Litestar route handlers.
 
     Their errors become problem documents. A node does not start if kvcore has the same path. Paths of more than 1,024
-    characters get 404. The head of an answer is sent with the first part of its body.
+    characters get 404. The headers of a response are sent with the first part of its body.
     """
 
 

@@ -20,27 +20,36 @@ from structlog.typing import Processor
 
 from kvcore.config.settings import LogSettings
 from kvcore.secret import redact
-from kvcore.tracing import ORIGIN, trace_id_of
+from kvcore.tracing import REQUEST_CONTEXT, get_trace_id
 
-__all__ = ("LineHandler", "about", "announce", "configure", "hashed", "line_handler", "name_node", "speaks_json")
+__all__ = (
+    "LineHandler",
+    "announce",
+    "configure",
+    "hash_key",
+    "is_json_format",
+    "line_handler",
+    "log_fields",
+    "set_node_name",
+)
 
-_PATIENCE_MS: Final = 100
+_WRITE_TIMEOUT_MS: Final = 100
 _HASH_DIGITS: Final = 16
-_LEVELS: Final = {"debug": "\x1b[2m", "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[1;31m"}
+_LEVEL_COLORS: Final = {"debug": "\x1b[2m", "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[1;31m"}
 _UNPRINTABLE: Final = re.compile(r"[^ -~]")
 _PLAIN: Final = re.compile(r"[\w.:/@*+-]+", re.ASCII)
 _announcements = logging.getLogger("kvcore.announcements")
 
 
-def about(*, key: str = "", traceparent: str | None = None, **others: str | float) -> dict[str, Any]:
+def log_fields(*, key: str = "", traceparent: str | None = None, **others: str | float) -> dict[str, Any]:
     """Return `extra` for a log call: the key and other fields.
 
     `traceparent` is that of a single write. Default: the trace of the current request.
     """
     fields: dict[str, Any] = {"key": key} if key else {}
     if traceparent is not None:
-        fields["trace_id"] = trace_id_of(traceparent)
-    return {"about": fields | others}
+        fields["trace_id"] = get_trace_id(traceparent)
+    return {"fields": fields | others}
 
 
 def announce(line: str) -> None:
@@ -48,7 +57,7 @@ def announce(line: str) -> None:
     _announcements.info("%s", line)
 
 
-def hashed(key: str) -> str:
+def hash_key(key: str) -> str:
     """Return the first 16 hex digits of the SHA-256 of a key."""
     return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()[:_HASH_DIGITS]
 
@@ -69,21 +78,19 @@ def line_handler(settings: LogSettings, stream: TextIO, environment: Mapping[str
     """Return a handler that writes to a stream with a file descriptor, in the format of the settings."""
     is_terminal = stream.isatty()
     is_json = settings.format == "json" or (settings.format == "auto" and not is_terminal)
-    is_coloured = is_terminal and not environment.get("NO_COLOR") and environment.get("TERM") != "dumb"
-    handler = LineHandler(
-        stream.fileno(), is_json=is_json, is_coloured=is_coloured, plain_keys=settings.keys == "plain"
-    )
+    use_color = is_terminal and not environment.get("NO_COLOR") and environment.get("TERM") != "dumb"
+    handler = LineHandler(stream.fileno(), is_json=is_json, use_color=use_color, plain_keys=settings.keys == "plain")
     handler.addFilter(lambda record: record.levelno >= logging.INFO or record.name.startswith("kvcore"))
     return handler
 
 
-def name_node(tag: str) -> None:
+def set_node_name(tag: str) -> None:
     """Add the name of the node or worker to all further lines."""
     for handler in _line_handlers():
         handler.node = tag
 
 
-def speaks_json() -> bool:
+def is_json_format() -> bool:
     """Return True if this process logs JSON."""
     return any(handler.is_json for handler in _line_handlers())
 
@@ -99,18 +106,18 @@ class LineHandler(logging.Handler):
     """
 
     def __init__(
-        self, descriptor: int, *, is_json: bool = False, is_coloured: bool = False, plain_keys: bool = False
+        self, descriptor: int, *, is_json: bool = False, use_color: bool = False, plain_keys: bool = False
     ) -> None:
         super().__init__()
         self.node = ""
         self.is_json = is_json
-        self._is_coloured = is_coloured
+        self._use_color = use_color
         self._plain_keys = plain_keys
         self._descriptor = descriptor
         self._writable = select.poll()
         self._writable.register(descriptor, select.POLLOUT)
         self._lost = 0
-        self._is_torn = False
+        self._has_partial_line = False
         render: Processor = structlog.processors.JSONRenderer() if is_json else self._render_text
         self.setFormatter(
             structlog.stdlib.ProcessorFormatter(
@@ -119,19 +126,19 @@ class LineHandler(logging.Handler):
                     structlog.stdlib.add_logger_name,
                     structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
                 ],
-                processors=[self._add_fields, structlog.processors.format_exc_info, _redacted, render],
+                processors=[self._add_fields, structlog.processors.format_exc_info, _redact_line, render],
             )
         )
 
     def _add_fields(self, _: Any, __: str, event: MutableMapping[str, Any]) -> dict[str, Any]:
         """Return the fields of a line in their order, without empty ones."""
-        origin = ORIGIN.get()
-        fields = {"node": self.node, "request_id": origin.request_id}
-        if len(origin.traceparents) == 1:  # a bulk call for several requests has the trace of none
-            fields["trace_id"] = trace_id_of(origin.traceparent)
-        fields |= getattr(event["_record"], "about", {})
+        context = REQUEST_CONTEXT.get()
+        fields = {"node": self.node, "request_id": context.request_id}
+        if len(context.traceparents) == 1:  # a batched call for several requests has the trace of none
+            fields["trace_id"] = get_trace_id(context.traceparent)
+        fields |= getattr(event["_record"], "fields", {})
         if "key" in fields and not self._plain_keys:
-            fields["key"] = hashed(fields["key"])
+            fields["key"] = hash_key(fields["key"])
         line = {name: event[name] for name in ("time", "level", "logger")} | {"message": event["event"]}
         line |= {name: value for name, value in fields.items() if value != ""}
         return line | ({"exc_info": event["exc_info"]} if "exc_info" in event else {})
@@ -139,43 +146,43 @@ class LineHandler(logging.Handler):
     def _render_text(self, _: Any, __: str, line: MutableMapping[str, Any]) -> str:
         time, level, logger, message = (line.pop(name) for name in ("time", "level", "logger", "message"))
         trace = line.pop("exception", "")
-        message = _printable(message)
+        message = _escape(message)
         if logger == _announcements.name:
             return message
-        fields = "".join(f" {name}={_quoted(str(value))}" for name, value in line.items())
-        head = f"{level.upper():7}"
-        if self._is_coloured:
-            head, fields = f"{_LEVELS.get(level, '')}{head}\x1b[0m", f"\x1b[2m{fields}\x1b[0m" if fields else ""
-        text = f"{time} {head} {logger}: {message}{fields}"
-        return "\n    ".join([text, *map(_printable, trace.splitlines())])
+        fields = "".join(f" {name}={_quote(str(value))}" for name, value in line.items())
+        label = f"{level.upper():7}"
+        if self._use_color:
+            label, fields = f"{_LEVEL_COLORS.get(level, '')}{label}\x1b[0m", f"\x1b[2m{fields}\x1b[0m" if fields else ""
+        text = f"{time} {label} {logger}: {message}{fields}"
+        return "\n    ".join([text, *map(_escape, trace.splitlines())])
 
     def emit(self, record: logging.LogRecord) -> None:
         """Write a record, or count it as lost."""
         try:
             line = self.format(record)
         except Exception as error:  # noqa: BLE001 - a wrong log call must not fail a request
-            where = f"{record.pathname}:{record.lineno}"
-            line = self.format(_record(f"cannot format a line of {where} ({type(error).__name__}): {record.msg!r}"))
+            location = f"{record.pathname}:{record.lineno}"
+            line = self.format(_record(f"cannot format a line of {location} ({type(error).__name__}): {record.msg!r}"))
         if self._lost and self._write(self.format(_record(f"{self._lost} lines were lost: the reader is too slow")), 0):
             self._lost = 0
-        if self._lost or not self._write(line, _PATIENCE_MS):
+        if self._lost or not self._write(line, _WRITE_TIMEOUT_MS):
             self._lost += 1
 
-    def _write(self, line: str, patience_ms: int) -> bool:
+    def _write(self, line: str, timeout_ms: int) -> bool:
         """Write a line in pieces that a pipe takes at once. Return False if it did not take all of them."""
-        data = (b"\n" if self._is_torn else b"") + f"{line}\n".encode(errors="backslashreplace")
+        data = (b"\n" if self._has_partial_line else b"") + f"{line}\n".encode(errors="backslashreplace")
         sent = 0
         try:
-            while sent < len(data) and self._writable.poll(patience_ms):
+            while sent < len(data) and self._writable.poll(timeout_ms):
                 sent += os.write(self._descriptor, data[sent : sent + select.PIPE_BUF])
         except OSError:
             pass  # the reader is gone
         if sent:
-            self._is_torn = sent < len(data)
+            self._has_partial_line = sent < len(data)
         return sent == len(data)
 
 
-def _redacted(_: Any, __: str, line: MutableMapping[str, Any]) -> dict[str, Any]:
+def _redact_line(_: Any, __: str, line: MutableMapping[str, Any]) -> dict[str, Any]:
     return {**line, **{name: redact(line[name]) for name in ("message", "exception") if name in line}}
 
 
@@ -183,15 +190,15 @@ def _record(message: str) -> logging.LogRecord:
     return logging.LogRecord(__name__, logging.WARNING, __file__, 0, message, None, None)
 
 
-def _printable(text: str) -> str:
-    """Return a text with escapes for line ends, control characters and characters that change the direction of text."""
+def _escape(text: str) -> str:
+    """Return a string with escapes for line ends, control characters and characters that change the direction of text."""
     if text.isprintable():
         return text
-    return _UNPRINTABLE.sub(lambda found: found[0] if found[0].isprintable() else ascii(found[0])[1:-1], text)
+    return _UNPRINTABLE.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], text)
 
 
-def _quoted(value: str) -> str:
+def _quote(value: str) -> str:
     """Return a value in quotation marks, unless it is plain."""
     if _PLAIN.fullmatch(value):
         return value
-    return '"' + _printable(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'
+    return '"' + _escape(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'

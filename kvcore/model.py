@@ -1,4 +1,4 @@
-"""Versions, entries, mutations and outcomes. All are immutable.
+"""Versions, entries, mutations and results. All are immutable.
 
 They are encoded as arrays in the queue and the cache, so new fields must be appended, with a default.
 """
@@ -21,15 +21,15 @@ __all__ = (
     "VERSION_PATTERN",
     "ZERO",
     "Ack",
+    "ApplyResult",
+    "ApplyStatus",
     "Entry",
     "Limits",
     "Mutation",
-    "Outcome",
-    "Verdict",
     "Version",
+    "evaluate_mutation",
     "is_final",
     "is_version",
-    "judge",
     "successor",
     "version_at",
     "version_base",
@@ -61,16 +61,16 @@ FENCED: Final = "fenced"
 JSON: Final = "application/json"
 
 MAX_TTL_S: Final = 100 * 366 * 86_400
-"""The longest time after which a key can expire."""
+"""The maximum TTL of a key."""
 
 Ack = Literal["accepted", "stored"]
-"""When a write is answered: as soon as a durable queue has it, or when the store has it."""
+"""When a write is acknowledged: as soon as a durable queue has it, or when the store has it."""
 
 _VERSION: Final = re.compile(VERSION_PATTERN)
 
 
 def is_version(text: str) -> bool:
-    """Return True if a text has the form of a version."""
+    """Return True if a string has the form of a version."""
     return _VERSION.fullmatch(text) is not None
 
 
@@ -134,7 +134,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         key: The key.
         entry: The new entry. A tombstone deletes the key.
         expected: The condition. None: a plain write. A version: the key must have it. Or `ZERO` or `PRESENT`.
-        request_id: A digest of 32 bytes that identifies a conditional request which may be sent again, or nothing. Several
+        idempotency_digest: A 32-byte digest that identifies a conditional request which may be sent again, or nothing. Several
             mutations may belong to one request: see `is_final`.
         traceparent: The trace of the write, or nothing. See `kvcore.tracing`.
         restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
@@ -145,7 +145,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: str
     entry: Entry
     expected: Version | None = None
-    request_id: bytes = b""
+    idempotency_digest: bytes = b""
     traceparent: str = ""
     restored: bool = False
     token: str = ""
@@ -158,7 +158,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def is_probe(self) -> bool:
         """Return True if this is a test of the queue or the store, and not a client's write."""
-        return self.expected == NEVER and not self.request_id
+        return self.expected == NEVER and not self.idempotency_digest
 
     @property
     def is_plain(self) -> bool:
@@ -178,7 +178,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return len(self.key) + len(self.entry.value or b"") + 64
 
 
-class Verdict(StrEnum):
+class ApplyStatus(StrEnum):
     """What a store did with a mutation."""
 
     APPLIED = "applied"
@@ -193,51 +193,55 @@ class Verdict(StrEnum):
     """A repeated mutation found another version: it may have been applied the first time, and overwritten since."""
 
 
-class Outcome(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a mutation.
 
     `version` is the version in the store now (`ZERO`: nothing). `exists` says whether the key exists. A repeated request gets
-    the outcome of the first time. A mutation that a fence has stopped gets the version of the fence.
+    the result of the first time. A mutation that a fence has stopped gets the version of the fence.
     """
 
-    verdict: Verdict
+    status: ApplyStatus
     version: Version = ZERO
     exists: bool = False
     reason: str = ""
 
 
-def judge(mutation: Mutation, held: Entry | None, now_ms: int, fences: Iterable[Version] = ()) -> Outcome:
-    """Decide what a store that has the entry `held` does with a mutation.
+def evaluate_mutation(
+    mutation: Mutation, current: Entry | None, now_ms: int, fences: Iterable[Version] = ()
+) -> ApplyResult:
+    """Decide what a store that has the entry `current` does with a mutation.
 
-    If the verdict is APPLIED, the store writes `mutation.entry`. Otherwise it does not change the key. `fences` are the
+    If the status is APPLIED, the store writes `mutation.entry`. Otherwise it does not change the key. `fences` are the
     versions of the fences whose prefix the key has: see `kvcore.backends.Fences`.
     """
-    stored = ZERO if held is None else held.version
-    exists = held is not None and held.is_live(now_ms)
+    stored = ZERO if current is None else current.version
+    exists = current is not None and current.is_live(now_ms)
     expected = mutation.expected
     if stored == mutation.version:
-        return Outcome(Verdict.APPLIED, stored, exists)
+        return ApplyResult(ApplyStatus.APPLIED, stored, exists)
     if expected is not None:
-        holds = exists if expected == PRESENT else not exists if expected == ZERO else exists and stored == expected
-        if not holds:
-            return Outcome(Verdict.CONFLICT, stored, exists)
+        condition_met = (
+            exists if expected == PRESENT else not exists if expected == ZERO else exists and stored == expected
+        )
+        if not condition_met:
+            return ApplyResult(ApplyStatus.CONFLICT, stored, exists)
     elif mutation.restored and version_stamp(stored) > version_stamp(mutation.version):
-        return Outcome(Verdict.SUPERSEDED, stored, exists)
+        return ApplyResult(ApplyStatus.SUPERSEDED, stored, exists)
     if stored > mutation.version:
-        return Outcome(Verdict.SUPERSEDED, stored, exists)
+        return ApplyResult(ApplyStatus.SUPERSEDED, stored, exists)
     # No key is created below a fence. So a key that exists here did before the fence too, and the deletion finds it.
     if not exists and (bound := mutation.fenced_above) and (fence := max(fences, default=ZERO)) > bound:
-        return Outcome(Verdict.SUPERSEDED, fence, exists, FENCED)
-    return Outcome(Verdict.APPLIED, mutation.version, mutation.entry.is_live(now_ms))
+        return ApplyResult(ApplyStatus.SUPERSEDED, fence, exists, FENCED)
+    return ApplyResult(ApplyStatus.APPLIED, mutation.version, mutation.entry.is_live(now_ms))
 
 
-def is_final(mutation: Mutation, outcome: Outcome) -> bool:
-    """Return True if an outcome is the final answer to a request.
+def is_final(mutation: Mutation, result: ApplyResult) -> bool:
+    """Return True if a result is final for its request.
 
-    A store with the ability IDEMPOTENCY remembers it with the `request_id`, in the same transaction. Other outcomes lead to
+    A store with the capability IDEMPOTENCY remembers it with the `idempotency_digest`, in the same transaction. Other results lead to
     another try of the node, with a new version.
     """
-    if outcome.verdict is Verdict.CONFLICT:
+    if result.status is ApplyStatus.CONFLICT:
         expected = mutation.expected
-        return expected is None or expected in (ZERO, PRESENT, NEVER) or outcome.version >= expected
-    return outcome.verdict is Verdict.APPLIED
+        return expected is None or expected in (ZERO, PRESENT, NEVER) or result.version >= expected
+    return result.status is ApplyStatus.APPLIED

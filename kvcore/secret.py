@@ -1,6 +1,6 @@
 """Passwords and keys, which must not appear in messages, logs and pages.
 
-Arguments and settings pass `remember` on their way in. Messages pass `redact` on their way out.
+Arguments and settings pass `register_secrets` on their way in. Messages pass `redact` on their way out.
 """
 
 from __future__ import annotations
@@ -13,7 +13,16 @@ from urllib.parse import unquote
 
 import msgspec
 
-__all__ = ("HIDDEN", "Secret", "as_secret", "has_password", "redact", "redact_all", "remember", "without_value")
+__all__ = (
+    "HIDDEN",
+    "Secret",
+    "as_secret",
+    "format_without_value",
+    "has_password",
+    "redact",
+    "redact_all",
+    "register_secrets",
+)
 
 HIDDEN: Final = "******"
 _QUOTED: Final = re.compile(r"(?<=Invalid enum value) .*?(?= - at `[^`]*`$|$)", re.DOTALL)
@@ -30,13 +39,13 @@ _PASSWORD_ONLY: Final = re.compile(r"(?:redis|valkey)s?://([^:]+)@", re.IGNORECA
 _URL_IN_INPUT: Final = re.compile(r"""(?:://?|^|[="'])[\w.%@+$-]*:(?!//)(?!\d+/[^@]*\?\w+=)(.+)@""", re.DOTALL)
 """In a single value, the scheme may be missing, and the password may have any character."""
 _QUERY: Final = re.compile(r"@[^@]*\?\w+=.*", re.DOTALL)
-_WORD: Final = re.compile(r"[a-z]{0,10}|.{0,5}")
+_WEAK_PASSWORD: Final = re.compile(r"[a-z]{0,10}|.{0,5}")
 """A password such as "postgres". Hiding it in every sentence would give it away."""
-_known: dict[str, re.Pattern[str]] = {}
+_secret_patterns: dict[str, re.Pattern[str]] = {}
 
 
 class Secret:
-    """A text that is hidden in logs, tracebacks and listings. `reveal` returns it.
+    """A string that is hidden in logs, tracebacks and listings. `reveal` returns it.
 
     A setting of this type, such as `password`, can also come from a file that `password_file` names.
     """
@@ -67,37 +76,38 @@ class Secret:
 
 
 def as_secret(type_: type, value: Any) -> Any:
-    """Convert a text to a `Secret`. This is the `dec_hook` for msgspec."""
+    """Convert a string to a `Secret`. This is the `dec_hook` for msgspec."""
     if type_ is Secret and isinstance(value, str | Secret):
         return value if isinstance(value, Secret) else Secret(value)
     raise msgspec.ValidationError("Expected `str`")
 
 
-def without_value(error: msgspec.MsgspecError) -> str:
+def format_without_value(error: msgspec.MsgspecError) -> str:
     """Return the message of an error without the wrong value, which may be a secret."""
     return _QUOTED.sub("", str(error))
 
 
 def has_password(value: object) -> bool:
-    """Return True if a text, list or table has a URL or connection string with a password."""
+    """Return True if a string, list or table has a URL or connection string with a password."""
     return any(
-        _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text) or _PARAMETER.search(text) for text in _texts(value)
+        _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text) or _PARAMETER.search(text)
+        for text in _iter_strings(value)
     )
 
 
-def remember(value: object) -> None:
+def register_secrets(value: object) -> None:
     """Let `redact` hide the passwords in a `Secret`, text, list or table, also if a driver quotes only a part of them."""
     if isinstance(value, Secret):
         value = value.reveal()
         if "://" not in value:
-            _remember_password(value)
+            _register_password(value)
             return
-    for text in _texts(value):
+    for text in _iter_strings(value):
         for parameter in _PARAMETER.finditer(text):
-            _remember_password(parameter[2].strip("\"'"))
+            _register_password(parameter[2].strip("\"'"))
         if url := _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text):
             password = _QUERY.sub("", url[1])
-            _remember_password(password)
+            _register_password(password)
             # A parser takes what surrounds a delimiter for the host, the port or the database.
             if re.search(r"[@/?#\[\]\s]", password):
                 for part in re.findall(r"[^@/?#\[\]\s:,&=]{3,}", password):
@@ -106,8 +116,8 @@ def remember(value: object) -> None:
 
 def redact(text: str) -> str:
     """Return a message without the remembered passwords, and without any in URLs and connection strings."""
-    for known in sorted(_known, key=len, reverse=True):
-        text = _known[known].sub(HIDDEN, text)
+    for secret in sorted(_secret_patterns, key=len, reverse=True):
+        text = _secret_patterns[secret].sub(HIDDEN, text)
     return _PARAMETER.sub(rf"\1{HIDDEN}", _UP_TO_AT.sub(_without_password, text))
 
 
@@ -117,7 +127,7 @@ def _without_password(word: re.Match[str]) -> str:
 
 
 def redact_all(value: Any) -> Any:
-    """Return a copy of a Struct, list or table in which every text is redacted."""
+    """Return a copy of a Struct, list or table in which every string is redacted."""
     if isinstance(value, msgspec.Struct):
         return msgspec.structs.replace(value, **redact_all(msgspec.structs.asdict(value)))
     if isinstance(value, dict):
@@ -127,22 +137,22 @@ def redact_all(value: Any) -> Any:
     return redact(value) if isinstance(value, str) else value
 
 
-def _texts(value: object) -> Iterator[str]:
+def _iter_strings(value: object) -> Iterator[str]:
     if isinstance(value, str):
         yield value
     elif isinstance(value, list | tuple | dict):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _texts(item)
+            yield from _iter_strings(item)
 
 
-def _remember_password(password: str) -> None:
-    if not _WORD.fullmatch(password):
+def _register_password(password: str) -> None:
+    if not _WEAK_PASSWORD.fullmatch(password):
         _hide(password)
     elif password:
-        _known[f":{password}@"] = re.compile(f"(?<=:){re.escape(password)}(?=@)")
+        _secret_patterns[f":{password}@"] = re.compile(f"(?<=:){re.escape(password)}(?=@)")
 
 
 def _hide(text: str) -> None:
-    forms = {text, unquote(text), repr(text)[1:-1], repr(f'"{text}')[2:-1], json.dumps(text)[1:-1]}
-    for form in forms:
-        _known[form] = re.compile(rf"(?<![a-z0-9]){re.escape(form)}(?![a-z0-9])", re.IGNORECASE)
+    variants = {text, unquote(text), repr(text)[1:-1], repr(f'"{text}')[2:-1], json.dumps(text)[1:-1]}
+    for variant in variants:
+        _secret_patterns[variant] = re.compile(rf"(?<![a-z0-9]){re.escape(variant)}(?![a-z0-9])", re.IGNORECASE)

@@ -14,7 +14,7 @@ first case. So there are these rules:
 * The invalidator repeats the refresh for every write in the change log, in case its writer could not.
 
 A cache backend does each transition atomically. If a transition changes nothing, it returns the same object, and the slot
-keeps its lifetime. Otherwise the slot gets the lifetime of the operation.
+keeps its TTL. Otherwise the slot gets the TTL of the operation.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import msgspec
 
 from kvcore.model import Entry, Version
 
-__all__ = ("Lease", "Reservation", "Slot", "install", "is_stale", "read", "refresh", "reserve", "shows")
+__all__ = ("Lease", "Reservation", "Slot", "has_at_least", "install", "is_stale", "read", "refresh", "reserve")
 
 
 class Lease(msgspec.Struct, frozen=True, gc=False):
@@ -50,7 +50,7 @@ def read(slot: Slot) -> Entry | None:
     return slot if isinstance(slot, Entry) else None
 
 
-def shows(slot: Slot, version: Version) -> bool:
+def has_at_least(slot: Slot, version: Version) -> bool:
     """Return True if a reader of the slot gets this version or a newer one."""
     return isinstance(slot, Entry) and slot.version >= version
 

@@ -15,17 +15,17 @@ from typing import Any, Final, Literal, Protocol
 import msgspec
 
 __all__ = (
-    "NO_ORIGIN",
-    "ORIGIN",
-    "Origin",
+    "EMPTY_CONTEXT",
+    "REQUEST_CONTEXT",
+    "RequestContext",
     "Span",
     "SpanKind",
     "Tracer",
-    "Tracing",
-    "joined",
-    "span_of",
-    "trace_id_of",
-    "traceparent_in",
+    "TracerFactory",
+    "get_trace_id",
+    "merge_contexts",
+    "parse_traceparent",
+    "start_span",
 )
 
 SpanKind = Literal["server", "client", "consumer"]
@@ -33,47 +33,47 @@ SpanKind = Literal["server", "client", "consumer"]
 _TRACEPARENT: Final = re.compile(
     rb"(?!ff)[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?P<rest>-.*)?"
 )
-_MOST_JOINED: Final = 32
+_MAX_TRACEPARENTS: Final = 32
 
 
-class Origin(msgspec.Struct, frozen=True, gc=False):
-    """The request that work belongs to. A bulk call has the `traceparents` of all its requests."""
+class RequestContext(msgspec.Struct, frozen=True, gc=False):
+    """The request that work belongs to. A batched call has the `traceparents` of all its requests."""
 
     request_id: str = ""
     traceparents: tuple[str, ...] = ()
 
     @property
     def traceparent(self) -> str:
-        """The parent of the next span, or an empty text."""
+        """The parent of the next span, or an empty string."""
         return self.traceparents[0] if self.traceparents else ""
 
 
-NO_ORIGIN: Final = Origin()
-ORIGIN: Final[ContextVar[Origin]] = ContextVar("kvcore_origin", default=NO_ORIGIN)
-"""The origin of the current task."""
+EMPTY_CONTEXT: Final = RequestContext()
+REQUEST_CONTEXT: Final[ContextVar[RequestContext]] = ContextVar("kvcore_request_context", default=EMPTY_CONTEXT)
+"""The context of the current task."""
 
 
-def traceparent_in(given: bytes) -> str:
-    """Return a valid `traceparent` header field, or an empty text. The standard says to ignore others."""
-    found = _TRACEPARENT.fullmatch(given)
-    if found is None or (given[:2] == b"00" and found["rest"]):
+def parse_traceparent(header: bytes) -> str:
+    """Return a valid `traceparent` header, or an empty string. The standard says to ignore others."""
+    match = _TRACEPARENT.fullmatch(header)
+    if match is None or (header[:2] == b"00" and match["rest"]):
         return ""
     # Later versions may have more fields.
-    return f"00-{given[3:55].decode()}"
+    return f"00-{header[3:55].decode()}"
 
 
-def trace_id_of(traceparent: str) -> str:
-    """Return the trace id of a traceparent: 32 hex digits, or an empty text."""
+def get_trace_id(traceparent: str) -> str:
+    """Return the trace id of a traceparent: 32 hex digits, or an empty string."""
     return traceparent[3:35]
 
 
-def joined(origins: Iterable[Origin]) -> Origin:
-    """Return the origin of a bulk call: its only request, or the traces of the first ones."""
-    different = list(dict.fromkeys(origins))
-    if len(different) == 1:
-        return different[0]
-    traceparents = dict.fromkeys(one.traceparent for one in different if one.traceparents)
-    return Origin("", tuple(traceparents)[:_MOST_JOINED])
+def merge_contexts(contexts: Iterable[RequestContext]) -> RequestContext:
+    """Return the context of a batched call: its only request, or the traces of the first ones."""
+    distinct = list(dict.fromkeys(contexts))
+    if len(distinct) == 1:
+        return distinct[0]
+    traceparents = dict.fromkeys(context.traceparent for context in distinct if context.traceparents)
+    return RequestContext("", tuple(traceparents)[:_MAX_TRACEPARENTS])
 
 
 class Span(Protocol):
@@ -100,13 +100,13 @@ class Tracer(Protocol):
 
 
 @contextmanager
-def span_of(
-    tracer: Tracer, name: str, kind: SpanKind, origin: Origin, attributes: Mapping[str, str | int]
+def start_span(
+    tracer: Tracer, name: str, kind: SpanKind, context: RequestContext, attributes: Mapping[str, str | int]
 ) -> Iterator[None]:
     """Run a block in a span, which is the parent of spans within it."""
-    span = tracer.begin(name, kind, origin.traceparents, attributes)
+    span = tracer.begin(name, kind, context.traceparents, attributes)
     parent = span.traceparent
-    entered = ORIGIN.set(Origin(origin.request_id, (parent,) if parent else ()))
+    token = REQUEST_CONTEXT.set(RequestContext(context.request_id, (parent,) if parent else ()))
     failure = ""
     try:
         yield
@@ -114,11 +114,11 @@ def span_of(
         failure = type(error).__name__
         raise
     finally:
-        ORIGIN.reset(entered)
+        REQUEST_CONTEXT.reset(token)
         span.end({}, failure)
 
 
-class Tracing(msgspec.Struct, frozen=True, kw_only=True):
+class TracerFactory(msgspec.Struct, frozen=True, kw_only=True):
     """A way to export spans. A plugin registers it, and `tracing.exporter` chooses it by `name`.
 
     Attributes:

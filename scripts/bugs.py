@@ -38,49 +38,49 @@ def main() -> int:
         signal.signal(number, signal.default_int_handler)  # which restores the code
     missed = 0
     for bug in bugs:
-        found = _try(bug, slow=arguments.slow or bug.get("slow", False))
-        missed += not found
-        print(f"{'found ' if found else 'MISSED'}  {bug['name']}: {found or 'no test failed'}", flush=True)
+        failed_test = _inject_and_test(bug, slow=arguments.slow or bug.get("slow", False))
+        missed += not failed_test
+        print(f"{'found ' if failed_test else 'MISSED'}  {bug['name']}: {failed_test or 'no test failed'}", flush=True)
     print(f"{len(bugs) - missed} of {len(bugs)} bugs were found")
     return 1 if missed else 0
 
 
-def _try(bug: dict[str, Any], *, slow: bool) -> str:
+def _inject_and_test(bug: dict[str, Any], *, slow: bool) -> str:
     """Return the test that finds a bug, or ""."""
-    file, text = _place(bug["old"])
-    changed = text.replace(bug["old"], bug["new"])
-    file.write_text(changed)
+    file, text = _find_source(bug["old"])
+    patched_text = text.replace(bug["old"], bug["new"])
+    file.write_text(patched_text)
     try:
-        found = _failing_test(bug["tests"].split(), slow=slow)
+        failed_test = _failing_test(bug["tests"].split(), slow=slow)
     finally:
-        if file.read_text() != changed:
+        if file.read_text() != patched_text:
             raise SystemExit(f"{file} was edited meanwhile: remove this bug from it: {bug['name']}")
         file.write_text(text)
-    if found and _failing_test([found], slow=slow):
-        raise SystemExit(f"this test fails without the bug too: {found}")
-    return found
+    if failed_test and _failing_test([failed_test], slow=slow):
+        raise SystemExit(f"this test fails without the bug too: {failed_test}")
+    return failed_test
 
 
-def _place(old: str) -> tuple[Path, str]:
-    """Return the file that contains a text, and its content."""
+def _find_source(old: str) -> tuple[Path, str]:
+    """Return the file that contains a string, and its content."""
     files = [path for pattern in CODE for path in ROOT.glob(pattern) if path.suffix in TYPES]
-    found = [(file, text) for file in files if old in (text := file.read_text())]
-    if len(found) != 1 or found[0][1].count(old) != 1:
+    matches = [(file, text) for file in files if old in (text := file.read_text())]
+    if len(matches) != 1 or matches[0][1].count(old) != 1:
         raise SystemExit(f"not exactly once in the code: {old!r}")
-    return found[0]
+    return matches[0]
 
 
 def _failing_test(tests: list[str], *, slow: bool) -> str:
     command = [sys.executable, "-m", "pytest", *tests, "-x", "-q", "--no-header", "--tb=no"]
     command += [] if slow else ["-m", "not slow"]
     environment = os.environ | {"CI": "1"}  # a missing server is an error, not a reason to skip
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
-    if done.returncode == 0:
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
+    if result.returncode == 0:
         return ""
-    failed = re.search(r"^(?:FAILED|ERROR) (.*?)(?: - .*)?$", done.stdout, re.MULTILINE)
-    if failed is None:
-        raise SystemExit(f"{tests} did not run: {done.stdout}{done.stderr}")
-    return failed[1]
+    match = re.search(r"^(?:FAILED|ERROR) (.*?)(?: - .*)?$", result.stdout, re.MULTILINE)
+    if match is None:
+        raise SystemExit(f"{tests} did not run: {result.stdout}{result.stderr}")
+    return match[1]
 
 
 if __name__ == "__main__":

@@ -29,11 +29,11 @@ install_packages() (
         chmod +x "$policy"
     fi
     export DEBIAN_FRONTEND=noninteractive
-    get() { apt-get -o DPkg::Lock::Timeout=600 "$@" </dev/null >/dev/null 2>&1; }
-    get update || true # the old package lists may be good enough
-    get install -y --no-install-recommends "$@" && exit
-    for package in "$@"; do # one that is unknown keeps apt from installing the others
-        get install -y --no-install-recommends "$package" || echo "${0##*/}: could not install $package" >&2
+    apt_get() { apt-get -o DPkg::Lock::Timeout=600 "$@" </dev/null >/dev/null 2>&1; }
+    apt_get update || true # the old package lists may be good enough
+    apt_get install -y --no-install-recommends "$@" && exit
+    for package in "$@"; do # an unknown package keeps apt from installing the others
+        apt_get install -y --no-install-recommends "$package" || echo "${0##*/}: could not install $package" >&2
     done
 )
 
@@ -61,16 +61,16 @@ prepare_environment() {
     fi
 
     python=$(find_python) || exit 1
-    # The environments are made again when a list of packages, an entry point or the folder has changed.
-    wanted=$(echo "$here" && cksum constraints.txt requirements-dev.txt pyproject.toml plugins/*/pyproject.toml)
-    if [ "$(cat .venv-test/installed 2>/dev/null)" != "$wanted" ] || ! .venv-test/bin/python -c 'import kvcore' 2>/dev/null; then
+    # The environments are rebuilt when a list of packages, an entry point or the folder has changed.
+    fingerprint=$(echo "$here" && cksum constraints.txt requirements-dev.txt pyproject.toml plugins/*/pyproject.toml)
+    if [ "$(cat .venv-test/installed 2>/dev/null)" != "$fingerprint" ] || ! .venv-test/bin/python -c 'import kvcore' 2>/dev/null; then
         echo "${0##*/}: installing the test environment, which takes about a minute" >&2
         rm -rf .venv-test .tox
         ensure_venv .venv-test "$python"
         .venv-test/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv >&2 &&
             .venv-test/bin/uv pip install --quiet --compile-bytecode --python .venv-test/bin/python -c constraints.txt -r requirements-dev.txt >&2 ||
             fail "could not install the test environment, see above"
-        echo "$wanted" >.venv-test/installed
+        echo "$fingerprint" >.venv-test/installed
     fi
     wait
     [ -z "$1" ] || [ -z "$(missing_packages redis-server:redis postgres:postgresql nginx:nginx)" ] || install_wheels

@@ -1,4 +1,4 @@
-# Finding a Python and making a virtual environment with it, for start.sh and environment.sh, which read this file with `.`.
+# Finds Python and creates a virtual environment, for start.sh and environment.sh, which read this file with `.`.
 # Both define `fail`, which prints one line and exits.
 
 # Print the first Python on PATH that is new enough.
@@ -9,16 +9,16 @@ find_python() {
             return
         fi
     done
-    fail "needs Python 3.11 or newer; python3 is $(python3 -V 2>/dev/null || echo 'not there')"
+    fail "needs Python 3.11 or newer; python3 is $(python3 -V 2>/dev/null || echo 'missing')"
 }
 
-# Make sure that $1 is a virtual environment that works and has pip, with the Python $2. What an interrupted run has left is replaced.
+# Make sure that $1 is a virtual environment that works and has pip, with the Python $2. Replaces an incomplete one.
 ensure_venv() {
     if "$1/bin/python" -c 'import pip' 2>/dev/null; then
         return
     fi
     rm -rf "$1"
-    # The second way is for Debian without python3-venv: there the module is there, but cannot install pip by itself.
+    # The fallback is for Debian without python3-venv, where the module exists but cannot install pip.
     "$2" -m venv "$1" >/dev/null 2>&1 && "$1/bin/python" -c 'import pip' 2>/dev/null && return
     rm -rf "$1"
     "$2" -m venv --without-pip "$1" >/dev/null 2>&1 && "$2" -m pip --python "$1/bin/python" install --quiet pip && return

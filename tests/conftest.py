@@ -1,4 +1,4 @@
-"""What the tests share: the production topology."""
+"""Fixtures for the production topology."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ from collections.abc import Iterator
 import pytest
 
 from deploy.servers import Database, RabbitCluster, RedisServers
-from tests.fixtures import required
-from tests.topology import Topology
+from tests.support.fixtures import required
+from tests.support.topology import Topology
 
 
 @pytest.fixture(scope="session")
@@ -19,7 +19,7 @@ def topology(redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, datab
 
 
 @pytest.fixture
-def harmed(topology: Topology) -> Iterator[Topology]:
+def fault_topology(topology: Topology) -> Iterator[Topology]:
     """The topology, for a test that kills or pauses parts of it; they are restored afterwards."""
     yield topology
     topology.restore()

@@ -66,7 +66,7 @@ warn_about_licence() {
 the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs), or use ./start.sh production --postgres"
 }
 
-# Print the name and status of each container that is not healthy. Jobs that ended well do not count.
+# Print the name and status of each container that is not healthy. Successful jobs do not count.
 not_ready() {
     docker ps --all --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" \
         --filter label=com.docker.compose.oneoff=False --format '{{.Names}}	{{.Status}}' |
@@ -74,7 +74,7 @@ not_ready() {
 }
 
 # Show the logs of containers that are not ready, and exit.
-give_up() {
+fail_with_logs() {
     not_ready | grep -v '	Created' | while IFS='	' read -r name status; do
         say "$name: $status. Last lines of its log:"
         docker logs --tail 20 "$name" 2>&1 | sed 's/^/    /' >&2
@@ -86,9 +86,9 @@ wait_until_ready() {
     waited_s=0
     while waiting=$(not_ready); do
         case $waiting in
-        *unhealthy* | *'Exited ('[1-9]* | *Restarting*) give_up "a container failed" ;;
+        *unhealthy* | *'Exited ('[1-9]* | *Restarting*) fail_with_logs "a container failed" ;;
         esac
-        [ "$waited_s" -lt 600 ] || give_up "not all containers are ready after 10 minutes"
+        [ "$waited_s" -lt 600 ] || fail_with_logs "not all containers are ready after 10 minutes"
         sleep 2 # between two checks of all containers
         waited_s=$((waited_s + 2))
     done
@@ -126,11 +126,11 @@ up() {
     say "building the image"
     $compose build >&2 || fail "could not build the image, see above"
     say "starting the containers, which takes a few minutes"
-    $compose up --detach --remove-orphans >&2 || give_up "could not start the containers, see above"
+    $compose up --detach --remove-orphans >&2 || fail_with_logs "could not start the containers, see above"
     wait_until_ready
     $compose exec -T nginx nginx -s reload
     say "testing"
-    $compose run --rm -T smoke-test >&2 || give_up "the test failed, see above"
+    $compose run --rm -T smoke-test >&2 || fail_with_logs "the test failed, see above"
     print_addresses
     warn_about_licence # the first warning has scrolled away
 }

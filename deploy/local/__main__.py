@@ -11,20 +11,27 @@ import msgspec
 import typer
 from typer.core import TyperGroup
 
-from deploy.local.control import Command, NotRunningError, RefusedError, Request, ask
-from deploy.local.detaching import go_to_background
-from deploy.local.following import LOOKS_EVERY_S, LogFollower
-from deploy.local.naming import UnknownNameError, chosen
-from deploy.local.place import PlaceError, claimed, default_folder, is_in_use
-from deploy.local.progress import note, waiting_for
+from deploy.local.control import Command, CommandError, NotRunningError, Request, send_command
+from deploy.local.detaching import daemonize
+from deploy.local.following import POLL_INTERVAL_S, LogFollower
+from deploy.local.naming import UnknownNameError, resolve_names
+from deploy.local.progress import note, timed_step
 from deploy.local.status import Status
-from deploy.local.supervisor import SHOWN, is_coloured, supervise
+from deploy.local.supervisor import DEFAULT_LOG_KINDS, supervise, supports_colour
+from deploy.local.workdir import WorkdirError, claim_workdir, default_folder, is_in_use
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process import wait_until
-from deploy.servers.process_tree import is_alive, members
+from deploy.servers.process_tree import is_alive, list_process_tree
 
-_ENDS_WITHIN_S: Final = 30.0
-_REFUSALS: Final = (MissingServerError, NotRunningError, PlaceError, RefusedError, ServerError, UnknownNameError)
+_STOP_TIMEOUT_S: Final = 30.0
+_EXPECTED_ERRORS: Final = (
+    MissingServerError,
+    NotRunningError,
+    WorkdirError,
+    CommandError,
+    ServerError,
+    UnknownNameError,
+)
 
 
 class Root(TyperGroup):
@@ -34,7 +41,7 @@ class Root(TyperGroup):
         """Run a command."""
         try:
             return super().main(*args, **kwargs)
-        except _REFUSALS as error:
+        except _EXPECTED_ERRORS as error:
             note(str(error))
             sys.exit(1)
 
@@ -92,37 +99,37 @@ def up(
     python -m deploy.local up
     python -m deploy.local up --nodes 5 --port 8080 --detach
     """  # noqa: D301 - \b tells Typer to keep the lines of an example
-    place = _place(folder)
-    let_go = go_to_background() if detach else None
+    workdir = _resolve_workdir(folder)
+    finish_detach = daemonize() if detach else None
 
-    def ready(status: Status) -> bool:
-        typer.echo(f"\n{status.table()}\n\n{status.places()}\n")
-        if let_go is None:
+    def on_ready(status: Status) -> bool:
+        typer.echo(f"\n{status.table()}\n\n{status.usage_hints()}\n")
+        if finish_detach is None:
             note("Ctrl-C stops all processes and deletes all data.\n")
             return True
         note(f"To stop all processes and delete all data: {_command('down', folder)}")
-        let_go(place / "supervisor.log")
+        finish_detach(workdir / "supervisor.log")
         return False
 
-    raise typer.Exit(supervise(place, nodes=nodes, workers=workers, port=port, ready=ready))
+    raise typer.Exit(supervise(workdir, nodes=nodes, workers=workers, port=port, on_ready=on_ready))
 
 
 @app.command()
 def down(folder: Folder = None) -> None:
     """Stop all processes and delete all data, including leftovers from a crash."""
-    place = _place(folder)
+    workdir = _resolve_workdir(folder)
     try:
-        supervisor = members(ask(place, Request("down")))[:1]
+        supervisor = list_process_tree(send_command(workdir, Request("down")))[:1]
     except NotRunningError as error:
         note(str(error))
-        if place.exists():
-            with claimed(place):
+        if workdir.exists():
+            with claim_workdir(workdir):
                 note("removed the leftovers of a previous run")
         return
-    with waiting_for("stopping all processes and deleting their data"):
+    with timed_step("stopping all processes and deleting their data"):
         wait_until(
-            lambda: not is_in_use(place) and not any(map(is_alive, supervisor)),
-            within_s=_ENDS_WITHIN_S,
+            lambda: not is_in_use(workdir) and not any(map(is_alive, supervisor)),
+            timeout_s=_STOP_TIMEOUT_S,
             what="all processes have stopped",
         )
 
@@ -133,8 +140,12 @@ def status(
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
     """Show each process's address and state: running, paused, dead (killed) or exited. Exits with 1 if nothing is running."""
-    found = _status(_place(folder))
-    typer.echo(msgspec.json.encode(found) if as_json else f"{found.table()}\n\n{found.places()}")
+    topology_status = _status(_resolve_workdir(folder))
+    typer.echo(
+        msgspec.json.encode(topology_status)
+        if as_json
+        else f"{topology_status.table()}\n\n{topology_status.usage_hints()}"
+    )
 
 
 @app.command()
@@ -149,35 +160,37 @@ def logs(
     folder: Folder = None,
 ) -> None:
     """Show process logs."""
-    place = _place(folder)
-    entries = _status(place).processes
-    kinds = {entry.kind: [one.name for one in entries if one.kind == entry.kind] for entry in entries}
+    workdir = _resolve_workdir(folder)
+    entries = _status(workdir).processes
+    kinds = {entry.kind: [process.name for process in entries if process.kind == entry.kind] for entry in entries}
     files = {entry.name: Path(entry.log) for entry in entries}
-    follower = LogFollower({name: files[name] for name in chosen(kinds, names or SHOWN)}, coloured=is_coloured())
+    follower = LogFollower(
+        {name: files[name] for name in resolve_names(kinds, names or DEFAULT_LOG_KINDS)}, use_colour=supports_colour()
+    )
     while True:
         for line in follower.lines():
             typer.echo(line)
-        if not follow or not is_in_use(place):
+        if not follow or not is_in_use(workdir):
             break
-        time.sleep(LOOKS_EVERY_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
 @app.command()
 def kill(names: Names, folder: Folder = None) -> None:
     """Kill processes to simulate a crash. They stay down until you restart them."""
-    _do("kill", names, folder)
+    _run_command("kill", names, folder)
 
 
 @app.command()
 def pause(names: Names, folder: Folder = None) -> None:
     """Suspend processes. Their connections stay open, but they do not respond."""
-    _do("pause", names, folder)
+    _run_command("pause", names, folder)
 
 
 @app.command()
 def resume(names: Names, folder: Folder = None) -> None:
     """Resume paused processes."""
-    _do("resume", names, folder)
+    _run_command("resume", names, folder)
 
 
 @app.command()
@@ -188,10 +201,10 @@ def restart(names: Names, folder: Folder = None) -> None:
     python -m deploy.local restart node-1
     python -m deploy.local restart nodes workers
     """  # noqa: D301 - \b tells Typer to keep the lines of an example
-    _do("restart", names, folder)
+    _run_command("restart", names, folder)
 
 
-def _place(folder: Path | None) -> Path:
+def _resolve_workdir(folder: Path | None) -> Path:
     return default_folder() if folder is None else folder.parent.resolve() / folder.name
 
 
@@ -199,12 +212,12 @@ def _command(command: str, folder: Path | None) -> str:
     return f"python -m deploy.local {command}" + ("" if folder is None else f" --folder {folder}")
 
 
-def _status(place: Path) -> Status:
-    return msgspec.convert(ask(place, Request("status")), Status)
+def _status(workdir: Path) -> Status:
+    return msgspec.convert(send_command(workdir, Request("status")), Status)
 
 
-def _do(command: Command, names: list[str], folder: Path | None) -> None:
-    ask(_place(folder), Request(command, tuple(names)), typer.echo)
+def _run_command(command: Command, names: list[str], folder: Path | None) -> None:
+    send_command(_resolve_workdir(folder), Request(command, tuple(names)), typer.echo)
 
 
 if __name__ == "__main__":

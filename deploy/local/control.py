@@ -1,6 +1,6 @@
 """The control protocol between commands and the supervisor: JSON lines over a Unix socket.
 
-A command sends a `Request`. The supervisor replies with any number of `Said` messages, then a `Result` or a `Refusal`. Only the owner
+A command sends a `Request`. The supervisor replies with `ProgressMessage` lines, then a `Result` or a `Failure`. Only the owner
 can access the socket.
 """
 
@@ -17,10 +17,10 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from deploy.local.place import PID_FILE, opened
-from deploy.local.progress import Say
+from deploy.local.progress import ProgressCallback
+from deploy.local.workdir import PID_FILE, open_workdir
 
-__all__ = ("Command", "NotRunningError", "RefusedError", "Request", "ask", "serving")
+__all__ = ("Command", "CommandError", "NotRunningError", "Request", "send_command", "serve_commands")
 
 Command = Literal["status", "down", "kill", "pause", "resume", "restart"]
 
@@ -31,18 +31,18 @@ class NotRunningError(Exception):
     """No supervisor is running in the folder."""
 
 
-class RefusedError(Exception):
+class CommandError(Exception):
     """The supervisor rejected or failed the request."""
 
 
 class Request(msgspec.Struct, frozen=True):
     """A command and its target processes."""
 
-    do: Command
+    command: Command
     names: tuple[str, ...] = ()
 
 
-class Said(msgspec.Struct, frozen=True, tag=True):
+class ProgressMessage(msgspec.Struct, frozen=True, tag=True):
     """A progress message."""
 
     text: str
@@ -54,24 +54,24 @@ class Result(msgspec.Struct, frozen=True, tag=True):
     value: Any
 
 
-class Refusal(msgspec.Struct, frozen=True, tag=True):
+class Failure(msgspec.Struct, frozen=True, tag=True):
     """The reason that a request failed."""
 
     reason: str
 
 
-Reply = Said | Result | Refusal
+Reply = ProgressMessage | Result | Failure
 
 
 @contextmanager
-def serving(folder: Path, answer: Callable[[Request, Say], Any]) -> Iterator[None]:
+def serve_commands(folder: Path, handle_command: Callable[[Request, ProgressCallback], Any]) -> Iterator[None]:
     """Serve each request in its own thread, and mark the folder as used by this process.
 
-    `answer` must return a JSON-serializable value. An exception becomes a `Refusal`.
+    `handle_command` must return a JSON-serializable value. An exception becomes a `Failure`.
     """
     (folder / PID_FILE).parent.mkdir(mode=0o700)
     (folder / PID_FILE).write_text(f"{os.getpid()}\n")
-    with _address(folder) as address, _Server(address, answer) as server:
+    with _address(folder) as address, _Server(address, handle_command) as server:
         thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.1}, name="control")
         thread.start()
         try:
@@ -81,13 +81,13 @@ def serving(folder: Path, answer: Callable[[Request, Say], Any]) -> Iterator[Non
             thread.join()
 
 
-def ask(folder: Path, request: Request, say: Say = lambda _: None) -> Any:
+def send_command(folder: Path, request: Request, report: ProgressCallback = lambda _: None) -> Any:
     """Send a request to the supervisor and return the result.
 
     Raises:
         NotRunningError: the supervisor is not running, or exited before it replied.
-        RefusedError: the request failed.
-        PlaceError: another user owns the folder.
+        CommandError: the request failed.
+        WorkdirError: another user owns the folder.
     """
     try:
         with _address(folder) as address, socket.socket(socket.AF_UNIX) as connection:
@@ -97,12 +97,12 @@ def ask(folder: Path, request: Request, say: Say = lambda _: None) -> Any:
                 stream.flush()
                 for line in stream:
                     match msgspec.json.decode(line, type=Reply):
-                        case Said(text):
-                            say(text)
+                        case ProgressMessage(text):
+                            report(text)
                         case Result(value):
                             return value
-                        case Refusal(reason):
-                            raise RefusedError(reason)
+                        case Failure(reason):
+                            raise CommandError(reason)
     except (FileNotFoundError, ConnectionError):
         pass
     raise NotRunningError(f"nothing is running in {folder}")
@@ -111,7 +111,7 @@ def ask(folder: Path, request: Request, say: Say = lambda _: None) -> Any:
 @contextmanager
 def _address(folder: Path) -> Iterator[str]:
     """Address the socket through the folder's descriptor, because socket paths are limited to 107 bytes."""
-    with opened(folder) as descriptor:
+    with open_workdir(folder) as descriptor:
         yield f"/proc/self/fd/{descriptor}/{_SOCKET}"
 
 
@@ -121,11 +121,11 @@ class _Handler(socketserver.StreamRequestHandler):
     def handle(self) -> None:
         try:
             request = msgspec.json.decode(self.rfile.readline(), type=Request)
-            self._send(Result(self.server.answer(request, lambda text: self._send(Said(text)))))
+            self._send(Result(self.server.handle_command(request, lambda text: self._send(ProgressMessage(text)))))
         except ConnectionError:
             pass  # the client disconnected
         except Exception as error:  # noqa: BLE001 - the client gets every error
-            self._send(Refusal(str(error) or repr(error)))
+            self._send(Failure(str(error) or repr(error)))
 
     def _send(self, reply: Reply) -> None:
         self.wfile.write(msgspec.json.encode(reply) + b"\n")
@@ -134,6 +134,6 @@ class _Handler(socketserver.StreamRequestHandler):
 class _Server(socketserver.ThreadingMixIn, socketserver.UnixStreamServer):
     daemon_threads = True
 
-    def __init__(self, address: str, answer: Callable[[Request, Say], Any]) -> None:
-        self.answer = answer
+    def __init__(self, address: str, handle_command: Callable[[Request, ProgressCallback], Any]) -> None:
+        self.handle_command = handle_command
         super().__init__(address, _Handler)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-__all__ = ("UnknownNameError", "chosen")
+__all__ = ("UnknownNameError", "resolve_names")
 
 
 class UnknownNameError(Exception):
     """No process or kind has this name. The message lists the valid names."""
 
 
-def chosen(kinds: Mapping[str, Sequence[str]], names: Sequence[str]) -> list[str]:
+def resolve_names(kinds: Mapping[str, Sequence[str]], names: Sequence[str]) -> list[str]:
     """Return the selected processes without duplicates. `kinds` maps each kind to its process names.
 
     Raises:
@@ -22,5 +22,5 @@ def chosen(kinds: Mapping[str, Sequence[str]], names: Sequence[str]) -> list[str
         raise UnknownNameError(
             f"unknown name: {', '.join(unknown)}. Processes: {', '.join(processes)}. Kinds: {', '.join(kinds)}"
         )
-    found = (process for name in names for process in kinds.get(name, (name,)))
-    return list(dict.fromkeys(found))
+    matches = (process for name in names for process in kinds.get(name, (name,)))
+    return list(dict.fromkeys(matches))

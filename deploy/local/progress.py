@@ -9,9 +9,9 @@ from contextlib import contextmanager, nullcontext
 from rich.console import Console
 from rich.progress import Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 
-__all__ = ("Say", "note", "waiting_for")
+__all__ = ("ProgressCallback", "note", "timed_step")
 
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 """Reports progress to the user."""
 
 
@@ -21,17 +21,17 @@ def note(text: str) -> None:
 
 
 @contextmanager
-def waiting_for(what: str) -> Iterator[None]:
+def timed_step(label: str) -> Iterator[None]:
     """Report how long a step took. On a terminal, also show a running timer."""
-    began_s = time.monotonic()
-    with _clock(what) if Console(stderr=True).is_terminal else nullcontext():
+    started_at = time.monotonic()
+    with _show_timer(label) if Console(stderr=True).is_terminal else nullcontext():
         yield
-    note(f"  {what:36} {time.monotonic() - began_s:5.1f} s")
+    note(f"  {label:36} {time.monotonic() - started_at:5.1f} s")
 
 
 @contextmanager
-def _clock(what: str) -> Iterator[None]:
+def _show_timer(label: str) -> Iterator[None]:
     columns = (SpinnerColumn(), TextColumn("{task.description}"), TimeElapsedColumn())
     with Progress(*columns, console=Console(stderr=True), transient=True) as progress:
-        progress.add_task(what, total=None)
+        progress.add_task(label, total=None)
         yield

@@ -10,15 +10,15 @@ from pathlib import Path
 
 import msgspec
 
-from deploy.local.naming import chosen
-from deploy.local.progress import Say
+from deploy.local.naming import resolve_names
+from deploy.local.progress import ProgressCallback
 from deploy.local.topology import Topology
 from deploy.servers import ServerError, ServerProcess
 
-__all__ = ("Entry", "Roster", "state_of")
+__all__ = ("ProcessInfo", "ProcessManager", "get_state")
 
 
-class Entry(msgspec.Struct, frozen=True, kw_only=True):
+class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A process. `role` is "master" or "replica" for Redis, according to Sentinel, and otherwise "". `log` is its log file."""
 
     name: str
@@ -30,7 +30,7 @@ class Entry(msgspec.Struct, frozen=True, kw_only=True):
     log: str
 
 
-def state_of(process: ServerProcess) -> str:
+def get_state(process: ServerProcess) -> str:
     """Return "running", "paused", "dead" (ended by SIGKILL), "exited <code>", or "not started"."""
     if process.is_running:
         return "paused" if process.is_paused else "running"
@@ -39,108 +39,112 @@ def state_of(process: ServerProcess) -> str:
     return "dead" if process.exit_code == -signal.SIGKILL else f"exited {process.exit_code}"
 
 
-class Roster:
+class ProcessManager:
     """The processes of a topology. Safe for concurrent use.
 
-    Each command takes process names or kinds, such as `nodes`, and reports each step through `say`. An unknown name raises
+    Each command takes process names or kinds, such as `nodes`, and reports each step through `report`. An unknown name raises
     UnknownNameError.
     """
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
-        self._starting = threading.Lock()
+        self._start_lock = threading.Lock()
         self._is_closed = False
 
     def close(self) -> None:
         """Prevent further starts, including those of commands in progress."""
-        with self._starting:
+        with self._start_lock:
             self._is_closed = True
 
     def states(self) -> dict[str, str]:
         """Return the state of each process by its name."""
-        return {name: state_of(process) for name, process in self._topology.processes.items()}
+        return {name: get_state(process) for name, process in self._topology.processes.items()}
 
-    def entries(self) -> list[Entry]:
-        """Return all processes, in startup order. Takes a second for each sentinel that does not answer."""
+    def entries(self) -> list[ProcessInfo]:
+        """Return all processes, in startup order. Takes a second for each sentinel that does not reply."""
         master = self._master()
         return [
-            Entry(
+            ProcessInfo(
                 name=process.name,
                 kind=kind,
                 address=process.address,
                 pid=process.pid if process.is_running else None,
-                state=state_of(process),
+                state=get_state(process),
                 role=_role(process, master) if kind == "redis" else "",
-                log=str(self._log(process)),
+                log=str(self._log_path(process)),
             )
             for kind, processes in self._topology.kinds.items()
             for process in processes
         ]
 
-    def kill(self, names: Sequence[str], say: Say) -> None:
+    def kill(self, names: Sequence[str], report: ProgressCallback) -> None:
         """Kill the processes. They stay down until restarted."""
-        self._each(ServerProcess.kill, names, say)
+        self._for_each(ServerProcess.kill, names, report)
 
-    def pause(self, names: Sequence[str], say: Say) -> None:
+    def pause(self, names: Sequence[str], report: ProgressCallback) -> None:
         """Suspend the processes. Their connections stay open.
 
         Raises:
             ServerError: a process is not running. In that case, none is paused.
         """
-        for process in self._named(names):
+        for process in self._select(names):
             if not process.is_running:
-                raise ServerError(f"{process.name} is {state_of(process)}: restart it first")
-        self._each(ServerProcess.pause, names, say)
+                raise ServerError(f"{process.name} is {get_state(process)}: restart it first")
+        self._for_each(ServerProcess.pause, names, report)
 
-    def resume(self, names: Sequence[str], say: Say) -> None:
+    def resume(self, names: Sequence[str], report: ProgressCallback) -> None:
         """Resume the processes."""
-        self._each(ServerProcess.resume, names, say)
+        self._for_each(ServerProcess.resume, names, report)
 
-    def restart(self, names: Sequence[str], say: Say) -> None:
+    def restart(self, names: Sequence[str], report: ProgressCallback) -> None:
         """Start dead processes together. Then restart the others one at a time, waiting for each to be ready.
 
         Raises:
             ServerError: a process did not become ready. The remaining ones are not restarted.
         """
-        processes = self._named(names)
+        processes = self._select(names)
         dead = [process for process in processes if not process.is_running]
         for process in dead:
-            say(f"{process.name} starts")
+            report(f"{process.name} starts")
             self._start(process)
         for process in dead:
-            self._await(process, say)
+            self._wait_until_ready(process, report)
         for process in processes:
             if process not in dead:
-                say(f"{process.name} stops")
+                report(f"{process.name} stops")
                 process.stop()
                 self._start(process)
-                self._await(process, say)
+                self._wait_until_ready(process, report)
 
-    def _named(self, names: Sequence[str]) -> list[ServerProcess]:
+    def _select(self, names: Sequence[str]) -> list[ServerProcess]:
         kinds = {kind: [process.name for process in processes] for kind, processes in self._topology.kinds.items()}
-        return [self._topology.processes[name] for name in chosen(kinds, names)]
+        return [self._topology.processes[name] for name in resolve_names(kinds, names)]
 
-    def _each(self, act: Callable[[ServerProcess], None], names: Sequence[str], say: Say) -> None:
-        for process in self._named(names):
-            act(process)
-            say(f"{process.name} is {state_of(process)}")
+    def _for_each(
+        self, action: Callable[[ServerProcess], None], names: Sequence[str], report: ProgressCallback
+    ) -> None:
+        for process in self._select(names):
+            action(process)
+            report(f"{process.name} is {get_state(process)}")
 
     def _start(self, process: ServerProcess) -> None:
-        with self._starting:
+        with self._start_lock:
             if self._is_closed:
                 raise ServerError("shutdown is in progress")
             process.start(wait=False)
 
-    def _await(self, process: ServerProcess, say: Say) -> None:
+    def _wait_until_ready(self, process: ServerProcess, report: ProgressCallback) -> None:
         """Wait until the process is ready. If its whole group is running, also wait until the group is healthy."""
         process.wait_until_ready()
         topology = self._topology
         for group in (topology.redis, topology.rabbit, topology.database):
-            if process in group.processes and all(one.is_running and not one.is_paused for one in group.processes):
-                group.wait_until_whole()
-        say(f"{process.name} is ready, process {process.pid}")
+            if process in group.processes and all(
+                member.is_running and not member.is_paused for member in group.processes
+            ):
+                group.wait_until_healthy()
+        report(f"{process.name} is ready, process {process.pid}")
 
-    def _log(self, process: ServerProcess) -> Path:
+    def _log_path(self, process: ServerProcess) -> Path:
         proxy = self._topology.proxy
         return proxy.error_log if process is proxy.process else process.log
 

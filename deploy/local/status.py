@@ -6,11 +6,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from deploy.local.roster import Entry
+from deploy.local.roster import ProcessInfo
 
 __all__ = ("Status",)
 
-_HEAD = ("name", "kind", "address", "pid", "state")
+_COLUMNS = ("name", "kind", "address", "pid", "state")
 _PAGES = {"console": "/", "docs": "/docs", "health": "/health", "metrics": "/metrics"}
 
 
@@ -25,18 +25,18 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     url: str
     supervisor: int
     config: str
-    processes: list[Entry]
+    processes: list[ProcessInfo]
 
     def table(self) -> str:
         """Return a table with one row per process."""
-        return _aligned([_HEAD, *map(_row, self.processes)])
+        return _align_columns([_COLUMNS, *map(_row, self.processes)])
 
-    def places(self) -> str:
+    def usage_hints(self) -> str:
         """Return useful URLs and example commands."""
         pages = [(name, self.url + path) for name, path in _PAGES.items()]
         return "\n".join(
             (
-                _aligned([*pages, ("settings", f"{self.config}, for kvctl doctor --config")]),
+                _align_columns([*pages, ("settings", f"{self.config}, for kvctl doctor --config")]),
                 "",
                 f"""  curl -X PUT {self.url}/kv -d '{{"data": {{"key": "greeting", "value": "hello"}}}}'""",
                 f"  curl '{self.url}/kv?key=greeting'",
@@ -44,12 +44,12 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def _row(entry: Entry) -> tuple[str, ...]:
+def _row(entry: ProcessInfo) -> tuple[str, ...]:
     state = f"{entry.state}, {entry.role}" if entry.role else entry.state
     return entry.name, entry.kind, entry.address, str(entry.pid or "-"), state
 
 
-def _aligned(rows: Sequence[Sequence[str]]) -> str:
+def _align_columns(rows: Sequence[Sequence[str]]) -> str:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     return "\n".join(
         "  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows

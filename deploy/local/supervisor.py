@@ -14,45 +14,45 @@ from typing import Any, Final
 
 import typer
 
-from deploy.local.control import Request, serving
-from deploy.local.following import LOOKS_EVERY_S, LogFollower, labelled
-from deploy.local.place import claimed
-from deploy.local.progress import Say, note, waiting_for
-from deploy.local.roster import Roster
+from deploy.local.control import Request, serve_commands
+from deploy.local.following import POLL_INTERVAL_S, LogFollower, prefix_line
+from deploy.local.progress import ProgressCallback, note, timed_step
+from deploy.local.roster import ProcessManager
 from deploy.local.status import Status
 from deploy.local.topology import Topology
+from deploy.local.workdir import claim_workdir
 
-__all__ = ("SHOWN", "is_coloured", "supervise")
+__all__ = ("DEFAULT_LOG_KINDS", "supervise", "supports_colour")
 
-SHOWN: Final = ("nodes", "workers", "nginx")
+DEFAULT_LOG_KINDS: Final = ("nodes", "workers", "nginx")
 """The kinds whose logs are shown by default: kvcore and its proxy."""
-_INTERRUPTED: Final = 130
+_EXIT_INTERRUPTED: Final = 130
 
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def supervise(folder: Path, *, nodes: int, workers: int, port: int | None, ready: Callable[[Status], bool]) -> int:
+def supervise(folder: Path, *, nodes: int, workers: int, port: int | None, on_ready: Callable[[Status], bool]) -> int:
     """Run a topology in a folder until a signal or `down` ends it, and return the exit code.
 
-    `ready` is called after startup. It returns whether to follow the logs.
+    `on_ready` is called after startup. It returns whether to follow the logs.
 
     Raises:
         MissingServerError: executables are not installed.
-        PlaceError: the folder cannot be used.
+        WorkdirError: the folder cannot be used.
         ServerError: a process did not start, or the port is in use.
     """
-    with _interruptible() as interruptible, claimed(folder) as lock:
-        topology = Topology(nodes=nodes, workers=workers, folder=folder, port=port, held=(lock,))
+    with _interruptible() as interruptible, claim_workdir(folder) as lock:
+        topology = Topology(nodes=nodes, workers=workers, folder=folder, port=port, keep_fds=(lock,))
         supervisor = _Supervisor(topology)
         try:
-            with interruptible(), serving(folder, supervisor.answer):
+            with interruptible(), serve_commands(folder, supervisor.handle_command):
                 supervisor.start()
-                supervisor.watch(shows_logs=ready(supervisor.status()))
+                supervisor.watch(show_logs=on_ready(supervisor.status()))
         except KeyboardInterrupt:
             pass  # normal shutdown
         finally:
-            supervisor.end()
-        return 0 if supervisor.is_started else _INTERRUPTED
+            supervisor.stop()
+        return 0 if supervisor.is_started else _EXIT_INTERRUPTED
 
 
 class _Supervisor:
@@ -60,7 +60,7 @@ class _Supervisor:
 
     def __init__(self, topology: Topology) -> None:
         self._topology = topology
-        self._roster = Roster(topology)
+        self._manager = ProcessManager(topology)
         self.is_started = False
 
     def status(self) -> Status:
@@ -70,57 +70,59 @@ class _Supervisor:
             url=topology.proxy.url,
             supervisor=os.getpid(),
             config=str(topology.service.config),
-            processes=self._roster.entries(),
+            processes=self._manager.entries(),
         )
 
-    def answer(self, request: Request, say: Say) -> Any:
-        roster = self._roster
-        match request.do:
+    def handle_command(self, request: Request, report: ProgressCallback) -> Any:
+        manager = self._manager
+        match request.command:
             case "status":
                 return self.status()
             case "down":
                 os.kill(os.getpid(), signal.SIGTERM)
                 return os.getpid()
             case "kill":
-                roster.kill(request.names, say)
+                manager.kill(request.names, report)
             case "pause":
-                roster.pause(request.names, say)
+                manager.pause(request.names, report)
             case "resume":
-                roster.resume(request.names, say)
+                manager.resume(request.names, report)
             case "restart":
-                roster.restart(request.names, say)
+                manager.restart(request.names, report)
         return None
 
     def start(self) -> None:
         note(f"starting {len(self._topology.processes)} processes in {self._topology.folder}")
         for step in self._topology.steps():
-            with waiting_for(step.what):
+            with timed_step(step.label):
                 step.run()
         self.is_started = True
 
-    def watch(self, *, shows_logs: bool) -> None:
+    def watch(self, *, show_logs: bool) -> None:
         """Show logs and process state changes until a signal arrives."""
-        shown = [entry for entry in self._roster.entries() if shows_logs and entry.kind in SHOWN]
-        follower = LogFollower({entry.name: Path(entry.log) for entry in shown}, coloured=is_coloured())
+        entries = [entry for entry in self._manager.entries() if show_logs and entry.kind in DEFAULT_LOG_KINDS]
+        follower = LogFollower({entry.name: Path(entry.log) for entry in entries}, use_colour=supports_colour())
         follower.skip()
-        before = self._roster.states()
+        before = self._manager.states()
         while True:
-            states = self._roster.states()
-            changed = [
-                labelled("local", f"{name}: {states[name]}", width=8) for name in states if states[name] != before[name]
+            states = self._manager.states()
+            state_changes = [
+                prefix_line("local", f"{name}: {states[name]}", width=8)
+                for name in states
+                if states[name] != before[name]
             ]
-            for line in (*follower.lines(), *changed):
+            for line in (*follower.lines(), *state_changes):
                 typer.echo(line)
             before = states
-            time.sleep(LOOKS_EVERY_S)
+            time.sleep(POLL_INTERVAL_S)
 
-    def end(self) -> None:
-        self._roster.close()
-        with waiting_for(f"stopping {len(self._topology.processes)} processes and deleting their data"):
+    def stop(self) -> None:
+        self._manager.close()
+        with timed_step(f"stopping {len(self._topology.processes)} processes and deleting their data"):
             self._topology.stop()
 
 
-def is_coloured() -> bool:
+def supports_colour() -> bool:
     """Return True if the output may use colours."""
     return sys.stdout.isatty() and not os.environ.get("NO_COLOR")
 
@@ -130,8 +132,8 @@ def _interruptible() -> Iterator[Callable[[], Any]]:
     """Block signals except inside the yielded context. The first raises KeyboardInterrupt; later ones are ignored."""
 
     def interrupt(number: int, frame: FrameType | None) -> None:
-        for one in _SIGNALS:
-            signal.signal(one, signal.SIG_IGN)  # do not interrupt the shutdown
+        for signum in _SIGNALS:
+            signal.signal(signum, signal.SIG_IGN)  # do not interrupt the shutdown
         raise KeyboardInterrupt
 
     for number in _SIGNALS:
@@ -140,11 +142,11 @@ def _interruptible() -> Iterator[Callable[[], Any]]:
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 
     @contextmanager
-    def allowed() -> Iterator[None]:
+    def unblock_signals() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         try:
             yield
         finally:
             signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 
-    yield allowed
+    yield unblock_signals

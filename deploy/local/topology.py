@@ -38,7 +38,7 @@ _SETTINGS: Final[dict[str, SettingValue]] = {
 class Step(NamedTuple):
     """A startup step: its label and its function."""
 
-    what: str
+    label: str
     run: Callable[[], None]
 
 
@@ -56,7 +56,7 @@ class Topology:
         folder: A new or empty working folder. Default: a temporary folder.
         port: The NGINX port. Default: a free port.
         settings: Additional node and worker settings, keyed by path.
-        held: Files to keep open until cleanup finishes, such as a lock.
+        keep_fds: File descriptors to keep open until cleanup finishes, such as a lock.
 
     Attributes:
         kinds: The processes by kind: redis, sentinels, epmd, rabbitmq, database, workers, nodes, nginx. In startup order.
@@ -75,7 +75,7 @@ class Topology:
         folder: Path | None = None,
         port: int | None = None,
         settings: Mapping[str, SettingValue] | None = None,
-        held: Collection[int] = (),
+        keep_fds: Collection[int] = (),
     ) -> None:
         self.check_installed()
         if port is not None and not is_free(port):
@@ -85,9 +85,9 @@ class Topology:
         if any(self.folder.iterdir()):
             raise ServerError(f"{self.folder} is not empty, and its files would be deleted: choose another folder")
         self.folder.chmod(0o711)  # the database may run as another user; secrets have their own permissions
-        self._reaper = Reaper(self.folder, held=held)
+        self._reaper = Reaper(self.folder, keep_fds=keep_fds)
         try:
-            self._compose(nodes, workers, free_port() if port is None else port, settings or {})
+            self._create_servers(nodes, workers, free_port() if port is None else port, settings or {})
         except BaseException:
             self._reaper.close()
             raise
@@ -145,12 +145,12 @@ class Topology:
 
     def stop(self) -> None:
         """Stop all processes and remove the folder. Safe to call twice."""
-        with ExitStack() as ending:  # runs every callback in reverse order, even after an error
+        with ExitStack() as cleanup:  # runs every callback in reverse order, even after an error
             for process in self.processes.values():
-                ending.callback(process.kill)
-            ending.callback(self._reaper.close)  # kills all at once; one by one takes seconds
+                cleanup.callback(process.kill)
+            cleanup.callback(self._reaper.close)  # kills all at once; one by one takes seconds
 
-    def _compose(self, nodes: int, workers: int, port: int, more: Mapping[str, SettingValue]) -> None:
+    def _create_servers(self, nodes: int, workers: int, port: int, extra_settings: Mapping[str, SettingValue]) -> None:
         self.redis = RedisServers(self._folder("redis"))
         self.rabbit = RabbitCluster(self._folder("rabbitmq"))
         self.database = database_class()(self._folder("database"))
@@ -158,7 +158,7 @@ class Topology:
             self.redis, self.rabbit, self.database, name="kvcore", database_name=self.database.database
         )
         folder = self._folder("kvcore")
-        self.service = Service({**settings, **_SETTINGS, **more}, nodes=nodes, workers=workers, folder=folder)
+        self.service = Service({**settings, **_SETTINGS, **extra_settings}, nodes=nodes, workers=workers, folder=folder)
         self.proxy = self._proxy(self._folder("nginx"), port)
         self.kinds: dict[str, tuple[ServerProcess, ...]] = {
             "redis": (self.redis.master, *self.redis.replicas),

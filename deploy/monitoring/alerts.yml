@@ -22,7 +22,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The node {{ $labels.instance }} has not answered for two minutes
+          summary: The node {{ $labels.instance }} has not responded for two minutes
           runbook_url: docs/operations.md#kvcorenodedown
 
       - alert: KvcoreWorkerDown
@@ -30,7 +30,7 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: The worker {{ $labels.instance }} has not answered for two minutes
+          summary: The worker {{ $labels.instance }} has not responded for two minutes
           runbook_url: docs/operations.md#kvcoreworkerdown
 
       - alert: KvcoreMetricsMissing
@@ -38,7 +38,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} answers Prometheus, but not with metrics of kvcore"
+          summary: "{{ $labels.instance }} responds to Prometheus, but not with metrics of kvcore"
           runbook_url: docs/operations.md#kvcoremetricsmissing
 
       - alert: KvcoreNotReady
@@ -106,7 +106,7 @@ groups:
 
   - name: kvcore-requests
     rules:
-      # Each operation of a batch counts as a request. Status 501 is not a failure: it means that a backend lacks an ability.
+      # Each operation of a batch counts as a request. Status 501 is not a failure: it means that a backend lacks a capability.
       # listChanges is left out, because every restart sends watchers to another node with 503.
       - record: kvcore:operations:rate5m
         expr: >-
@@ -324,24 +324,24 @@ groups:
           runbook_url: docs/operations.md#kvcoredeadletters
 
       - alert: KvcoreMutationsRejected
-        expr: sum(increase(kvcore_mutations_total{verdict="rejected"}[15m])) > 0
+        expr: sum(increase(kvcore_mutations_total{apply_status="rejected"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: 'The store rejected about {{ $value | printf "%.0f" }} writes in the last 15 minutes'
           runbook_url: docs/operations.md#kvcoremutationsrejected
 
       - alert: KvcoreWritesPastQueue
-        expr: sum(rate(kvcore_writes_past_queue_total[5m])) > 0
+        expr: sum(rate(kvcore_writes_queue_bypassed_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: '{{ $value | printf "%.2f" }} writes per second bypass the queue, because it does not answer'
+          summary: '{{ $value | printf "%.2f" }} writes per second bypass the queue, because it does not respond'
           runbook_url: docs/operations.md#kvcorewritespastqueue
 
-      - alert: KvcoreRefreshesPutOff
-        expr: sum(increase(kvcore_refreshes_put_off_total[10m])) > 0
+      - alert: KvcoreRefreshesDeferred
+        expr: sum(increase(kvcore_refreshes_deferred_total[10m])) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: 'Workers could not update the cache about {{ $value | printf "%.0f" }} times in the last ten minutes'
-          runbook_url: docs/operations.md#kvcorerefreshesputoff
+          runbook_url: docs/operations.md#kvcorerefreshesdeferred

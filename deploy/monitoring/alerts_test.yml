@@ -35,7 +35,7 @@ tests:
               summary: Prometheus cannot reach any API node
               runbook_url: docs/operations.md#kvcorenonode
 
-  # Does not fire for a node that answers every other scrape.
+  # Does not fire for a node that responds to every other scrape.
   - interval: 1m
     input_series:
       - series: 'up{job="kvcore-node", instance="node-1:8000"}'
@@ -48,7 +48,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
-              summary: The node node-1:8000 has not answered for two minutes
+              summary: The node node-1:8000 has not responded for two minutes
               runbook_url: docs/operations.md#kvcorenodedown
 
   - interval: 1m
@@ -63,7 +63,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "worker-1:8001", job: kvcore-worker, severity: warning}
             exp_annotations:
-              summary: The worker worker-1:8001 has not answered for two minutes
+              summary: The worker worker-1:8001 has not responded for two minutes
               runbook_url: docs/operations.md#kvcoreworkerdown
 
   # Does not fire for a target with metrics of kvcore.
@@ -81,7 +81,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
-              summary: node-1:8000 answers Prometheus, but not with metrics of kvcore
+              summary: node-1:8000 responds to Prometheus, but not with metrics of kvcore
               runbook_url: docs/operations.md#kvcoremetricsmissing
 
   - interval: 1m
@@ -601,9 +601,9 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'kvcore_mutations_total{job="kvcore-worker", instance="worker-1:8001", verdict="rejected"}'
+      - series: 'kvcore_mutations_total{job="kvcore-worker", instance="worker-1:8001", apply_status="rejected"}'
         values: '0x10 1x30'
-      - series: 'kvcore_mutations_total{job="kvcore-worker", instance="worker-1:8001", verdict="applied"}'
+      - series: 'kvcore_mutations_total{job="kvcore-worker", instance="worker-1:8001", apply_status="applied"}'
         values: '0+100x40'
     alert_rule_test:
       - {eval_time: 10m, alertname: KvcoreMutationsRejected, exp_alerts: []}
@@ -618,7 +618,7 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'kvcore_writes_past_queue_total{job="kvcore-node", instance="node-1:8000"}'
+      - series: 'kvcore_writes_queue_bypassed_total{job="kvcore-node", instance="node-1:8000"}'
         values: '0x10 60+60x20'
     alert_rule_test:
       - {eval_time: 10m, alertname: KvcoreWritesPastQueue, exp_alerts: []}
@@ -628,7 +628,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: "1.00 writes per second bypass the queue, because it does not answer"
+              summary: "1.00 writes per second bypass the queue, because it does not respond"
               runbook_url: docs/operations.md#kvcorewritespastqueue
 
   - interval: 1m
@@ -693,15 +693,15 @@ tests:
 
   - interval: 1m
     input_series:
-      - series: 'kvcore_refreshes_put_off_total{job="kvcore-worker", instance="worker-1:8001"}'
+      - series: 'kvcore_refreshes_deferred_total{job="kvcore-worker", instance="worker-1:8001"}'
         values: '0x10 50+50x30'
     alert_rule_test:
-      - {eval_time: 10m, alertname: KvcoreRefreshesPutOff, exp_alerts: []}
-      - {eval_time: 20m, alertname: KvcoreRefreshesPutOff, exp_alerts: []}
+      - {eval_time: 10m, alertname: KvcoreRefreshesDeferred, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvcoreRefreshesDeferred, exp_alerts: []}
       - eval_time: 21m
-        alertname: KvcoreRefreshesPutOff
+        alertname: KvcoreRefreshesDeferred
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Workers could not update the cache about 500 times in the last ten minutes
-              runbook_url: docs/operations.md#kvcorerefreshesputoff
+              runbook_url: docs/operations.md#kvcorerefreshesdeferred

@@ -13,7 +13,7 @@ import typer
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from kvcore.config.settings import LimitSettings
-from kvcore.environment import text_of
+from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
@@ -102,7 +102,7 @@ def main(
     """  # noqa: D301 - \b tells Typer to keep the lines of the example
     if certificate and not listen and not redirect_from:
         redirect_from = ["80"]
-    said = {
+    options = {
         "nodes": nodes,
         "listen": listen,
         "server_names": server_names,
@@ -119,7 +119,8 @@ def main(
     }
     try:
         proxy = msgspec.convert(
-            {name: value for name, value in said.items() if value is not None} | {"limits": _limits(limits)}, Proxy
+            {name: value for name, value in options.items() if value is not None} | {"limits": _load_limits(limits)},
+            Proxy,
         )
         text = render(proxy)
         if output is None:
@@ -131,7 +132,7 @@ def main(
         raise typer.Exit(1) from None
 
 
-def _limits(file: Path | None) -> LimitSettings:
+def _load_limits(file: Path | None) -> LimitSettings:
     """Return the limits in a kvcore.toml.
 
     Raises:
@@ -140,7 +141,7 @@ def _limits(file: Path | None) -> LimitSettings:
     if file is None:
         return LimitSettings()
     try:
-        return msgspec.convert(tomllib.loads(text_of(file.read_bytes())).get("limits", {}), LimitSettings)
+        return msgspec.convert(tomllib.loads(decode_text(file.read_bytes())).get("limits", {}), LimitSettings)
     except (OSError, ValueError) as error:  # malformed TOML and wrong values are ValueErrors
         raise SettingsError(f"{file}: {error}") from None
 

@@ -37,7 +37,7 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
         burst: Requests that a client can send at once after a pause. Default: `rate_per_s`.
         connections: Concurrent requests per client address. The same number of watchers is allowed in addition.
         access_log: File for the access log, with one JSON object per request.
-        maintenance_file: While this file exists, NGINX answers all requests with 503.
+        maintenance_file: While this file exists, NGINX responds to all requests with 503.
         limits: Limits of the nodes.
 
     Raises:
@@ -61,8 +61,8 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 
     def __post_init__(self) -> None:
         _check_nodes(self.nodes)
-        for place in (*self.listen, *self.redirect_from):
-            _check_listen(place)
+        for address in (*self.listen, *self.redirect_from):
+            _check_listen(address)
         for name in self.server_names:
             if not _NAME.fullmatch(name):
                 raise SettingsError(f"{name!r} is not a valid host name")
@@ -74,9 +74,9 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
         for number in (self.rate_per_s, self.burst, self.connections):
             if number is not None and number < 1:
                 raise SettingsError(f"{number} must be at least 1")
-        self._check_together()
+        self._check_combinations()
 
-    def _check_together(self) -> None:
+    def _check_combinations(self) -> None:
         if (self.certificate is None) != (self.key is None):
             raise SettingsError("a certificate and its key must be set together")
         if self.redirect_from and self.certificate is None:
@@ -96,10 +96,10 @@ def _check_nodes(nodes: Sequence[str]) -> None:
             raise SettingsError(f"{node!r} must be HOST:PORT, such as 10.0.0.1:8000, [fd00::1]:8000 or node-1:8000")
 
 
-def _check_listen(place: str) -> None:
-    host, colon, port = place.rpartition(":")
+def _check_listen(address: str) -> None:
+    host, colon, port = address.rpartition(":")
     if not (_is_port(port) and (not colon or _HOST.fullmatch(host))):
-        raise SettingsError(f"{place!r} must be a port, or an address and a port, such as [::]:443")
+        raise SettingsError(f"{address!r} must be a port, or an address and a port, such as [::]:443")
 
 
 def _check_network(network: str) -> None:

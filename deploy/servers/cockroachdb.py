@@ -14,7 +14,7 @@ from deploy.servers.process import ServerError, ServerProcess, clean_environment
 __all__ = ("CockroachCluster",)
 
 _NODES = 3
-_WHOLE_WITHIN_S = 120.0
+_HEALTHY_TIMEOUT_S = 120.0
 _MEMORY = "128MiB"
 
 
@@ -40,17 +40,17 @@ class CockroachCluster(Database):
         return "CockroachDB " + next(word for word in self.execute("SELECT version()").split() if word.startswith("v"))
 
     def execute(self, statement: str) -> str:  # noqa: D102 - documented in the base class
-        error = ServerError("no node answers")
+        error = ServerError("no node responds")
         for node in self.nodes:
             if not node.is_running or node.is_paused:
                 continue
             try:
                 # The output is tab-separated, with one header line.
-                printed = self._tool("sql", f"--execute={statement}", "--format=tsv", node=node)
+                output = self._tool("sql", f"--execute={statement}", "--format=tsv", node=node)
             except ServerError as failure:
                 error = failure
             else:
-                return printed.partition("\n")[2]
+                return output.partition("\n")[2]
         raise error
 
     def _node(self, index: int, port: int) -> ServerProcess:
@@ -75,7 +75,7 @@ class CockroachCluster(Database):
     def _start_processes(self) -> None:
         if not self._is_initialised:
             self.launch()
-            wait_until(self._initialise, within_s=_WHOLE_WITHIN_S, what="CockroachDB takes `init`")
+            wait_until(self._initialise, timeout_s=_HEALTHY_TIMEOUT_S, what="CockroachDB accepts `init`")
             self._is_initialised = True
         start_together(self.nodes)
 
@@ -87,9 +87,11 @@ class CockroachCluster(Database):
                 raise
         return True
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
+    def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         self.execute(f"CREATE DATABASE IF NOT EXISTS {self.database}")
-        wait_until(self._is_replicated, within_s=_WHOLE_WITHIN_S, what="each CockroachDB node has a copy of everything")
+        wait_until(
+            self._is_replicated, timeout_s=_HEALTHY_TIMEOUT_S, what="each CockroachDB node has a copy of everything"
+        )
 
     def _is_replicated(self) -> bool:
         """Whether each node has a replica of each range: right after `init` the first node has the only one."""
@@ -98,8 +100,8 @@ class CockroachCluster(Database):
         return len(replicas) == 1 and replicas != {0.0} and not missing
 
     def _tool(self, command: str, *arguments: str, node: ServerProcess) -> str:
-        words = [self._cockroach, command, *arguments, "--insecure", f"--host={node.address}"]
-        return run_tool(words, environment=clean_environment(self.folder), folder=self.folder)
+        argv = [self._cockroach, command, *arguments, "--insecure", f"--host={node.address}"]
+        return run_tool(argv, environment=clean_environment(self.folder), folder=self.folder)
 
     def _find_executables(self) -> None:
         self._cockroach = find_executable("cockroach", package="no package; see cockroachlabs.com/docs")
@@ -109,20 +111,20 @@ def _get(http_port: int, path: str) -> str:
     """Send a GET request to a node.
 
     Raises:
-        OSError: it does not answer.
-        ServerError: it does not answer with 200.
+        OSError: it does not respond.
+        ServerError: it does not respond with 200.
     """
     connection = http.client.HTTPConnection(HOST, http_port, timeout=2)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        text = answer.read().decode()
+        response = connection.getresponse()
+        text = response.read().decode()
     except http.client.HTTPException as error:
         raise ServerError(f"{path}: {error!r}") from error
     finally:
         connection.close()
-    if answer.status != HTTPStatus.OK:
-        raise ServerError(f"{path} answers {answer.status}: {text.strip()}")
+    if response.status != HTTPStatus.OK:
+        raise ServerError(f"{path} returned {response.status}: {text.strip()}")
     return text
 
 

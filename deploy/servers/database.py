@@ -47,7 +47,7 @@ class Database(ServerGroup):
         """Create an empty database and return its unique name.
 
         Raises:
-            ServerError: no node answers.
+            ServerError: no node responds.
         """
         name = f"{self.database}_{next(self._numbers)}"
         self.execute(f"CREATE DATABASE {name}")
@@ -59,7 +59,7 @@ class Database(ServerGroup):
         Dropping unused databases speeds up shutdown and recovery, which visit the files of every database.
 
         Raises:
-            ServerError: no node answers, or the database is still in use.
+            ServerError: no node responds, or the database is still in use.
         """
         self.execute(f"DROP DATABASE {name}")
 
@@ -68,5 +68,5 @@ class Database(ServerGroup):
         """Run one SQL statement on a running node, outside a transaction, and return the rows that it prints.
 
         Raises:
-            ServerError: no node answers, or the statement has failed.
+            ServerError: no node responds, or the statement has failed.
         """

@@ -30,11 +30,11 @@ def find_executable(name: str, *, package: str, first: str = "", last: str = "")
     """
     if newest := os.environ.get("NEWEST_SERVERS"):  # see scripts/newest_servers.sh
         first = f"{newest}/bin"
-    places = os.pathsep.join(place for place in (first, os.environ.get("PATH", os.defpath), last) if place)
-    found = shutil.which(name, path=places)
-    if found is None:
+    search_path = os.pathsep.join(folder for folder in (first, os.environ.get("PATH", os.defpath), last) if folder)
+    executable = shutil.which(name, path=search_path)
+    if executable is None:
         raise MissingServerError(f"{name} is not installed (Debian: apt install {package})")
-    return found
+    return executable
 
 
 def start_together(processes: Iterable[ServerProcess]) -> None:
@@ -123,10 +123,10 @@ class ServerGroup(ABC):
             ServerError: a server did not become ready in time.
         """
         self._start_processes()
-        self.wait_until_whole()
+        self.wait_until_healthy()
 
     @abstractmethod
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         """Wait until the ready servers form a healthy group. Starts no processes.
 
         Raises:
@@ -148,11 +148,11 @@ class ServerGroup(ABC):
 
         Servers shut down gracefully if the caller supplied the folder. Servers in a temporary folder are killed.
         """
-        with ExitStack() as ending:  # runs every callback in reverse order, even after an error
+        with ExitStack() as cleanup:  # runs every callback in reverse order, even after an error
             if self._reaper is not None:
-                ending.callback(self._reaper.close)
+                cleanup.callback(self._reaper.close)
             for process in self.processes:
-                ending.callback(process.kill if self._reaper is not None else process.stop)
+                cleanup.callback(process.kill if self._reaper is not None else process.stop)
 
     def _start_processes(self) -> None:
         """Start all processes and wait until each is ready.

@@ -13,7 +13,7 @@ from typing import Final
 from deploy.servers.group import ServerGroup, find_executable
 from deploy.servers.ports import HOST
 from deploy.servers.process import ServerProcess, clean_environment, run_tool, wait_until
-from deploy.servers.process_tree import Member, is_alive, members
+from deploy.servers.process_tree import ProcessId, is_alive, list_process_tree
 
 __all__ = ("NginxProxy",)
 
@@ -42,8 +42,8 @@ http {{
     include kvcore.conf;
 }}
 """
-_LISTENS: Final = "0A"
-_RELOADS_WITHIN_S: Final = 30.0
+_TCP_LISTEN: Final = "0A"
+_RELOAD_TIMEOUT_S: Final = 30.0
 
 
 class NginxProxy(ServerGroup):
@@ -78,7 +78,7 @@ class NginxProxy(ServerGroup):
             self._command,
             folder=self.folder,
             port=port,
-            is_ready=self._listens,
+            is_ready=self._is_listening,
             stop_signal=signal.SIGQUIT,
         )
         self.processes = (self.process,)
@@ -86,8 +86,8 @@ class NginxProxy(ServerGroup):
     @property
     def version(self) -> str:
         """`NGINX` and its version."""
-        said = subprocess.run([self._nginx, "-v"], capture_output=True, text=True, check=True).stderr
-        return f"NGINX {said.strip().rpartition('/')[2]}"
+        output = subprocess.run([self._nginx, "-v"], capture_output=True, text=True, check=True).stderr
+        return f"NGINX {output.strip().rpartition('/')[2]}"
 
     def check(self) -> None:
         """Validate the configuration without starting NGINX.
@@ -105,36 +105,36 @@ class NginxProxy(ServerGroup):
         Raises:
             ServerError: NGINX rejected the configuration and kept the old one, or the reload timed out.
         """
-        before = self._configuration.read_text(encoding="utf-8")
+        previous_config = self._configuration.read_text(encoding="utf-8")
         if configuration is not None:
             self._configuration.write_text(configuration, encoding="utf-8")
         try:
             self.check()
         except BaseException:
-            self._configuration.write_text(before, encoding="utf-8")
+            self._configuration.write_text(previous_config, encoding="utf-8")
             raise
         old = self._workers()
         os.kill(self.process.pid, signal.SIGHUP)
-        wait_until(lambda: self._is_replaced(old), within_s=_RELOADS_WITHIN_S, what="NGINX has new workers")
+        wait_until(lambda: self._is_replaced(old), timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has new workers")
 
     def _find_executables(self) -> None:
         self._nginx = find_executable("nginx", package="nginx-light", last="/usr/sbin")
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
+    def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(
-            lambda: len(self._workers()) == _WORKERS, within_s=_RELOADS_WITHIN_S, what="NGINX has all of its workers"
+            lambda: len(self._workers()) == _WORKERS, timeout_s=_RELOAD_TIMEOUT_S, what="NGINX has all of its workers"
         )
 
-    def _listens(self) -> bool:
+    def _is_listening(self) -> bool:
         with socket.create_connection((HOST, self.port), timeout=1):
             return True
 
-    def _workers(self) -> list[Member]:
-        return members(self.process.pid)[1:]
+    def _workers(self) -> list[ProcessId]:
+        return list_process_tree(self.process.pid)[1:]
 
-    def _is_replaced(self, old: list[Member]) -> bool:
+    def _is_replaced(self, old: list[ProcessId]) -> bool:
         sockets = _listening_sockets(self.port)
-        is_old_serving = any(is_alive(worker) and _holds(worker, sockets) for worker in old)
+        is_old_serving = any(is_alive(worker) and _has_socket(worker, sockets) for worker in old)
         new = [worker for worker in self._workers() if worker not in old]
         return not is_old_serving and len(new) == _WORKERS
 
@@ -147,10 +147,10 @@ def _user_directive() -> str:
 def _listening_sockets(port: int) -> set[str]:
     """Return the link targets in /proc/<pid>/fd for the sockets that listen on a port."""
     lines = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
-    return {f"socket:[{line[9]}]" for line in lines if line[3] == _LISTENS and line[1].endswith(f":{port:04X}")}
+    return {f"socket:[{line[9]}]" for line in lines if line[3] == _TCP_LISTEN and line[1].endswith(f":{port:04X}")}
 
 
-def _holds(process: Member, sockets: set[str]) -> bool:
+def _has_socket(process: ProcessId, sockets: set[str]) -> bool:
     try:
         return any(str(link.readlink()) in sockets for link in Path(f"/proc/{process.pid}/fd").iterdir())
     except FileNotFoundError:  # the process exited or closed a file: retry

@@ -30,10 +30,10 @@ class NodeProcess:
     """
 
     _command: ClassVar = "serve"
-    _listening: ClassVar = {"http.port": "0", "http.host": "127.0.0.1"}
+    _listen_settings: ClassVar = {"http.port": "0", "http.host": "127.0.0.1"}
 
     def __init__(self, settings: Mapping[str, str], *, wait_s: float = 60.0) -> None:
-        flags = self._listening | dict(settings)
+        flags = self._listen_settings | dict(settings)
         command = [sys.executable, "-m", "kvcore.cli", self._command]
         for path, value in flags.items():
             command += ["--set", f"{path}={value}"]
@@ -103,8 +103,8 @@ class NodeProcess:
         with self._process.stderr as stream:
             for line in stream:
                 self.lines.append(line)
-                if place := _HEALTH.search(line):
-                    self.url = place[1]
+                if match := _HEALTH.search(line):
+                    self.url = match[1]
                 if _READY in line:
                     self._ready.set()
         self._ready.set()
@@ -114,7 +114,7 @@ class WorkerProcess(NodeProcess):
     """Runs `kvctl worker`. It serves health checks and metrics at `url`."""
 
     _command = "worker"
-    _listening: ClassVar = {"worker.port": "0", "worker.host": "127.0.0.1"}
+    _listen_settings: ClassVar = {"worker.port": "0", "worker.host": "127.0.0.1"}
 
 
 @contextmanager

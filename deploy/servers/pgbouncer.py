@@ -55,7 +55,7 @@ class PgBouncer(Database):
                 shutil.chown(path, owner)
         command = [self._pgbouncer, str(config)]
         self.processes = self.nodes = (
-            ServerProcess("pgbouncer", command, folder=self.folder, port=port, is_ready=self._listens, user=owner),
+            ServerProcess("pgbouncer", command, folder=self.folder, port=port, is_ready=self._is_listening, user=owner),
         )
 
     @property
@@ -75,10 +75,10 @@ class PgBouncer(Database):
         """Run a statement directly on the server."""
         return self._server.execute(statement)
 
-    def wait_until_whole(self) -> None:
+    def wait_until_healthy(self) -> None:
         """Do nothing: there is only one process."""
 
-    def _listens(self) -> bool:
+    def _is_listening(self) -> bool:
         with socket.create_connection((HOST, self.nodes[0].port), timeout=2):
             return True
 

@@ -10,10 +10,10 @@ __all__ = ("HOST", "free_port", "is_free")
 
 HOST = "127.0.0.1"
 
-_LOWEST = 10_000
-_END = 65_536
-_TRIES = 1_000
-_given: set[int] = set()
+_MIN_PORT = 10_000
+_PORT_LIMIT = 65_536
+_MAX_ATTEMPTS = 1_000
+_allocated_ports: set[int] = set()
 
 
 def free_port() -> int:
@@ -27,17 +27,17 @@ def free_port() -> int:
         OSError: none was found.
     """
     ports = _candidates(*_ephemeral_range())
-    for _ in range(_TRIES):
+    for _ in range(_MAX_ATTEMPTS):
         port = random.choice(ports)
-        if port not in _given and is_free(port):
-            _given.add(port)
+        if port not in _allocated_ports and is_free(port):
+            _allocated_ports.add(port)
             return port
     raise OSError(f"found no free port of {HOST} from {ports[0]} to {ports[-1]}")
 
 
 def _candidates(first: int, last: int) -> range:
-    outside = max(range(_LOWEST, first), range(max(_LOWEST, last + 1), _END), key=len)
-    return outside if len(outside) >= _TRIES else range(_LOWEST, _END)
+    outside = max(range(_MIN_PORT, first), range(max(_MIN_PORT, last + 1), _PORT_LIMIT), key=len)
+    return outside if len(outside) >= _MAX_ATTEMPTS else range(_MIN_PORT, _PORT_LIMIT)
 
 
 def _ephemeral_range() -> tuple[int, int]:

@@ -12,7 +12,7 @@ from pathlib import Path
 from deploy.servers.database import Database
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.process import ServerError, ServerProcess, clean_environment, group_of, run_tool
+from deploy.servers.process import ServerError, ServerProcess, clean_environment, get_group_id, run_tool
 
 __all__ = ("PostgresServer", "server_user")
 
@@ -77,7 +77,7 @@ class PostgresServer(Database):
             self._initialise(node.folder)
         super().launch()
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
+    def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         if not self.execute(f"SELECT 1 FROM pg_database WHERE datname = '{self.database}'"):  # noqa: S608 - a constant
             self.execute(f"CREATE DATABASE {self.database}")
 
@@ -88,7 +88,7 @@ class PostgresServer(Database):
         password.write_text(self.password)
         if self._owner is not None:
             for path in (folder, password):
-                shutil.chown(path, self._owner, group_of(self._owner))
+                shutil.chown(path, self._owner, get_group_id(self._owner))
         command = [self._initdb, f"--pgdata={folder / 'data'}", f"--username={self.user}", f"--pwfile={password}"]
         command += ["--auth=scram-sha-256", "--encoding=UTF8", "--locale=C.UTF-8"]
         with_icu = [*command, "--locale-provider=icu", "--icu-locale=und"]
@@ -106,9 +106,9 @@ class PostgresServer(Database):
         versions = sorted(
             Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True
         )
-        places = os.pathsep.join(str(path) for path in versions)
+        search_path = os.pathsep.join(str(path) for path in versions)
         self._postgres, self._initdb, self._psql = (
-            find_executable(name, package="postgresql", first=places) for name in ("postgres", "initdb", "psql")
+            find_executable(name, package="postgresql", first=search_path) for name in ("postgres", "initdb", "psql")
         )
 
 

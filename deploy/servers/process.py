@@ -11,27 +11,27 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from deploy.servers.ports import HOST
-from deploy.servers.process_tree import Member, freeze, is_alive, kill_frozen, members, thaw
+from deploy.servers.process_tree import ProcessId, freeze, is_alive, kill_frozen, list_process_tree, thaw
 
-__all__ = ("ServerError", "ServerProcess", "clean_environment", "group_of", "run_tool", "wait_until")
+__all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "run_tool", "wait_until")
 
 _LOG_TAIL_LINES = 30
-_TOOL_ENDS_WITHIN_S = 60.0
-_ORPHANS_END_WITHIN_S = 1.0
+_TOOL_TIMEOUT_S = 60.0
+_ORPHAN_TIMEOUT_S = 1.0
 
 
 class ServerError(Exception):
     """A server operation failed. The message includes the end of the server's log."""
 
 
-def wait_until(condition: Callable[[], bool], *, within_s: float, what: str) -> None:
+def wait_until(condition: Callable[[], bool], *, timeout_s: float, what: str) -> None:
     """Poll until a condition is true. OSError and ServerError count as false.
 
     Raises:
-        ServerError: `within_s` seconds have passed. The message includes `what` and the last error.
+        ServerError: `timeout_s` seconds have passed. The message includes `what` and the last error.
     """
-    ends_s = time.monotonic() + within_s
-    pause_s = 0.01
+    deadline_at = time.monotonic() + timeout_s
+    delay_s = 0.01
     while True:
         reason: Exception | None = None
         try:
@@ -39,10 +39,10 @@ def wait_until(condition: Callable[[], bool], *, within_s: float, what: str) -> 
                 return
         except (OSError, ServerError) as error:
             reason = error
-        if time.monotonic() > ends_s:
-            raise ServerError(f"{what}: not within {within_s:g} s" + (f" ({reason})" if reason else ""))
-        time.sleep(pause_s)  # some conditions are expensive: they start a program
-        pause_s = min(2 * pause_s, 0.3)
+        if time.monotonic() > deadline_at:
+            raise ServerError(f"{what}: not within {timeout_s:g} s" + (f" ({reason})" if reason else ""))
+        time.sleep(delay_s)  # some conditions are expensive: they start a program
+        delay_s = min(2 * delay_s, 0.3)
 
 
 def clean_environment(folder: Path) -> dict[str, str]:
@@ -58,28 +58,28 @@ def run_tool(command: Sequence[str], *, environment: Mapping[str, str], folder: 
     """
     name = Path(command[0]).name
     try:
-        done = subprocess.run(
+        result = subprocess.run(
             command,
             check=False,
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
-            timeout=_TOOL_ENDS_WITHIN_S,
+            timeout=_TOOL_TIMEOUT_S,
             cwd=folder,
             env=environment,
             user=user,
-            group=group_of(user),
+            group=get_group_id(user),
             extra_groups=None if user is None else (),
             start_new_session=True,
         )
     except subprocess.TimeoutExpired as error:
         raise ServerError(f"{name} did not finish within {error.timeout:g} s") from error
-    if done.returncode != 0:
-        raise ServerError(f"{name}: {done.stderr.strip() or done.stdout.strip()}")
-    return done.stdout.strip()
+    if result.returncode != 0:
+        raise ServerError(f"{name}: {result.stderr.strip() or result.stdout.strip()}")
+    return result.stdout.strip()
 
 
-def group_of(user: str | None) -> int | None:
+def get_group_id(user: str | None) -> int | None:
     """Return the user's primary group id, or None if no user is given."""
     return None if user is None else pwd.getpwnam(user).pw_gid
 
@@ -99,8 +99,8 @@ class ServerProcess:
         environment: Variables to add to `clean_environment`.
         user: The name of the user to run as, if not the current one (only root can).
         stop_signal: The signal for a graceful shutdown.
-        start_within_s: The startup timeout.
-        stop_within_s: The shutdown timeout, after which the server is killed.
+        start_timeout_s: The startup timeout.
+        stop_timeout_s: The shutdown timeout, after which the server is killed.
     """
 
     host = HOST
@@ -116,8 +116,8 @@ class ServerProcess:
         environment: Mapping[str, str] | None = None,
         user: str | None = None,
         stop_signal: signal.Signals = signal.SIGTERM,
-        start_within_s: float = 60.0,
-        stop_within_s: float = 20.0,
+        start_timeout_s: float = 60.0,
+        stop_timeout_s: float = 20.0,
     ) -> None:
         self.name = name
         self.folder = folder
@@ -128,10 +128,10 @@ class ServerProcess:
         self._environment = clean_environment(folder) | dict(environment or {})
         self._user = user
         self._stop_signal = stop_signal
-        self._start_within_s = start_within_s
-        self._stop_within_s = stop_within_s
+        self._start_timeout_s = start_timeout_s
+        self._stop_timeout_s = stop_timeout_s
         self._process: subprocess.Popen[bytes] | None = None
-        self._frozen: list[Member] = []
+        self._frozen: list[ProcessId] = []
 
     def __repr__(self) -> str:
         return f"<{self.name} on {self.address}>"
@@ -194,7 +194,7 @@ class ServerProcess:
                 cwd=self.folder,
                 env=self._environment,
                 user=self._user,
-                group=group_of(self._user),
+                group=get_group_id(self._user),
                 extra_groups=None if self._user is None else (),
                 start_new_session=True,
             )
@@ -208,7 +208,7 @@ class ServerProcess:
             ServerError: the server exited, or timed out and was killed.
         """
         try:
-            wait_until(self._ready_or_ended, within_s=self._start_within_s, what=f"{self.name} is ready")
+            wait_until(self._is_ready_or_exited, timeout_s=self._start_timeout_s, what=f"{self.name} is ready")
             if not self.is_running:
                 raise ServerError(f"{self.name} exited during startup")
         except ServerError as error:
@@ -222,25 +222,25 @@ class ServerProcess:
         """Stop the server gracefully, even if it is paused. Kill it after a timeout. Does nothing if it is not running."""
         if self._process is None:
             return
-        family = members(self._process.pid)
+        tree = list_process_tree(self._process.pid)
         if self.is_running:
             self._process.send_signal(self._stop_signal)
         self.resume()
         try:
-            self._process.wait(self._stop_within_s)
+            self._process.wait(self._stop_timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
-        self._bury(family)
+        self._reap_descendants(tree)
 
     def kill(self) -> None:
         """Kill the server and its descendants. Does nothing if it is not running."""
         if self._process is None or not self.is_running:
             return
-        family = freeze(self._process.pid)
-        kill_frozen(family)
+        tree = freeze(self._process.pid)
+        kill_frozen(tree)
         self._process.wait()
         self._frozen = []
-        self._bury(family)
+        self._reap_descendants(tree)
 
     def pause(self) -> None:
         """Suspend the server and its descendants. Connections stay open, but get no response."""
@@ -267,13 +267,13 @@ class ServerProcess:
             return ""
         return "\n".join(self.log.read_text(errors="replace").splitlines()[-_LOG_TAIL_LINES:])
 
-    def _ready_or_ended(self) -> bool:
+    def _is_ready_or_exited(self) -> bool:
         return not self.is_running or self._is_ready()
 
-    def _bury(self, family: Sequence[Member]) -> None:
+    def _reap_descendants(self, tree: Sequence[ProcessId]) -> None:
         """Wait for the server's descendants to exit. Kill them after a timeout."""
-        ends_s = time.monotonic() + _ORPHANS_END_WITHIN_S
-        while alive := [member for member in family if is_alive(member)]:
-            if time.monotonic() > ends_s:
+        deadline_at = time.monotonic() + _ORPHAN_TIMEOUT_S
+        while alive := [member for member in tree if is_alive(member)]:
+            if time.monotonic() > deadline_at:
                 kill_frozen(alive)
             time.sleep(0.005)  # poll, because wait() works only for direct children

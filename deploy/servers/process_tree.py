@@ -14,79 +14,79 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-__all__ = ("Member", "freeze", "is_alive", "kill_frozen", "members", "thaw")
+__all__ = ("ProcessId", "freeze", "is_alive", "kill_frozen", "list_process_tree", "thaw")
 
-_STOPS_WITHIN_S = 2.0
+_SUSPEND_TIMEOUT_S = 2.0
 
 
-class Member(NamedTuple):
+class ProcessId(NamedTuple):
     """A process. Its start time distinguishes it from a later process with the same id."""
 
     pid: int
-    started: str
+    start_time: str
 
 
 class _Stat(NamedTuple):
-    member: Member
+    process: ProcessId
     parent: int
     state: str
 
 
-def members(pid: int) -> list[Member]:
+def list_process_tree(pid: int) -> list[ProcessId]:
     """List a process and its descendants, parents first. The list is empty if the process does not exist."""
-    top = _stat(pid)
-    if top is None:
+    root = _stat(pid)
+    if root is None:
         return []
-    below: dict[int, list[Member]] = defaultdict(list)
+    children: dict[int, list[ProcessId]] = defaultdict(list)
     for stat in _all_stats():
-        below[stat.parent].append(stat.member)
-    found = [top.member]
-    for member in found:  # grows during iteration
-        found += below[member.pid]
-    return found
+        children[stat.parent].append(stat.process)
+    tree = [root.process]
+    for process in tree:  # grows during iteration
+        tree += children[process.pid]
+    return tree
 
 
-def is_alive(member: Member) -> bool:
+def is_alive(process: ProcessId) -> bool:
     """Whether the process is alive. Zombies count as dead."""
-    stat = _stat(member.pid)
-    return stat is not None and stat.member == member and stat.state not in "ZX"
+    stat = _stat(process.pid)
+    return stat is not None and stat.process == process and stat.state not in "ZX"
 
 
-def freeze(pid: int) -> list[Member]:
+def freeze(pid: int) -> list[ProcessId]:
     """Suspend a process and its descendants, and list them, parents first.
 
     Each parent is suspended before its children are listed. It then cannot fork or reap a child, so no process is missed and no id is
     reused.
     """
-    frozen = members(pid)[:1]
-    for member in frozen:  # grows during iteration
-        _signal(member, signal.SIGSTOP)
-        _await_standstill(member)
-        frozen += [stat.member for stat in _all_stats() if stat.parent == member.pid]
+    frozen = list_process_tree(pid)[:1]
+    for process in frozen:  # grows during iteration
+        _signal(process, signal.SIGSTOP)
+        _wait_until_suspended(process)
+        frozen += [stat.process for stat in _all_stats() if stat.parent == process.pid]
     return frozen
 
 
-def thaw(frozen: Iterable[Member]) -> None:
+def thaw(frozen: Iterable[ProcessId]) -> None:
     """Resume the processes that `freeze` suspended."""
-    for member in frozen:
-        _signal(member, signal.SIGCONT)
+    for process in frozen:
+        _signal(process, signal.SIGCONT)
 
 
-def kill_frozen(frozen: Iterable[Member]) -> None:
+def kill_frozen(frozen: Iterable[ProcessId]) -> None:
     """Kill frozen processes, children first. Their ids cannot be reused while the parent is suspended."""
-    for member in reversed(list(frozen)):
-        _signal(member, signal.SIGKILL)
+    for process in reversed(list(frozen)):
+        _signal(process, signal.SIGKILL)
 
 
-def _signal(member: Member, number: signal.Signals) -> None:
-    if is_alive(member):
-        os.kill(member.pid, number)
+def _signal(process: ProcessId, number: signal.Signals) -> None:
+    if is_alive(process):
+        os.kill(process.pid, number)
 
 
-def _await_standstill(member: Member) -> None:
-    ends_s = time.monotonic() + _STOPS_WITHIN_S
-    while time.monotonic() < ends_s:
-        stat = _stat(member.pid)
+def _wait_until_suspended(process: ProcessId) -> None:
+    deadline_at = time.monotonic() + _SUSPEND_TIMEOUT_S
+    while time.monotonic() < deadline_at:
+        stat = _stat(process.pid)
         if stat is None or stat.state in "TtZX":
             return
         time.sleep(0.001)  # signal delivery is asynchronous
@@ -105,4 +105,4 @@ def _stat(pid: int) -> _Stat | None:
         return None
     # The name comes second, in parentheses, and may itself have spaces and parentheses.
     fields = line.rpartition(")")[2].split()
-    return _Stat(member=Member(pid, started=fields[19]), parent=int(fields[1]), state=fields[0])
+    return _Stat(process=ProcessId(pid, start_time=fields[19]), parent=int(fields[1]), state=fields[0])

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from deploy.servers import Database, RabbitCluster, RedisServers
 from deploy.servers.service import SettingValue
-from kvcore.config import Resolved, resolve
-from kvcore.config.plugins import Plugins, load_plugins
+from kvcore.config import ResolvedSettings, resolve
+from kvcore.plugins import PluginRegistry, load_plugins
 
 __all__ = ("connection_settings", "migrate", "production_settings")
 
@@ -46,8 +46,8 @@ def connection_settings(
 
 def production_settings(redis: RedisServers, rabbit: RabbitCluster, database: Database, *, name: str) -> dict[str, str]:
     """Create and migrate a database. Return node and worker settings as command-line values, keyed by path."""
-    given = connection_settings(redis, rabbit, database, name=name, database_name=database.create_database())
-    settings = {path: value if isinstance(value, str) else json.dumps(value) for path, value in given.items()}
+    values = connection_settings(redis, rabbit, database, name=name, database_name=database.create_database())
+    settings = {path: value if isinstance(value, str) else json.dumps(value) for path, value in values.items()}
     settings["http.host"] = "127.0.0.1"  # other addresses require tokens
     plugins = load_plugins()
     _migrate(plugins, resolve(plugins, file=_NO_FILE, environment={}, flags=settings))
@@ -60,7 +60,7 @@ def migrate(config: Path) -> None:
     _migrate(plugins, resolve(plugins, file=config, environment={}))
 
 
-def _migrate(plugins: Plugins, resolved: Resolved) -> None:
+def _migrate(plugins: PluginRegistry, resolved: ResolvedSettings) -> None:
     migration = plugins.choose("store", resolved.settings.store.backend).migrate
     if migration is not None:
         asyncio.run(migration(resolved.backends["store"]))

@@ -19,10 +19,10 @@ __all__ = ("RabbitCluster",)
 T = TypeVar("T")
 
 _NODES = 3
-_ANSWERS_WITHIN_S = 1.0
-_WHOLE_WITHIN_S = 60.0
-_HEALS_WITHIN_S = 25.0
-_SILENT_FOR_S = 10
+_SOCKET_TIMEOUT_S = 1.0
+_HEALTHY_TIMEOUT_S = 60.0
+_RECOVERY_TIMEOUT_S = 25.0
+_NET_TICKTIME_S = 10
 _LOOPBACK = "-kernel inet_dist_use_interface {127,0,0,1}"
 
 _CONF = """\
@@ -40,7 +40,7 @@ log.file = false
 """
 
 # Debian's wrapper on PATH only works for root and the user "rabbitmq", and only in /var/lib/rabbitmq.
-_DEBIAN = "/usr/lib/rabbitmq/bin"
+_DEBIAN_BIN = "/usr/lib/rabbitmq/bin"
 
 
 class RabbitCluster(ServerGroup):
@@ -78,10 +78,10 @@ class RabbitCluster(ServerGroup):
     def version(self) -> str:
         """`RabbitMQ` and the version from a running node's handshake."""
         # In the server properties, `version` is followed by a string with a four-byte length prefix.
-        found = re.search(
-            rb"\x07versionS\x00\x00\x00.([0-9][\w.+-]*)", self._ask_living(lambda node: _greeting(node.port))
+        match = re.search(
+            rb"\x07versionS\x00\x00\x00.([0-9][\w.+-]*)", self._call_any_node(lambda node: _read_handshake(node.port))
         )
-        return f"RabbitMQ {found[1].decode()}" if found else "RabbitMQ"
+        return f"RabbitMQ {match[1].decode()}" if match else "RabbitMQ"
 
     def launch(self) -> None:  # noqa: D102 - documented in the base class
         self._epmd.start()
@@ -99,7 +99,7 @@ class RabbitCluster(ServerGroup):
         for node in self.nodes:
             node.start(wait=False)
         try:
-            wait_until(self._is_whole, within_s=_HEALS_WITHIN_S, what="the RabbitMQ nodes are one cluster")
+            wait_until(self._is_healthy, timeout_s=_RECOVERY_TIMEOUT_S, what="the RabbitMQ nodes are one cluster")
         except ServerError:
             # A paused node sometimes fails to rejoin, regardless of the partition handling mode.
             for node in self.nodes:
@@ -112,7 +112,7 @@ class RabbitCluster(ServerGroup):
         Raises:
             ServerError: no node is running, or the command failed. The message includes its output.
         """
-        return self._ask_living(lambda node: self._run_ctl(self.name_of(node), *arguments))
+        return self._call_any_node(lambda node: self._run_ctl(self.get_erlang_name(node), *arguments))
 
     def queue_leader(self, queue: str) -> ServerProcess:
         """Return the node that has the leader of a quorum queue in the virtual host "/".
@@ -126,16 +126,16 @@ class RabbitCluster(ServerGroup):
                 return self.nodes[self.names.index(leader)]
         raise ServerError(f"no leader of {queue!r} is known")
 
-    def name_of(self, node: ServerProcess) -> str:
+    def get_erlang_name(self, node: ServerProcess) -> str:
         """Return a node's Erlang name, such as "kvcore-1@localhost"."""
         return self.names[self.nodes.index(node)]
 
-    def _ask_living(self, question: Callable[[ServerProcess], T]) -> T:
+    def _call_any_node(self, call: Callable[[ServerProcess], T]) -> T:
         error: Exception = ServerError("no RabbitMQ node is running")
         for node in self.nodes:
             if node.is_running and not node.is_paused:
                 try:
-                    return question(node)
+                    return call(node)
                 except (OSError, ServerError) as failure:
                     error = failure
         raise ServerError(str(error)) from error
@@ -153,7 +153,7 @@ class RabbitCluster(ServerGroup):
             [self._epmd_path, "-address", HOST, "-port", str(self._epmd_port)],
             folder=self.folder,
             port=self._epmd_port,
-            is_ready=lambda: _accepts(self._epmd_port),
+            is_ready=lambda: _is_listening(self._epmd_port),
         )
 
     def _node(self, number: int, erlang_name: str) -> ServerProcess:
@@ -171,7 +171,7 @@ class RabbitCluster(ServerGroup):
             "RABBITMQ_CONFIG_FILE": str(self._config),
             "RABBITMQ_ENABLED_PLUGINS_FILE": str(self._plugins),
             # One scheduler, since many servers share the machine.
-            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"+S 1:1 -kernel net_ticktime {_SILENT_FOR_S} {_LOOPBACK}",
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": f"+S 1:1 -kernel net_ticktime {_NET_TICKTIME_S} {_LOOPBACK}",
             # Makes the script exec the server, so that signals reach the server directly.
             "RUNNING_UNDER_SYSTEMD": "true",
         }
@@ -180,9 +180,9 @@ class RabbitCluster(ServerGroup):
             [self._server],
             folder=folder,
             port=port,
-            is_ready=lambda: _greeting(port).startswith(b"\x01"),
+            is_ready=lambda: _read_handshake(port).startswith(b"\x01"),
             environment=environment,
-            start_within_s=120,
+            start_timeout_s=120,
         )
 
     @property
@@ -212,34 +212,34 @@ class RabbitCluster(ServerGroup):
         cookie.write_text(secrets.token_hex(16))
         cookie.chmod(0o400)
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
-        wait_until(self._is_whole, within_s=_WHOLE_WITHIN_S, what="the RabbitMQ nodes are one cluster")
+    def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
+        wait_until(self._is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what="the RabbitMQ nodes are one cluster")
 
-    def _is_whole(self) -> bool:
-        if not all(_greeting(node.port) for node in self.nodes):  # cheaper than starting rabbitmqctl
+    def _is_healthy(self) -> bool:
+        if not all(_read_handshake(node.port) for node in self.nodes):  # cheaper than starting rabbitmqctl
             return False
         status = json.loads(self.ctl("cluster_status", "--quiet", "--formatter", "json", "--timeout", "10"))
         return set(status["running_nodes"]) == set(self.names) and not status["partitions"]
 
     def _find_executables(self) -> None:
         self._server, self._rabbitmqctl = (
-            find_executable(name, package="rabbitmq-server", first=_DEBIAN)
+            find_executable(name, package="rabbitmq-server", first=_DEBIAN_BIN)
             for name in ("rabbitmq-server", "rabbitmqctl")
         )
         self._epmd_path = find_executable("epmd", package="erlang-base")
 
 
-def _greeting(port: int) -> bytes:
+def _read_handshake(port: int) -> bytes:
     """Return a node's AMQP 0-9-1 handshake. A node that has paused itself does not listen.
 
     Raises:
-        OSError: it does not answer.
+        OSError: it does not respond.
     """
-    with socket.create_connection((HOST, port), timeout=_ANSWERS_WITHIN_S) as connection:
+    with socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S) as connection:
         connection.sendall(b"AMQP\x00\x00\x09\x01")
         return connection.recv(4096)
 
 
-def _accepts(port: int) -> bool:
-    with socket.create_connection((HOST, port), timeout=_ANSWERS_WITHIN_S):
+def _is_listening(port: int) -> bool:
+    with socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S):
         return True

@@ -22,11 +22,11 @@ __all__ = ("Reaper",)
 class Reaper:
     """Cleans up a folder when `close` is called or the parent process exits for any reason.
 
-    Kills every process whose working directory is in the folder, then removes the folder. The descriptors in `held` stay open until
+    Kills every process whose working directory is in the folder, then removes the folder. The descriptors in `keep_fds` stay open until
     then, so their locks are released only after cleanup.
     """
 
-    def __init__(self, folder: Path, *, held: Collection[int] = ()) -> None:
+    def __init__(self, folder: Path, *, keep_fds: Collection[int] = ()) -> None:
         # Run as an isolated script for a fast start: it needs only the standard library. It exits when stdin closes.
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", __file__, str(folder)],
@@ -34,7 +34,7 @@ class Reaper:
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
             cwd="/",
-            pass_fds=tuple(held),
+            pass_fds=tuple(keep_fds),
             start_new_session=True,
         )
 
@@ -45,22 +45,22 @@ class Reaper:
         self._process.wait()
 
 
-def _working_in(folder: Path) -> list[int]:
+def _find_processes(folder: Path) -> list[int]:
     """List the live processes whose working directory is in the folder."""
-    found = []
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
-                place = (entry / "cwd").readlink()
+                cwd = (entry / "cwd").readlink()
             except OSError:  # the process exited, or belongs to another user
                 continue
-            if place.is_relative_to(folder):
-                found.append(int(entry.name))
-    return found
+            if cwd.is_relative_to(folder):
+                pids.append(int(entry.name))
+    return pids
 
 
 def _reap(folder: Path) -> None:
-    while pids := _working_in(folder):
+    while pids := _find_processes(folder):
         for pid in pids:
             with suppress(ProcessLookupError):  # already exited
                 os.kill(pid, signal.SIGKILL)

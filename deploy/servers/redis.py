@@ -8,11 +8,11 @@ from pathlib import Path
 from deploy.servers.group import ServerGroup, find_executable, start_together
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, wait_until
-from deploy.servers.resp import RedisReplyError, Reply, ask
+from deploy.servers.resp import RedisReplyError, Reply, redis_command
 
 __all__ = ("RedisServers",)
 
-_WHOLE_WITHIN_S = 60.0
+_HEALTHY_TIMEOUT_S = 60.0
 _REPLICAS = 2
 _SENTINELS = 3
 
@@ -82,16 +82,16 @@ class RedisServers(ServerGroup):
         """Return the master according to a running sentinel. The result can be briefly out of date after a failure.
 
         Raises:
-            ServerError: no sentinel answers.
+            ServerError: no sentinel replies.
         """
         for sentinel in self.sentinels:
             try:
-                reply = ask(sentinel.port, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.master_name)
+                reply = redis_command(sentinel.port, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.master_name)
             except (OSError, RedisReplyError):
                 continue
             if isinstance(reply, list) and len(reply) == 2:
-                return next(one for one in (self.master, *self.replicas) if str(one.port) == reply[1])
-        raise ServerError("no sentinel answers")
+                return next(server for server in (self.master, *self.replicas) if str(server.port) == reply[1])
+        raise ServerError("no sentinel replies")
 
     def _redis(self, name: str, *, master: ServerProcess | None) -> ServerProcess:
         folder, port = self.folder / name, free_port()
@@ -103,7 +103,7 @@ class RedisServers(ServerGroup):
             [self._server, _write_config(folder / "redis.conf", config)],
             folder=folder,
             port=port,
-            is_ready=lambda: self._ask(port, "PING") == "PONG",
+            is_ready=lambda: self._command(port, "PING") == "PONG",
         )
 
     def _sentinel(self, name: str) -> ServerProcess:
@@ -121,7 +121,7 @@ class RedisServers(ServerGroup):
             [self._server, _write_config(folder / "sentinel.conf", config), "--sentinel"],
             folder=folder,
             port=port,
-            is_ready=lambda: ask(port, "PING") == "PONG",
+            is_ready=lambda: redis_command(port, "PING") == "PONG",
         )
 
     def _find_executables(self) -> None:
@@ -132,39 +132,41 @@ class RedisServers(ServerGroup):
         start_together(servers)
         # A sentinel looks for replicas when it starts, and then only every ten seconds.
         wait_until(
-            lambda: all(self._is_settled(one) for one in servers), within_s=_WHOLE_WITHIN_S, what="the replicas follow"
+            lambda: all(self._is_synced(server) for server in servers),
+            timeout_s=_HEALTHY_TIMEOUT_S,
+            what="the replicas are connected",
         )
         start_together(self.sentinels)
 
-    def _is_settled(self, server: ServerProcess) -> bool:
+    def _is_synced(self, server: ServerProcess) -> bool:
         info = self._info(server, "replication")
         return info["role"] == "master" or info["master_link_status"] == "up"
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
+    def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         wait_until(
-            self._is_whole,
-            within_s=_WHOLE_WITHIN_S,
+            self._is_healthy,
+            timeout_s=_HEALTHY_TIMEOUT_S,
             what="Redis has one master, linked replicas and agreeing sentinels",
         )
 
-    def _is_whole(self) -> bool:
+    def _is_healthy(self) -> bool:
         master = self.current_master()
-        others = [one for one in (self.master, *self.replicas) if one is not master]
+        others = [server for server in (self.master, *self.replicas) if server is not master]
         return (
             self._info(master, "replication")["role"] == "master"
-            and all(self._follows(other, master) for other in others)
-            and all(self._is_content(sentinel, master) for sentinel in self.sentinels)
+            and all(self._replicates_from(other, master) for other in others)
+            and all(self._sentinel_agrees(sentinel, master) for sentinel in self.sentinels)
         )
 
-    def _follows(self, replica: ServerProcess, master: ServerProcess) -> bool:
+    def _replicates_from(self, replica: ServerProcess, master: ServerProcess) -> bool:
         info = self._info(replica, "replication")
         if info["role"] == "master":
             # This former master missed a failover. The sentinels would take ten seconds to reconfigure it.
-            self._ask(replica.port, "REPLICAOF", master.host, str(master.port))
+            self._command(replica.port, "REPLICAOF", master.host, str(master.port))
         return info.get("master_port") == str(master.port) and info.get("master_link_status") == "up"
 
-    def _is_content(self, sentinel: ServerProcess, master: ServerProcess) -> bool:
-        reply = ask(sentinel.port, "SENTINEL", "MASTER", self.master_name)
+    def _sentinel_agrees(self, sentinel: ServerProcess, master: ServerProcess) -> bool:
+        reply = redis_command(sentinel.port, "SENTINEL", "MASTER", self.master_name)
         assert isinstance(reply, list)
         state = dict(zip(reply[::2], reply[1::2], strict=True))
         return (
@@ -175,11 +177,11 @@ class RedisServers(ServerGroup):
         )
 
     def _info(self, server: ServerProcess, section: str) -> dict[str, str]:
-        text = self._ask(server.port, "INFO", section)
+        text = self._command(server.port, "INFO", section)
         return dict(line.split(":", 1) for line in str(text).splitlines() if ":" in line)
 
-    def _ask(self, port: int, *command: str) -> Reply:
-        return ask(port, *command, password=self.password)
+    def _command(self, port: int, *command: str) -> Reply:
+        return redis_command(port, *command, password=self.password)
 
 
 def _write_config(path: Path, text: str) -> str:

@@ -8,26 +8,26 @@ from io import BufferedRWPair
 from deploy.servers.ports import HOST
 from deploy.servers.process import ServerError
 
-__all__ = ("RedisReplyError", "Reply", "ask")
+__all__ = ("RedisReplyError", "Reply", "redis_command")
 
-_ANSWERS_WITHIN_S = 1.0
+_SOCKET_TIMEOUT_S = 1.0
 
 Reply = str | int | list["Reply"] | None
 
 
 class RedisReplyError(ServerError):
-    """Redis has answered with an error, such as LOADING."""
+    """Redis replied with an error, such as LOADING."""
 
 
-def ask(port: int, *command: str, password: str | None = None) -> Reply:
+def redis_command(port: int, *command: str, password: str | None = None) -> Reply:
     """Send one command to the Redis or sentinel on that port of 127.0.0.1, and return its reply.
 
     Raises:
-        OSError: it does not answer within a second.
-        RedisReplyError: it answers with an error.
+        OSError: it does not reply within a second.
+        RedisReplyError: it replies with an error.
     """
     with (
-        socket.create_connection((HOST, port), timeout=_ANSWERS_WITHIN_S) as connection,
+        socket.create_connection((HOST, port), timeout=_SOCKET_TIMEOUT_S) as connection,
         connection.makefile("rwb") as stream,
     ):
         if password is not None:

@@ -23,8 +23,8 @@ SettingValue = str | bool | int | float | Sequence[str]
 Flags = Callable[[str], Sequence[str]]
 """Returns more command-line arguments for the process with a given name."""
 
-_ANSWERS_WITHIN_S: Final = 2.0
-_WELL_WITHIN_S: Final = 30.0
+_SOCKET_TIMEOUT_S: Final = 2.0
+_HEALTHY_TIMEOUT_S: Final = 30.0
 _COMMANDS: Final = {"node": "serve", "worker": "worker"}
 
 
@@ -107,10 +107,10 @@ class Service(ServerGroup):
     def _find_executables(self) -> None:
         """Do nothing: the service uses the current interpreter."""
 
-    def wait_until_whole(self) -> None:  # noqa: D102 - documented in the base class
-        wait_until(self._is_well, within_s=_WELL_WITHIN_S, what="every node reports all tiers as healthy")
+    def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
+        wait_until(self._is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what="every node reports all tiers as healthy")
 
-    def _is_well(self) -> bool:
+    def _is_healthy(self) -> bool:
         for node in self.nodes:
             health = _get(node.port, "/health").text
             if json.loads(health)["status"] != "healthy":
@@ -118,24 +118,24 @@ class Service(ServerGroup):
         return True
 
 
-class _Answer:
+class _Response:
     def __init__(self, status: int, text: str) -> None:
         self.status = status
         self.text = text
 
 
-def _get(port: int, path: str) -> _Answer:
+def _get(port: int, path: str) -> _Response:
     """Send a GET request to a node or worker.
 
     Raises:
-        OSError: it does not answer.
+        OSError: it does not respond.
         ServerError: the response is not valid HTTP.
     """
-    connection = http.client.HTTPConnection(HOST, port, timeout=_ANSWERS_WITHIN_S)
+    connection = http.client.HTTPConnection(HOST, port, timeout=_SOCKET_TIMEOUT_S)
     try:
         connection.request("GET", path)
-        answer = connection.getresponse()
-        return _Answer(answer.status, answer.read().decode())
+        response = connection.getresponse()
+        return _Response(response.status, response.read().decode())
     except http.client.HTTPException as error:
         raise ServerError(f"{path}: {error!r}") from error
     finally:

@@ -10,9 +10,9 @@ import httpx
 import pytest
 
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
+from kvcore.plugins import load_plugins
 
 
 async def test_a_plugin_sees_what_is_applied_and_serves_a_route(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,6 +26,6 @@ async def test_a_plugin_sees_what_is_applied_and_serves_a_route(monkeypatch: pyt
         async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
             await client.put("/kv", json={"data": {"key": "a", "value": 1}})
             await client.delete("/kv", params={"key": "a"})
-            seen: Sequence[dict[str, str]] = (await client.get("/audit")).json()
-    assert [(line["operation"], line["key"]) for line in seen] == [("delete", "a"), ("put", "a")]
-    assert seen[0]["version"] > seen[1]["version"]
+            records: Sequence[dict[str, str]] = (await client.get("/audit")).json()
+    assert [(record["operation"], record["key"]) for record in records] == [("delete", "a"), ("put", "a")]
+    assert records[0]["version"] > records[1]["version"]

@@ -7,64 +7,66 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from kvcore.access import Authenticator
-from kvcore.auth.tokens import Tokens
-from kvcore.config import Resolved
-from kvcore.config.plugins import Plugins
-from kvcore.config.settings import OPEN, OWN_TOKENS
+from kvcore.auth.tokens import TokenAuthenticator
+from kvcore.config import ResolvedSettings
+from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS
 from kvcore.environment import is_loopback
 from kvcore.errors import SettingsError
+from kvcore.plugins import PluginRegistry
 
-__all__ = ("is_open_by_default", "open_authenticator", "own_tokens", "refuse_exposure")
+__all__ = ("build_token_authenticator", "check_exposure", "is_open_by_default", "open_authenticator")
 
 
 @asynccontextmanager
 async def open_authenticator(
-    resolved: Resolved, plugins: Plugins, *, failed: Callable[[], None]
+    resolved: ResolvedSettings, plugins: PluginRegistry, *, on_error: Callable[[], None]
 ) -> AsyncIterator[Authenticator | None]:
     """Yield the authenticator. None: requests need no token.
 
-    `failed` is called for each change of a token file that cannot be read.
+    `on_error` is called for each change of a token file that cannot be read.
 
     Raises:
         SettingsError: the settings cannot work, or there is no token.
     """
     mode = resolved.settings.auth.mode
     if resolved.authentication is None or mode is None:
-        yield own_tokens(resolved, failed=failed)
+        yield build_token_authenticator(resolved, on_error=on_error)
         return
-    async with plugins.authentication(mode).open(resolved.authentication, failed) as authenticator:
+    async with plugins.authentication(mode).open(resolved.authentication, on_error) as authenticator:
         yield authenticator
 
 
-def own_tokens(resolved: Resolved, *, failed: Callable[[], None] = lambda: None) -> Tokens | None:
+def build_token_authenticator(
+    resolved: ResolvedSettings, *, on_error: Callable[[], None] = lambda: None
+) -> TokenAuthenticator | None:
     """Return the authenticator for the tokens of `kvctl token`. None: requests need no such token.
 
-    `failed` is called for each change of `auth.file` that cannot be read.
+    `on_error` is called for each change of `auth.file` that cannot be read.
 
     Raises:
         SettingsError: `auth.file` cannot be read, or there is no token.
     """
     auth = resolved.settings.auth
-    if auth.mode == OWN_TOKENS or (auth.mode is None and not is_open_by_default(resolved)):
+    if auth.mode == AUTH_TOKENS or (auth.mode is None and not is_open_by_default(resolved)):
         if auth.file is not None and not Path(auth.file).exists():
             source = resolved.sources["auth.file"]
             raise SettingsError(
                 f"auth.file = {auth.file!r} ({source}): the file does not exist; create it with `kvctl token create`"
             )
-        return Tokens(auth.tokens, auth.file, failed=failed)
-    shut = [name for name in auth.__struct_fields__ if name.startswith("open_") and not getattr(auth, name)]
-    if auth.mode is None and shut:
-        raise SettingsError(f"auth.{shut[0]} = false needs a token; create one with kvctl token create")
+        return TokenAuthenticator(auth.tokens, auth.file, on_error=on_error)
+    restricted = [name for name in auth.__struct_fields__ if name.startswith("open_") and not getattr(auth, name)]
+    if auth.mode is None and restricted:
+        raise SettingsError(f"auth.{restricted[0]} = false needs a token; create one with kvctl token create")
     return None
 
 
-def is_open_by_default(resolved: Resolved) -> bool:
+def is_open_by_default(resolved: ResolvedSettings) -> bool:
     """Return True if requests need no token because none are configured."""
     auth = resolved.settings.auth
     return auth.mode is None and auth.file is None and not auth.tokens
 
 
-def refuse_exposure(resolved: Resolved) -> None:
+def check_exposure(resolved: ResolvedSettings) -> None:
     """Check that other machines cannot use a node that has no tokens by mistake.
 
     Raises:
@@ -76,5 +78,5 @@ def refuse_exposure(resolved: Resolved) -> None:
         raise SettingsError(
             f"http.host = {host!r} ({source}): other machines could read and write everything, since there are no tokens;"
             " create one with `kvctl token create NAME --scope read --scope write --file tokens.toml` and set"
-            f' auth.file = "tokens.toml"; or set auth.mode = "{OPEN}" to allow this'
+            f' auth.file = "tokens.toml"; or set auth.mode = "{AUTH_NONE}" to allow this'
         )

@@ -22,7 +22,7 @@ _INTERVAL_S: Final = 1.0
 class ReloadedFile(Generic[T]):
     """The parsed content of a file.
 
-    `content` checks the file at most once a second. If the file is missing or broken, the old content stays valid, `failed` is
+    `content` checks the file at most once a second. If the file is missing or broken, the old content stays valid, `on_error` is
     called, and the log says why. The file should be small and on a local disk, since it is read in the event loop. Replace it
     by renaming a new file.
     """
@@ -32,7 +32,7 @@ class ReloadedFile(Generic[T]):
         path: str,
         parse: Callable[[bytes], T],
         *,
-        failed: Callable[[], None] = lambda: None,
+        on_error: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """Read the file.
@@ -42,20 +42,20 @@ class ReloadedFile(Generic[T]):
         """
         self._path = Path(path)
         self._parse = parse
-        self._failed = failed
+        self._on_error = on_error
         self._clock = clock
-        self._look_at = clock() + _INTERVAL_S
-        self._seen = self._signature()
+        self._next_check_at = clock() + _INTERVAL_S
+        self._last_signature = self._signature()
         self._content = self._read()
 
     def content(self) -> T:
         """Return the content. It is the same object until the file changes."""
         now = self._clock()
-        if now >= self._look_at:
-            self._look_at = now + _INTERVAL_S
+        if now >= self._next_check_at:
+            self._next_check_at = now + _INTERVAL_S
             signature = self._signature()
-            if signature != self._seen:
-                self._seen = signature
+            if signature != self._last_signature:
+                self._last_signature = signature
                 self._reload()
         return self._content
 
@@ -63,10 +63,10 @@ class ReloadedFile(Generic[T]):
         try:
             self._content = self._read()
         except SettingsError as error:
-            self._failed()
+            self._on_error()
             logger.error("%s; the old content stays valid", error)  # noqa: TRY400 - not our bug
         except Exception as error:  # noqa: BLE001 - a bug in the parser; its message may have a secret
-            self._failed()
+            self._on_error()
             kind = type(error).__name__
             logger.error("%s cannot be parsed (%s); the old content stays valid", self._path, kind)  # noqa: TRY400 - see above
         else:
@@ -82,7 +82,7 @@ class ReloadedFile(Generic[T]):
     def _signature(self) -> tuple[int, ...] | None:
         """Return values that differ after every change of the file. None: the file does not exist."""
         try:
-            found = self._path.stat()
+            stat = self._path.stat()
         except OSError:
             return None
-        return found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+        return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns

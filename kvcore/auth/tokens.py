@@ -16,11 +16,11 @@ import msgspec
 from kvcore.access import Grant
 from kvcore.auth.reloading import ReloadedFile
 from kvcore.config.settings import Token
-from kvcore.environment import text_of
+from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
-from kvcore.secret import as_secret, without_value
+from kvcore.secret import as_secret, format_without_value
 
-__all__ = ("Tokens", "digest_of", "new_token", "parse_tokens", "refuse_doubles")
+__all__ = ("TokenAuthenticator", "check_unique", "hash_token", "new_token", "parse_tokens")
 
 _PREFIX: Final = "kvc_"
 """The prefix of every token, so that secret scanners recognise it."""
@@ -31,22 +31,22 @@ def new_token() -> str:
     return _PREFIX + secrets.token_urlsafe(32)
 
 
-def digest_of(token: str) -> bytes:
+def hash_token(token: str) -> bytes:
     """Return the SHA-256 of a token. A slow hash is not needed, since 256 random bits cannot be guessed."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
-class _Known(msgspec.Struct, frozen=True, gc=False):
+class _TokenRecord(msgspec.Struct, frozen=True, gc=False):
     digest: bytes
-    ends: float
+    expires_at: float
     grant: Grant | None
 
 
-_Table = Mapping[bytes, _Known]
-_UNKNOWN: Final = _Known(bytes(32), -math.inf, None)
+_Table = Mapping[bytes, _TokenRecord]
+_UNKNOWN: Final = _TokenRecord(bytes(32), -math.inf, None)
 
 
-class Tokens:
+class TokenAuthenticator:
     """Authenticates requests with the tokens of the configuration and the token file.
 
     It takes the same steps for valid, expired and unknown tokens, so the duration reveals nothing.
@@ -57,30 +57,34 @@ class Tokens:
         configured: Iterable[Token],
         file: str | None = None,
         *,
-        failed: Callable[[], None] = lambda: None,
+        on_error: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.time,
-        ticks: Callable[[], float] = time.monotonic,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Read the file. `failed` is called if a later change cannot be read.
+        """Read the file. `on_error` is called if a later change cannot be read.
 
         Raises:
             SettingsError: the file cannot be read, has a token twice, or there is no token.
         """
-        own = tuple(configured)
+        static_tokens = tuple(configured)
         self._clock = clock
-        self._file = None if file is None else ReloadedFile(file, _union(own, file), failed=failed, clock=ticks)
-        self._table: _Table = _table(own)
+        self._file = (
+            None
+            if file is None
+            else ReloadedFile(file, _make_parser(static_tokens, file), on_error=on_error, clock=monotonic)
+        )
+        self._table: _Table = _index_by_digest(static_tokens)
         if not (self._table if self._file is None else self._file.content()):
             raise SettingsError("auth: there are no tokens; create one with kvctl token create")
 
     async def authenticate(self, token: str) -> Grant | None:
         """Return what a token allows. None: it is not valid."""
         table = self._table if self._file is None else self._file.content()
-        digest = digest_of(token)
-        found = table.get(digest, _UNKNOWN)
-        is_it = hmac.compare_digest(digest, found.digest)
-        lives = self._clock() < found.ends
-        return found.grant if is_it & lives else None
+        digest = hash_token(token)
+        record = table.get(digest, _UNKNOWN)
+        matches = hmac.compare_digest(digest, record.digest)
+        is_unexpired = self._clock() < record.expires_at
+        return record.grant if matches & is_unexpired else None
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -94,15 +98,15 @@ def parse_tokens(content: bytes, name: str) -> tuple[Token, ...]:
         SettingsError: the file is wrong. The message does not repeat its content.
     """
     try:
-        tree: dict[str, Any] = tomllib.loads(text_of(content))
+        tree: dict[str, Any] = tomllib.loads(decode_text(content))
         return msgspec.convert(tree, _File, dec_hook=as_secret).tokens
     except msgspec.ValidationError as error:
-        raise SettingsError(f"the token file {name}: {without_value(error)}") from None
+        raise SettingsError(f"the token file {name}: {format_without_value(error)}") from None
     except (ValueError, RecursionError):  # not every error is a TOMLDecodeError
         raise SettingsError(f"the token file {name} is not valid TOML") from None
 
 
-def refuse_doubles(tokens: Iterable[Token]) -> None:
+def check_unique(tokens: Iterable[Token]) -> None:
     """Check that all names and digests are different.
 
     Raises:
@@ -119,15 +123,15 @@ def refuse_doubles(tokens: Iterable[Token]) -> None:
         digests.add(token.digest)
 
 
-def _union(own: tuple[Token, ...], file: str) -> Callable[[bytes], _Table]:
-    return lambda content: _table((*own, *parse_tokens(content, file)))
+def _make_parser(static_tokens: tuple[Token, ...], file: str) -> Callable[[bytes], _Table]:
+    return lambda content: _index_by_digest((*static_tokens, *parse_tokens(content, file)))
 
 
-def _table(tokens: tuple[Token, ...]) -> _Table:
+def _index_by_digest(tokens: tuple[Token, ...]) -> _Table:
     """Return tokens by digest."""
-    refuse_doubles(tokens)
+    check_unique(tokens)
     return {
-        token.digest: _Known(
+        token.digest: _TokenRecord(
             token.digest, math.inf if token.expires is None else token.expires.timestamp(), token.grant
         )
         for token in tokens

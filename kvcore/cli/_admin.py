@@ -8,19 +8,19 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvcore.cli._arguments import Yes, confirm
-from kvcore.cli._connection import TokenFile, Url, connected, explained
+from kvcore.cli._connection import TokenFile, Url, format_error, open_client
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
     ValueFile,
-    in_line,
-    note,
-    progress,
-    save,
+    escape_controls,
+    escape_line,
+    format_key,
+    format_table,
+    print_message,
+    progress_bar,
+    save_value,
     show,
-    shown_key,
-    table,
-    visible,
 )
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import UnavailableError
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 __all__ = ("cache", "dead_letters", "health", "purge", "queue")
 
-_LETTERS_AT_ONCE: Final = 1000
+_MAX_DEAD_LETTERS: Final = 1000
 
 cache = typer.Typer(name="cache", help="Show or clear the cache.", no_args_is_help=True, rich_markup_mode=None)
 queue = typer.Typer(name="queue", help="Show the queue.", no_args_is_help=True, rich_markup_mode=None)
@@ -44,17 +44,17 @@ dead_letters = typer.Typer(
 
 def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Show the health of a node and its tiers. If it is unhealthy, the exit code is 1."""
-    with connected(url, token_file) as client:
-        found = client.health()
-    head = in_line(f"{found.status}: node {found.node}, profile {found.profile}, kvcore {found.version}")
+    with open_client(url, token_file) as client:
+        report = client.health()
+    heading = escape_line(f"{report.status}: node {report.node}, profile {report.profile}, kvcore {report.version}")
     rows = [
         (kind, tier.status, tier.backend, f"{tier.ping_ms:g} ms", tier.detail)
-        for kind, tier in found.components.items()
+        for kind, tier in report.components.items()
     ]
-    remarks = [f"warning: {kind}: {text}" for kind, tier in found.components.items() for text in tier.warnings]
-    remarks += [found.detail] if found.detail else []
-    show(found, "\n".join([head, table(rows), *map(in_line, remarks)]), as_json=as_json)
-    if found.status == "unhealthy":
+    remarks = [f"warning: {kind}: {text}" for kind, tier in report.components.items() for text in tier.warnings]
+    remarks += [report.detail] if report.detail else []
+    show(report, "\n".join([heading, format_table(rows), *map(escape_line, remarks)]), as_json=as_json)
+    if report.status == "unhealthy":
         raise typer.Exit(ExitCode.FAILED)
 
 
@@ -64,31 +64,31 @@ def purge(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = 
     Nodes also do this every store.purge_interval_s. A deleted or expired key leaves a tombstone, which is kept for
     store.tombstone_retention_s. The token needs the scope admin.
     """
-    with connected(url, token_file) as client, progress("values and tombstones removed") as at:
-        removed = client.admin.purge(at)
+    with open_client(url, token_file) as client, progress_bar("values and tombstones removed") as update_progress:
+        removed = client.admin.purge(update_progress)
     show({"removed": removed}, f"removed {removed}", as_json=as_json)
 
 
 @cache.command("stats")
 def cache_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Show the size and the hit rate of the cache."""
-    with connected(url, token_file) as client:
-        found = client.cache_stats()
+    with open_client(url, token_file) as client:
+        stats = client.cache_stats()
     rows = [
-        ("keys", _limited(found.keys_count, found.max_keys_limit)),
-        ("bytes", _limited(found.memory_used_bytes, found.max_memory_bytes)),
-        ("evictions", f"{found.evictions:,}"),
-        ("hits, all nodes", _hits(found.cache_hits, found.cache_misses, found.hit_rate)),
-        ("hits, this node", _hits(found.node.cache_hits, found.node.cache_misses, found.node.hit_rate)),
+        ("keys", _format_usage(stats.keys_count, stats.max_keys_limit)),
+        ("bytes", _format_usage(stats.memory_used_bytes, stats.max_memory_bytes)),
+        ("evictions", f"{stats.evictions:,}"),
+        ("hits, all nodes", _format_hit_rate(stats.cache_hits, stats.cache_misses, stats.hit_rate)),
+        ("hits, this node", _format_hit_rate(stats.node.cache_hits, stats.node.cache_misses, stats.node.hit_rate)),
     ]
-    show(found, table(rows), as_json=as_json)
+    show(stats, format_table(rows), as_json=as_json)
 
 
-def _limited(used: int, limit: int | None) -> str:
+def _format_usage(used: int, limit: int | None) -> str:
     return f"{used:,} of {limit:,}" if limit is not None else f"{used:,}"
 
 
-def _hits(hits: int, misses: int, rate: float) -> str:
+def _format_hit_rate(hits: int, misses: int, rate: float) -> str:
     reads = hits + misses
     return f"{rate:g} % ({hits:,} of {reads:,} reads)" if reads else "no reads yet"
 
@@ -100,7 +100,7 @@ def clear_cache(url: Url = LOCAL_URL, token_file: TokenFile = None, yes: Yes = F
     No data is lost, but reads go to the store until the cache is full again. The token needs the scope admin.
     """
     confirm(f"Clear the cache of {url}? Reads will go to the store until it is full again.", yes=yes)
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         client.admin.clear_cache()
     show({"detail": "cleared"}, "cleared", as_json=as_json)
 
@@ -113,27 +113,27 @@ def queue_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJ
     code is 1: no worker is running, or the store is down. The token needs the scope admin.
     """
     lag_s, failure = None, ""
-    with connected(url, token_file) as client:
-        found = client.admin.queue()
+    with open_client(url, token_file) as client:
+        stats = client.admin.queue()
         try:
             lag_s = client.admin.lag()
         except UnavailableError as error:
-            failure = explained(error)
-    rows = [("CHANNEL", "WAITING", "UNSETTLED", "CONSUMERS")]
+            failure = format_error(error)
+    rows = [("CHANNEL", "WAITING", "UNACKED", "CONSUMERS")]
     rows += [
-        (name, _number(channel.waiting), _number(channel.unsettled), _number(channel.consumers))
-        for name, channel in found.channels.items()
+        (name, _format_count(channel.waiting), _format_count(channel.unacked), _format_count(channel.consumers))
+        for name, channel in stats.channels.items()
     ]
     lag = "unknown" if lag_s is None else f"{lag_s * 1000:,.1f} ms"
-    text = f"{table(rows)}\ndead letters: {_number(found.dead_letters)}\nlag: {lag}"
-    members = {"channels": found.channels, "dead_letters": found.dead_letters, "lag_s": lag_s}
+    text = f"{format_table(rows)}\ndead letters: {_format_count(stats.dead_letters)}\nlag: {lag}"
+    members = {"channels": stats.channels, "dead_letters": stats.dead_letters, "lag_s": lag_s}
     show(members, text, as_json=as_json)
     if failure:
-        note(f"cannot measure the lag: {failure}")
+        print_message(f"cannot measure the lag: {failure}")
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _number(number: int | None) -> str:
+def _format_count(number: int | None) -> str:
     return "unknown" if number is None else f"{number:,}"
 
 
@@ -146,25 +146,32 @@ All = Annotated[bool, typer.Option("--all", help="All dead letters.")]
 
 
 @dead_letters.command("list")
-def list_letters(
-    limit: Annotated[int, typer.Option(metavar="N", min=1, max=_LETTERS_AT_ONCE, help="Print at most N.")] = 100,
+def list_dead_letters(
+    limit: Annotated[int, typer.Option(metavar="N", min=1, max=_MAX_DEAD_LETTERS, help="Print at most N.")] = 100,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """List the dead letters with the reasons, the oldest first. The token needs the scope admin."""
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         letters = client.admin.dead_letters(limit)
     rows = [("ID", "KEY", "OP", "BYTES", "VERSION", "REASON")]
     rows += [
-        (one.id, shown_key(one.key), one.op, f"{one.size_bytes:,}", one.version, _one_line(one.reason))
-        for one in letters
+        (
+            letter.id,
+            format_key(letter.key),
+            letter.op,
+            f"{letter.size_bytes:,}",
+            letter.version,
+            _one_line(letter.reason),
+        )
+        for letter in letters
     ]
-    show(letters, table(rows) if letters else "no dead letters", as_json=as_json)
+    show(letters, format_table(rows) if letters else "no dead letters", as_json=as_json)
 
 
 @dead_letters.command("show")
-def show_letter(
+def show_dead_letter(
     id: Annotated[str, typer.Argument(metavar="ID", show_default=False)],  # noqa: A002 - the name in the API
     output: ValueFile = None,
     url: Url = LOCAL_URL,
@@ -172,22 +179,26 @@ def show_letter(
     as_json: AsJson = False,
 ) -> None:
     """Show a dead letter with its value. If it does not exist, the exit code is 3."""
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         letter = client.admin.dead_letter(id)
     if letter is None:
-        note(f"the dead letter {id!r} does not exist; it may have been replayed or discarded")
+        print_message(f"the dead letter {id!r} does not exist; it may have been replayed or discarded")
         raise typer.Exit(ExitCode.NOT_FOUND)
     if output is None:
-        show(letter, _letter_text(letter), as_json=as_json)
+        show(letter, _format_dead_letter(letter), as_json=as_json)
     elif letter.value is None:
         raise typer.BadParameter("a delete has no value", param_hint="--output")
     else:
-        save(output, letter.value.data)
+        save_value(output, letter.value.data)
 
 
 @dead_letters.command()
 def replay(
-    ids: Ids = None, every: All = False, url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False
+    ids: Ids = None,
+    select_all: All = False,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
 ) -> None:
     """Put dead letters back on the queue.
 
@@ -198,49 +209,49 @@ def replay(
     kvctl dead-letters replay 7f3a 7f3b
     kvctl dead-letters replay --all
     """
-    _check_choice(ids, every=every)
-    with connected(url, token_file) as client:
+    _require_ids_or_all(ids, select_all=select_all)
+    with open_client(url, token_file) as client:
         _settle(client, client.admin.replay, "replayed", ids, as_json=as_json)
 
 
 @dead_letters.command()
 def discard(
     ids: Ids = None,
-    every: All = False,
+    select_all: All = False,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
     yes: Yes = False,
     as_json: AsJson = False,
 ) -> None:
     """Delete dead letters. Their values are lost."""
-    _check_choice(ids, every=every)
-    which = "ALL dead letters" if every else f"{len(ids or ())} dead letters"
-    confirm(f"Delete {which} at {url}? Their values will be lost.", yes=yes)
-    with connected(url, token_file) as client:
+    _require_ids_or_all(ids, select_all=select_all)
+    description = "ALL dead letters" if select_all else f"{len(ids or ())} dead letters"
+    confirm(f"Delete {description} at {url}? Their values will be lost.", yes=yes)
+    with open_client(url, token_file) as client:
         _settle(client, client.admin.discard, "discarded", ids, as_json=as_json)
 
 
-def _check_choice(ids: list[str] | None, *, every: bool) -> None:
-    if every == bool(ids):
+def _require_ids_or_all(ids: list[str] | None, *, select_all: bool) -> None:
+    if select_all == bool(ids):
         raise typer.BadParameter("give either IDs or --all", param_hint="ID...")
 
 
 def _settle(
-    client: Client, act: Callable[[Sequence[str]], int], done: str, ids: list[str] | None, *, as_json: bool
+    client: Client, action: Callable[[Sequence[str]], int], label: str, ids: list[str] | None, *, as_json: bool
 ) -> None:
     """Replay or discard letters, all of them if there are no ids, and print how many."""
     count = 0
-    parts: Iterable[Sequence[str]] = [ids] if ids else _all_ids(client)
-    with progress(f"dead letters {done}") as at:
+    chunks: Iterable[Sequence[str]] = [ids] if ids else _all_ids(client)
+    with progress_bar(f"dead letters {label}") as update_progress:
         try:
-            for part in parts:
-                count += act(part)
-                at(count)
+            for chunk in chunks:
+                count += action(chunk)
+                update_progress(count)
         except UnavailableError as error:
             raise error.after(may_have_applied=count > 0) from None
-    show({done: count}, f"{done} {count}", as_json=as_json)
+    show({label: count}, f"{label} {count}", as_json=as_json)
     if ids and (missing := len(set(ids)) - count) > 0:
-        note(f"{missing} of these do not exist; they may have been replayed or discarded before")
+        print_message(f"{missing} of these do not exist; they may have been replayed or discarded before")
         raise typer.Exit(ExitCode.NOT_FOUND)
 
 
@@ -250,14 +261,16 @@ def _all_ids(client: Client) -> Iterator[Sequence[str]]:
     A letter that comes back because the store rejects it again is yielded only once, or this might never end.
     """
     seen: set[tuple[str, str]] = set()
-    while letters := [one for one in client.admin.dead_letters(_LETTERS_AT_ONCE) if (one.key, one.version) not in seen]:
-        seen.update((one.key, one.version) for one in letters)
-        yield [one.id for one in letters]
+    while letters := [
+        letter for letter in client.admin.dead_letters(_MAX_DEAD_LETTERS) if (letter.key, letter.version) not in seen
+    ]:
+        seen.update((letter.key, letter.version) for letter in letters)
+        yield [letter.id for letter in letters]
 
 
-def _letter_text(letter: DeadLetter) -> str:
+def _format_dead_letter(letter: DeadLetter) -> str:
     rows = [
-        ("key", shown_key(letter.key)),
+        ("key", format_key(letter.key)),
         ("op", letter.op),
         ("version", letter.version),
         ("reason", _one_line(letter.reason)),
@@ -265,13 +278,13 @@ def _letter_text(letter: DeadLetter) -> str:
         ("expires", letter.expires_at.isoformat() if letter.expires_at else "never"),
     ]
     if letter.value is None:
-        return table(rows)
+        return format_table(rows)
     rows += [("media type", letter.media_type or ""), ("bytes", f"{letter.size_bytes:,}")]
     try:
-        text = visible(letter.value.text())
+        text = escape_controls(letter.value.text())
     except UnicodeDecodeError:
         text = "(the value is not text; --json prints it in base64)"
-    return f"{table(rows)}\n\n{text}"
+    return f"{format_table(rows)}\n\n{text}"
 
 
 def _one_line(reason: str) -> str:

@@ -16,17 +16,17 @@ from typer.main import get_group
 
 from kvcore import __version__
 from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _node, _token, _top, _transfer, _watch
-from kvcore.cli._arguments import FreeText
-from kvcore.cli._output import AsJson, ExitCode, note, show
-from kvcore.environment import own_variables
+from kvcore.cli._arguments import FreeTextCommand
+from kvcore.cli._output import AsJson, ExitCode, print_message, show
+from kvcore.environment import get_kvcore_variables
 from kvcore.errors import ConditionFailedError, KvcoreError, PluginError
-from kvcore.secret import Secret, redact, remember
+from kvcore.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
 
 
 @contextmanager
-def _redacting_usage_errors(ctx: Any) -> Iterator[None]:
+def _redact_usage_errors(ctx: Any) -> Iterator[None]:
     """Hide passwords in the errors that typer prints itself, which quote arguments."""
     try:
         yield
@@ -38,7 +38,7 @@ def _redacting_usage_errors(ctx: Any) -> Iterator[None]:
         raise
 
 
-class Root(TyperGroup):
+class RootGroup(TyperGroup):
     """The command `kvctl` itself.
 
     It loads plugins only to list all commands, or to find one that is not its own. So a broken or slow plugin does not
@@ -47,31 +47,31 @@ class Root(TyperGroup):
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Errors of kvcore are printed as one line."""
-        os.environ.update(own_variables(os.environ))  # for options with a variable, such as KVCORE_URL
+        os.environ.update(get_kvcore_variables(os.environ))  # for options with a variable, such as KVCORE_URL
         try:
             return super().main(*args, **kwargs)
         except KvcoreError as error:
-            note(str(error))
+            print_message(str(error))
             sys.exit(ExitCode.CONDITION_FAILED if isinstance(error, ConditionFailedError) else ExitCode.FAILED)
         except UnicodeEncodeError as error:
-            note(f"{error.object!r} is not valid UTF-8")
+            print_message(f"{error.object!r} is not valid UTF-8")
             sys.exit(ExitCode.USAGE)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Remember the passwords in the arguments, and refuse arguments that are not valid UTF-8."""
-        remember(own_variables(os.environ))
-        if args and not isinstance(self.commands.get(args[0]), FreeText):  # a key may look like user:name@host
+        register_secrets(get_kvcore_variables(os.environ))
+        if args and not isinstance(self.commands.get(args[0]), FreeTextCommand):  # a key may look like user:name@host
             for previous, text in pairwise(["", *args]):
-                remember(Secret(text) if previous.endswith(("password", "password=")) else text)
+                register_secrets(Secret(text) if previous.endswith(("password", "password=")) else text)
         ctx.meta["kvcore.may_have_password"] = any("://" in text or "password" in text for text in args)
         for text in args:
             text.encode()
-        with _redacting_usage_errors(ctx):
+        with _redact_usage_errors(ctx):
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
         """Run the subcommand."""
-        with _redacting_usage_errors(ctx):
+        with _redact_usage_errors(ctx):
             return super().invoke(ctx)
 
     def list_commands(self, ctx: Any) -> list[str]:
@@ -84,9 +84,9 @@ class Root(TyperGroup):
 
     @cached_property
     def _plugin_commands(self) -> dict[str, TyperGroup]:
-        from kvcore.config.plugins import load_plugins
+        from kvcore.plugins import load_plugins
 
-        found: dict[str, TyperGroup] = {}
+        commands: dict[str, TyperGroup] = {}
         implementations: list[Any] = load_plugins().hook.kvcore_commands.get_hookimpls()
         for implementation in implementations:
             plugin = implementation.plugin_name
@@ -96,15 +96,17 @@ class Root(TyperGroup):
                 raise PluginError(
                     f"the commands of the plugin {plugin!r} fail: {error}. Update or remove it"
                 ) from error
-            if taken := groups.keys() & {*self.commands, *found}:
-                raise PluginError(f"the plugin {plugin!r} has a command that exists already: {taken.pop()}. Remove it")
-            found |= groups
-        return found
+            if duplicates := groups.keys() & {*self.commands, *commands}:
+                raise PluginError(
+                    f"the plugin {plugin!r} has a command that exists already: {duplicates.pop()}. Remove it"
+                )
+            commands |= groups
+        return commands
 
 
 app = typer.Typer(
     name="kvctl",
-    cls=Root,
+    cls=RootGroup,
     help="""Run kvcore, and read and write its keys.
 
     Results go to stdout, all other messages to stderr. Exit codes: 0 success, 1 failure, 2 wrong usage, 3 the key does not
@@ -125,11 +127,11 @@ app = typer.Typer(
 )
 app.command()(_node.serve)
 app.command()(_node.worker)
-app.command(cls=FreeText)(_keys.get)
-app.command(cls=FreeText)(_keys.put)
-app.command(cls=FreeText)(_keys.delete)
-app.command("list", cls=FreeText)(_keys.list_keys)
-app.command(cls=FreeText)(_watch.watch)
+app.command(cls=FreeTextCommand)(_keys.get)
+app.command(cls=FreeTextCommand)(_keys.put)
+app.command(cls=FreeTextCommand)(_keys.delete)
+app.command("list", cls=FreeTextCommand)(_keys.list_keys)
+app.command(cls=FreeTextCommand)(_watch.watch)
 app.command()(_batch.batch)
 app.command()(_transfer.export)
 app.command("import")(_transfer.import_keys)
@@ -156,8 +158,8 @@ def version(as_json: AsJson = False) -> None:
     show({"version": __version__}, f"kvcore {__version__}", as_json=as_json)
 
 
-def _print_version(wanted: bool) -> None:
-    if wanted:
+def _print_version(enabled: bool) -> None:
+    if enabled:
         version()
         raise typer.Exit
 

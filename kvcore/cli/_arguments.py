@@ -12,7 +12,7 @@ from typer.exceptions import TyperException
 
 from kvcore.secret import redact
 
-__all__ = ("FreeText", "Yes", "confirm", "seconds_of")
+__all__ = ("FreeTextCommand", "Yes", "confirm", "parse_duration")
 
 _LONG_OPTION: Final = re.compile(r"--[a-z][\w-]*(=.*)?", re.ASCII | re.IGNORECASE | re.DOTALL)
 _DURATION: Final = re.compile(r"([1-9][0-9]{0,10})([smhd]?)", re.ASCII)
@@ -21,17 +21,17 @@ _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 
 
-def seconds_of(text: str) -> int | None:
+def parse_duration(text: str) -> int | None:
     """Return the seconds of a duration such as 90d, 12h, 30m, 45s or 45, or None if it is not one."""
-    found = _DURATION.fullmatch(text)
-    return int(found[1]) * _UNITS_S[found[2]] if found else None
+    match = _DURATION.fullmatch(text)
+    return int(match[1]) * _UNITS_S[match[2]] if match else None
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Ask a question before something is deleted, unless --yes was given.
+    """ClientCall a question before something is deleted, unless --yes was given.
 
     Raises:
-        typer.Abort: the answer is no.
+        typer.Abort: the user declines.
         typer.BadParameter: there is no terminal to ask on.
     """
     if yes:
@@ -45,7 +45,7 @@ def _has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
-class FreeText(TyperCommand):
+class FreeTextCommand(TyperCommand):
     """A command whose arguments may begin with a hyphen, such as -5 or a PEM certificate.
 
     Only an unknown `--word` is refused, because it is probably a mistyped option. After `--` everything is text.
@@ -60,11 +60,11 @@ class FreeText(TyperCommand):
             for name in (*param.opts, *param.secondary_opts)
         }
         options: list[str] = []
-        texts: list[str] = []
+        positionals: list[str] = []
         rest = iter(args)
         for arg in rest:
             if arg == "--":
-                texts += rest
+                positionals += rest
             elif arg in takes_value or _LONG_OPTION.fullmatch(arg):
                 options.append(arg)
                 if takes_value.get(arg):
@@ -73,9 +73,9 @@ class FreeText(TyperCommand):
                         return super().parse_args(ctx, options)  # which reports the missing value
                     options.append(value)
             else:
-                texts.append(arg)
+                positionals.append(arg)
         try:
-            return super().parse_args(ctx, [*options, "--", *texts])
+            return super().parse_args(ctx, [*options, "--", *positionals])
         except TyperException as error:
             if error.message.startswith("No such option"):
                 error.message += " If it is text, put -- before it."

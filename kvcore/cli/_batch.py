@@ -10,21 +10,21 @@ import msgspec
 import typer
 from msgspec import UNSET
 
-from kvcore.cli._connection import READ_FIRST, SEND_AGAIN, TokenFile, Url, connected, explained
+from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
 from kvcore.cli._keys import Ack, NoCache
-from kvcore.cli._output import ExitCode, note, progress, show, value_members
+from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
 
 if TYPE_CHECKING:
     from kvcore.client import Operation, Result
-    from kvcore.transfer.reading import Record
+    from kvcore.transfer.reader import Record
 
 __all__ = ("batch",)
 
-_OPERATIONS_AT_ONCE: Final = 1000
-_IF_UNKNOWN: Final = (
-    f"{SEND_AGAIN}, except for conditional operations without an idempotency_key: read their keys first"
+_BATCH_SIZE: Final = 1000
+_UNKNOWN_OUTCOME_HINT: Final = (
+    f"{RETRY_HINT}, except for conditional operations without an idempotency_key: read their keys first"
 )
 
 
@@ -48,33 +48,33 @@ def batch(
     kvctl batch operations.jsonl
     echo '{"op": "put", "key": "greeting", "value": "hello"}' | kvctl batch -
     """
-    from kvcore.transfer.reading import Source, lines
+    from kvcore.transfer.reader import Source, read_lines
 
-    failed = done = last_line = 0
+    failures = total = last_line = 0
     with (
         Source(file) as source,
-        connected(url, token_file, if_unknown=_IF_UNKNOWN) as client,
-        progress("operations done", hidden=sys.stdout.isatty()) as at,
+        open_client(url, token_file, unknown_outcome_hint=_UNKNOWN_OUTCOME_HINT) as client,
+        progress_bar("operations done", hidden=sys.stdout.isatty()) as update_progress,
     ):
-        records = lines(source.text)
+        records = read_lines(source.text)
         try:
-            while some := list(islice(records, _OPERATIONS_AT_ONCE)):
-                operations = [_operation(record) for record in some]
+            while chunk := list(islice(records, _BATCH_SIZE)):
+                operations = [_parse_operation(record) for record in chunk]
                 results = client.batch(operations, ack=ack, from_store=no_cache)
-                done, last_line = done + len(operations), some[-1].number
+                total, last_line = total + len(operations), chunk[-1].number
                 for operation, result in zip(operations, results, strict=True):
-                    show(_members(operation, result), "", as_json=True)
-                    failed += isinstance(result, KvcoreError)
-                at(done)
+                    show(_result_to_dict(operation, result), "", as_json=True)
+                    failures += isinstance(result, KvcoreError)
+                update_progress(total)
         except BaseException:  # also if `head` has closed the pipe, which causes no other message
-            note(f"stopped after {done:,} operations; continue with line {last_line + 1}")
+            print_message(f"stopped after {total:,} operations; continue with line {last_line + 1}")
             raise
-    if failed:
-        note(f"{failed:,} of {done:,} operations failed")
+    if failures:
+        print_message(f"{failures:,} of {total:,} operations failed")
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _operation(record: Record) -> Operation:
+def _parse_operation(record: Record) -> Operation:
     """Return the operation on a line.
 
     Raises:
@@ -86,29 +86,29 @@ def _operation(record: Record) -> Operation:
     try:
         if record.problem:
             raise RequestError(record.problem)
-        one = msgspec.json.decode(record.text, type=wire.Operation)
-        if isinstance(one, wire.GetOperation):
-            return client.Get(one.key)
-        if isinstance(one, wire.DeleteOperation):
-            return client.Delete(one.key, one.if_match, one.idempotency_key)
-        has_json = one.json_value is not UNSET
-        if has_json == (one.other_value is not UNSET):
+        operation = msgspec.json.decode(record.text, type=wire.Operation)
+        if isinstance(operation, wire.GetOperation):
+            return client.Get(operation.key)
+        if isinstance(operation, wire.DeleteOperation):
+            return client.Delete(operation.key, operation.if_match, operation.idempotency_key)
+        has_json = operation.json_value is not UNSET
+        if has_json == (operation.binary_value is not UNSET):
             raise RequestError("a put needs either value or value_base64")
         return client.Put(
-            one.key,
-            one.json_value if has_json else one.other_value,
-            media_type=one.media_type,
-            ttl_s=one.ttl,
-            if_match=one.if_match,
-            if_absent=one.if_none_match is not None,
-            idempotency_key=one.idempotency_key,
+            operation.key,
+            operation.json_value if has_json else operation.binary_value,
+            media_type=operation.media_type,
+            ttl_s=operation.ttl,
+            if_match=operation.if_match,
+            if_absent=operation.if_none_match is not None,
+            idempotency_key=operation.idempotency_key,
         )
     except (KvcoreError, msgspec.MsgspecError, UnicodeError, RecursionError) as error:
         message = f"line {record.number} is not a valid operation: {error}. See `kvctl batch --help`"
         raise RequestError(message) from None
 
 
-def _members(operation: Operation, result: Result) -> dict[str, Any]:
+def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
     """Return the result of an operation as members of a JSON document."""
     from kvcore.client import Value, Written
 
@@ -117,12 +117,12 @@ def _members(operation: Operation, result: Result) -> dict[str, Any]:
         members |= {"version": result.version, "detail": "stored" if result.stored else "queued"}
         return members | ({"created": True} if result.created else {})
     if isinstance(result, Value):
-        return members | value_members(result)
+        return members | value_to_dict(result)
     if result is None:
         return members | {"detail": "the key does not exist"}
     is_conditional = getattr(operation, "if_match", None) is not None or getattr(operation, "if_absent", False)
-    is_repeatable = not is_conditional or getattr(operation, "idempotency_key", None)
-    members["error"] = explained(result, if_unknown=SEND_AGAIN if is_repeatable else READ_FIRST)
+    is_idempotent = not is_conditional or getattr(operation, "idempotency_key", None)
+    members["error"] = format_error(result, unknown_outcome_hint=RETRY_HINT if is_idempotent else READ_FIRST_HINT)
     if isinstance(result, UnavailableError):
         members["outcome"] = result.outcome
     if isinstance(result, ConditionFailedError):

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
 
-from kvcore.cli._output import AsJson, note, show, table
-from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, read
+from kvcore.cli._output import AsJson, format_table, print_message, show
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import SettingsError
 
 if TYPE_CHECKING:
-    from kvcore.config import Resolved, Setting
-    from kvcore.config.plugins import Plugins
+    from kvcore.config import ResolvedSettings, Setting
+    from kvcore.plugins import PluginRegistry
 
-__all__ = ("app", "literal", "plugins")
+__all__ = ("app", "format_toml", "plugins")
 
 app = typer.Typer(
     name="config", help="Show, check or create a configuration.", no_args_is_help=True, rich_markup_mode=None
@@ -43,16 +43,18 @@ def show_settings(
     kvctl config show
     kvctl config show --profile production --json | jq '."http.port"'
     """
-    resolved, _ = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-    found = {
+    resolved, _ = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    settings = {
         path: {"value": value, "source": resolved.sources.get(path, "default")}
-        for path, value in resolved.flat().items()
+        for path, value in resolved.flatten().items()
     }
     lines = (
-        f"# {path} is not set" if one["value"] is None else f"{path} = {literal(one['value'])}  # {one['source']}"
-        for path, one in found.items()
+        f"# {path} is not set"
+        if setting["value"] is None
+        else f"{path} = {format_toml(setting['value'])}  # {setting['source']}"
+        for path, setting in settings.items()
     )
-    show(found, "\n".join(lines), as_json=as_json)
+    show(settings, "\n".join(lines), as_json=as_json)
 
 
 @app.command()
@@ -69,10 +71,10 @@ def check(
 
     If it is not valid, the exit code is 1, and the message names the setting and where it was set.
     """
-    from kvcore.auth.authentication import refuse_exposure
+    from kvcore.auth.authentication import check_exposure
 
-    resolved, plugins = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-    refuse_exposure(resolved)
+    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    check_exposure(resolved)
     asyncio.run(_open_authenticator(resolved, plugins))
     settings = resolved.settings
     tiers = {"cache": settings.cache.backend, "queue": settings.queue.backend, "store": settings.store.backend}
@@ -80,10 +82,10 @@ def check(
     show({"valid": True, "profile": settings.profile, **tiers}, text, as_json=as_json)
 
 
-async def _open_authenticator(resolved: Resolved, plugins: Plugins) -> None:
+async def _open_authenticator(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     from kvcore.auth.authentication import open_authenticator
 
-    async with open_authenticator(resolved, plugins, failed=lambda: None):
+    async with open_authenticator(resolved, plugins, on_error=lambda: None):
         pass
 
 
@@ -100,7 +102,7 @@ def init(
     kvctl config init
     kvctl config init /etc/kvcore.toml --profile production
     """
-    text = _template(profile)
+    text = _build_template(profile)
     try:
         with file.open("w" if force else "x", encoding="utf-8") as out:
             out.write(text)
@@ -111,30 +113,30 @@ def init(
     show({"file": str(file), "profile": profile}, str(file), as_json=as_json)
 
 
-_HEAD: Final = """\
+_HEADER: Final = """\
 # Settings of kvcore. Lines that are commented out show the default values.
 # Environment variables override this file (KVCORE_HTTP__PORT sets http.port), and options override both.
 # `kvctl config check` checks the configuration. `kvctl config show` shows all values and where they come from.
 """
 
 
-def _template(profile: str) -> str:
+def _build_template(profile: str) -> str:
     """Return a TOML file with all settings of kvcore and the installed plugins."""
     from kvcore.config import describe, resolve
-    from kvcore.config.plugins import load_plugins
+    from kvcore.plugins import load_plugins
 
     plugins = load_plugins()
-    values = resolve(plugins, file=Path(os.devnull), environment={}, flags={"profile": profile}).flat()
-    lines = [_HEAD, f"profile = {literal(profile)}"]
-    for head, settings in groupby(describe(plugins)[1:], lambda setting: setting.path.rpartition(".")[0]):
-        lines += ["", f"[{head}]"]
+    values = resolve(plugins, file=Path(os.devnull), environment={}, flags={"profile": profile}).flatten()
+    lines = [_HEADER, f"profile = {format_toml(profile)}"]
+    for section, settings in groupby(describe(plugins)[1:], lambda setting: setting.path.rpartition(".")[0]):
+        lines += ["", f"[{section}]"]
         for setting in settings:
             lines += textwrap.wrap(setting.description, 110, initial_indent="# ", subsequent_indent="# ")
-            lines.append(f"# {_assignment(setting, values.get(setting.path, setting.default))}")
+            lines.append(f"# {_format_assignment(setting, values.get(setting.path, setting.default))}")
     return "\n".join([*lines, ""])
 
 
-def _assignment(setting: Setting, value: Any) -> str:
+def _format_assignment(setting: Setting, value: Any) -> str:
     import msgspec
 
     from kvcore.secret import Secret
@@ -144,16 +146,16 @@ def _assignment(setting: Setting, value: Any) -> str:
         return f"{name} has a default that is not shown."
     if value is None or value is msgspec.NODEFAULT:
         return f"{name} has no default."
-    return f"{name} = {literal(msgspec.to_builtins(value))}"
+    return f"{name} = {format_toml(msgspec.to_builtins(value))}"
 
 
-def literal(value: Any) -> str:
+def format_toml(value: Any) -> str:
     """Return a value in TOML, where text, numbers and booleans look as in JSON. Members that are None are left out."""
     if isinstance(value, list | tuple):
-        return f"[{', '.join(map(literal, value))}]"
+        return f"[{', '.join(map(format_toml, value))}]"
     if isinstance(value, dict):
-        given = (f"{json.dumps(key)} = {literal(item)}" for key, item in value.items() if item is not None)
-        return "{" + ", ".join(given) + "}"
+        pairs = (f"{json.dumps(key)} = {format_toml(item)}" for key, item in value.items() if item is not None)
+        return "{" + ", ".join(pairs) + "}"
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
@@ -161,19 +163,19 @@ def plugins(as_json: AsJson = False) -> None:
     """List the installed plugins, and what their backends support. Plugins that cannot be loaded are listed with the reason."""
     import msgspec
 
-    from kvcore.config.plugins import load_plugins
+    from kvcore.plugins import load_plugins
 
-    loaded = load_plugins()
-    found = loaded.listing()
-    rows = [("PLUGIN", "DISTRIBUTION", "PROVIDES", "ABILITIES")]
-    for plugin in found:
-        provided = [(f"{one.kind} {one.name}", ", ".join(one.abilities) or "-") for one in plugin.backends]
-        provided += [
+    registry = load_plugins()
+    installed = registry.listing()
+    rows = [("PLUGIN", "DISTRIBUTION", "PROVIDES", "CAPABILITIES")]
+    for plugin in installed:
+        features = [(f"{item.kind} {item.name}", ", ".join(item.capabilities) or "-") for item in plugin.backends]
+        features += [
             (hook.removeprefix("kvcore_"), "-")
             for hook in plugin.hooks
             if hook not in ("kvcore_caches", "kvcore_queues", "kvcore_stores")
         ]
-        rows += [(plugin.name, plugin.distribution, *one) for one in provided]
-    show(msgspec.to_builtins({"plugins": found, "broken": loaded.broken}), table(rows), as_json=as_json)
-    for broken in loaded.broken:
-        note(f"the plugin {broken.name!r} ({broken.distribution}) cannot be loaded: {broken.reason}")
+        rows += [(plugin.name, plugin.distribution, *item) for item in features]
+    show(msgspec.to_builtins({"plugins": installed, "broken": registry.broken}), format_table(rows), as_json=as_json)
+    for broken in registry.broken:
+        print_message(f"the plugin {broken.name!r} ({broken.distribution}) cannot be loaded: {broken.reason}")

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
-from kvcore.environment import TOKEN_VARIABLE, URL_VARIABLE, text_of
+from kvcore.environment import TOKEN_VARIABLE, URL_VARIABLE, decode_text
 from kvcore.errors import (
     AccessError,
     KvcoreError,
@@ -24,7 +24,7 @@ from kvcore.errors import (
 if TYPE_CHECKING:
     from kvcore.client import Client, Retries
 
-__all__ = ("READ_FIRST", "SEND_AGAIN", "TokenFile", "Url", "connected", "explained", "token_of")
+__all__ = ("READ_FIRST_HINT", "RETRY_HINT", "TokenFile", "Url", "format_error", "open_client", "read_token")
 
 Url = Annotated[str, typer.Option("--url", envvar=URL_VARIABLE, help="The URL of the node.")]
 TokenFile = Annotated[
@@ -36,36 +36,36 @@ TokenFile = Annotated[
     ),
 ]
 
-SEND_AGAIN: Final = "it is safe to send it again"
-READ_FIRST: Final = "read the key before you write again, because the condition may now fail due to this write"
+RETRY_HINT: Final = "it is safe to send it again"
+READ_FIRST_HINT: Final = "read the key before you write again, because the condition may now fail due to this write"
 """What to do if a conditional write without an idempotency key has an unknown outcome."""
 
 
 @contextmanager
-def connected(
-    url: str, token_file: Path | None, *, if_unknown: str = SEND_AGAIN, retries: Retries | None = None
+def open_client(
+    url: str, token_file: Path | None, *, unknown_outcome_hint: str = RETRY_HINT, retries: Retries | None = None
 ) -> Iterator[Client]:
-    """Yield a client of the node. Errors in the context get a hint, for `if_unknown` see `explained`."""
+    """Yield a client of the node. Errors in the context get a hint, for `unknown_outcome_hint` see `format_error`."""
     from kvcore.client import Client
 
-    token = token_of(token_file)
+    token = read_token(token_file)
     with Client(url, token=token, retries=retries) as client:
         try:
             yield client
         except KvcoreError as error:
-            text = explained(error, if_unknown=if_unknown)
+            text = format_error(error, unknown_outcome_hint=unknown_outcome_hint)
             if isinstance(error, UnauthenticatedError) and token is not None:
                 text = f"the node does not accept the token from {token_file or TOKEN_VARIABLE}: it is wrong, expired or revoked"
             error.args = (text,)
             raise
 
 
-def explained(error: KvcoreError, *, if_unknown: str = SEND_AGAIN) -> str:
-    """Return an error with what the user can do. `if_unknown` says that for a write whose outcome is unknown."""
+def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) -> str:
+    """Return an error with what the user can do. `unknown_outcome_hint` says that for a write whose outcome is unknown."""
     text = str(error)
     if isinstance(error, UnavailableError) and error.outcome == "unknown":
-        text += f". The write may have been applied; {if_unknown}"
-    if text.startswith("no node answers"):
+        text += f". The write may have been applied; {unknown_outcome_hint}"
+    if text.startswith("no node responds"):
         return f"{text}. Start a node with `kvctl serve`, or set --url or {URL_VARIABLE}"
     if isinstance(error, AccessError):
         return f"{text}. Set a token with {TOKEN_VARIABLE} or --token-file"
@@ -76,7 +76,7 @@ def explained(error: KvcoreError, *, if_unknown: str = SEND_AGAIN) -> str:
     return text
 
 
-def token_of(file: Path | None) -> str | None:
+def read_token(file: Path | None) -> str | None:
     """Return the token. It is never an argument, because all users of the machine can see these.
 
     Raises:
@@ -85,7 +85,7 @@ def token_of(file: Path | None) -> str | None:
     if file is None:
         return os.environ.get(TOKEN_VARIABLE) or None
     try:
-        return text_of(file.read_bytes()).encode("ascii").decode().strip()
+        return decode_text(file.read_bytes()).encode("ascii").decode().strip()
     except OSError as error:
         raise SettingsError(f"cannot read the token file {file}: {error.strerror}") from None
     except UnicodeError:

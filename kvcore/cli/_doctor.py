@@ -7,14 +7,14 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcore.cli._connection import TokenFile, token_of
-from kvcore.cli._output import AsJson, ExitCode, note, show, visible
-from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, read
+from kvcore.cli._connection import TokenFile, read_token
+from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.secret import redact_all
 
 if TYPE_CHECKING:
-    from kvcore.cli._findings import Looked
-    from kvcore.node.doctor import Examined
+    from kvcore.cli._findings import NodeFindings
+    from kvcore.node.doctor import TierReport
 
 __all__ = ("doctor", "store")
 
@@ -51,35 +51,35 @@ def doctor(
     kvctl doctor --config /etc/kvcore.toml --json | jq '.[].findings[] | select(.level != "ok")'
     kvctl doctor --url http://10.0.0.1:8000 --url http://10.0.0.2:8000 --url http://10.0.0.3:8001
     """
-    parts: list[Examined | Looked] = []
+    reports: list[TierReport | NodeFindings] = []
     if not url or profile or config or overrides or store or cache or queue:
         from kvcore.node.doctor import examine
 
-        resolved, plugins = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-        note("checking the servers of cache, queue and store")
-        parts += asyncio.run(examine(resolved, plugins))
+        resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+        print_message("checking the servers of cache, queue and store")
+        reports += asyncio.run(examine(resolved, plugins))
     if url:
-        from kvcore.cli._findings import judged
+        from kvcore.cli._findings import diagnose
         from kvcore.cli._snapshots import take_snapshots
 
-        note("checking nodes and workers")
-        parts += judged(asyncio.run(take_snapshots(url, token_of(token_file))))
-    parts = redact_all(parts)
-    show(parts, visible("\n".join(map(_text, parts))), as_json=as_json)
-    errors = sum(finding.level == "error" for part in parts for finding in part.findings)
+        print_message("checking nodes and workers")
+        reports += diagnose(asyncio.run(take_snapshots(url, read_token(token_file))))
+    reports = redact_all(reports)
+    show(reports, escape_controls("\n".join(map(_format_report, reports))), as_json=as_json)
+    errors = sum(finding.level == "error" for report in reports for finding in report.findings)
     if errors:
-        note(f"{errors} {'error' if errors == 1 else 'errors'} found")
+        print_message(f"{errors} {'error' if errors == 1 else 'errors'} found")
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _text(part: Examined | Looked) -> str:
-    from kvcore.node.doctor import Examined
+def _format_report(report: TierReport | NodeFindings) -> str:
+    from kvcore.node.doctor import TierReport
 
-    if isinstance(part, Examined):
-        lines = [f"{part.tier} ({part.backend})" if part.tier else "this machine"]
+    if isinstance(report, TierReport):
+        lines = [f"{report.tier} ({report.backend})" if report.tier else "this machine"]
     else:
-        lines = [part.url or "all nodes and workers"]
-    for finding in part.findings:
+        lines = [report.url or "all nodes and workers"]
+    for finding in report.findings:
         lines.append(f"  {finding.level:8} {finding.about}: {finding.what}")
         lines += [f"           because: {finding.evidence}"] if finding.evidence else []
         lines += [f"           to do:   {finding.remedy}"] if finding.remedy else []
@@ -100,9 +100,9 @@ def migrate(
 
     Nodes can run meanwhile. If the schema is up to date, nothing happens.
     """
-    resolved, plugins = read(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     name = resolved.settings.store.backend
     migrate = plugins.choose("store", name).migrate
     applied = list(asyncio.run(migrate(resolved.backends["store"]))) if migrate else []
-    text = "\n".join(f"applied {one}" for one in applied) or "the schema is up to date"
+    text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
     show({"store": name, "applied": applied}, text, as_json=as_json)

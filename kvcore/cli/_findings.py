@@ -1,4 +1,4 @@
-"""What `kvctl doctor --url` concludes from the answers of running nodes and workers."""
+"""What `kvctl doctor --url` concludes from the responses of running nodes and workers."""
 
 from __future__ import annotations
 
@@ -16,57 +16,57 @@ from kvcore.client import Channel, Health, Plugins, QueueStats
 from kvcore.environment import TOKEN_VARIABLE
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
 
-__all__ = ("Looked", "judged")
+__all__ = ("NodeFindings", "diagnose")
 
 _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0
-_SHARED: Final = re.compile(
+_CLUSTER_WIDE_SETTINGS: Final = re.compile(
     r"limits\.(max_key_bytes|max_value_bytes|batch_operations|batch_bytes)"
     r"|cache\.(\w+_)?ttl_s|store\.\w+_retention_s|clock\.max_ahead_s|auth\.mode"
 )
-"""Settings that must be the same on all nodes, because otherwise the answer depends on which node is asked."""
-_DATA: Final = re.compile(
+"""Settings that must be the same on all nodes, because otherwise the response depends on which node is asked."""
+_DATA_LOCATION_SETTINGS: Final = re.compile(
     r"(cache|queue|store)\.(backend"
     r"|\w+\.(?!hosts?$|urls?$|path$|sentinels$|tls$|heartbeat_s$|\w*(username|password|connections|timeout_s|_file)$)\w+)"
 )
 """Settings that say where data is stored. Those about the connection may differ from node to node."""
 
 
-class Looked(msgspec.Struct, frozen=True):
+class NodeFindings(msgspec.Struct, frozen=True):
     """The findings about a node or worker, or if `url` is None, about all of them together."""
 
     url: str | None
     findings: Sequence[Finding]
 
 
-def judged(snapshots: Sequence[Snapshot]) -> list[Looked]:
+def diagnose(snapshots: Sequence[Snapshot]) -> list[NodeFindings]:
     """Return the findings about each node and worker, and about all of them together."""
-    looked = [Looked(snapshot.url, list(_about_one(snapshot))) for snapshot in snapshots]
-    together = list(_about_all(snapshots))
-    return [*looked, Looked(None, together)] if together else looked
+    reports = [NodeFindings(snapshot.url, list(_check_node(snapshot))) for snapshot in snapshots]
+    cluster_findings = list(_check_cluster(snapshots))
+    return [*reports, NodeFindings(None, cluster_findings)] if cluster_findings else reports
 
 
 # --- one node or worker -----------------------------------------------------------------------------------------------
 
 
-def _about_one(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_node(snapshot: Snapshot) -> Iterator[Finding]:
     if isinstance(snapshot.health, RequestError | UnavailableError):
         is_down = isinstance(snapshot.health, UnavailableError)
         yield Finding(
             level="error",
             about="address",
-            what="no node answers at this address" if is_down else "the server at this address is not a node",
+            what="no node responds at this address" if is_down else "the server at this address is not a node",
             evidence=str(snapshot.health),
             remedy="start the node or correct the address; check firewalls and proxies",
         )
         return
-    yield from _health(snapshot)
-    yield from _metrics(snapshot)
-    yield from _lag(snapshot)
-    yield from _not_checked(snapshot)
+    yield from _check_health(snapshot)
+    yield from _check_metrics(snapshot)
+    yield from _check_lag(snapshot)
+    yield from _report_skipped_checks(snapshot)
 
 
-def _health(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_health(snapshot: Snapshot) -> Iterator[Finding]:
     health = snapshot.health
     if isinstance(health, KvcoreError):
         return
@@ -74,29 +74,37 @@ def _health(snapshot: Snapshot) -> Iterator[Finding]:
     if health.status == "healthy":
         yield Finding(level="ok", about="health", what=f"{name}, is healthy")
         return
-    down = [f"{tier} ({one.backend}): {one.detail}" for tier, one in health.components.items() if one.status != "up"]
-    down += [f"{kind} ({tier.backend}): {text}" for kind, tier in health.components.items() for text in tier.warnings]
-    down += [health.detail] if health.detail else []
+    problems = [
+        f"{tier} ({component.backend}): {component.detail}"
+        for tier, component in health.components.items()
+        if component.status != "up"
+    ]
+    problems += [
+        f"{kind} ({tier.backend}): {text}" for kind, tier in health.components.items() for text in tier.warnings
+    ]
+    problems += [health.detail] if health.detail else []
     yield Finding(
         level="error" if health.status == "unhealthy" else "warning",
         about="health",
         what=f"{name}, is {health.status}",
-        evidence="; ".join(down) or "all tiers are up again",
+        evidence="; ".join(problems) or "all tiers are up again",
         remedy="read the log of the node, and run `kvctl doctor` with its settings to check the servers",
     )
 
 
-def _metrics(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_metrics(snapshot: Snapshot) -> Iterator[Finding]:
     metrics = snapshot.metrics if isinstance(snapshot.metrics, Samples) else Samples({})
     tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
-    open_tiers = metrics.open_breakers() | {tier for tier, one in tiers.items() if one.breaker not in ("", "closed")}
+    open_tiers = metrics.open_breakers() | {
+        tier for tier, component in tiers.items() if component.breaker not in ("", "closed")
+    }
     if open_tiers:
         yield Finding(
             level="warning",
             about="circuit breakers",
             what=f"open for {', '.join(sorted(open_tiers))}",
             evidence="the last calls to the tier failed or took too long",
-            remedy="check the servers of the tier; the breaker closes when they answer in time",
+            remedy="check the servers of the tier; the breaker closes when they respond in time",
         )
     ahead_s = metrics.total("kvcore_clock_ahead_seconds") or 0.0
     if ahead_s >= _HIGH_SKEW_S:
@@ -119,7 +127,7 @@ def _metrics(snapshot: Snapshot) -> Iterator[Finding]:
         )
 
 
-def _lag(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_lag(snapshot: Snapshot) -> Iterator[Finding]:
     if isinstance(snapshot.lag_s, float):
         what = f"a write takes {snapshot.lag_s * 1000:,.1f} ms through the queue to the store"
         yield Finding(level="ok", about="lag", what=what)
@@ -133,20 +141,20 @@ def _lag(snapshot: Snapshot) -> Iterator[Finding]:
         )
 
 
-def _not_checked(snapshot: Snapshot) -> Iterator[Finding]:
+def _report_skipped_checks(snapshot: Snapshot) -> Iterator[Finding]:
     """Report what could not be read. A worker has no settings and no /admin."""
-    parts: dict[str, object] = {"/health": snapshot.health, "/metrics": snapshot.metrics}
+    responses: dict[str, object] = {"/health": snapshot.health, "/metrics": snapshot.metrics}
     if not snapshot.is_worker:
-        parts |= {"/admin/config": snapshot.settings, "/admin/queue": snapshot.queue}
-    for path, answer in parts.items():
-        if isinstance(answer, KvcoreError) and not isinstance(answer, UnsupportedError):
+        responses |= {"/admin/config": snapshot.settings, "/admin/queue": snapshot.queue}
+    for path, response in responses.items():
+        if isinstance(response, KvcoreError) and not isinstance(response, UnsupportedError):
             yield Finding(
                 level="warning",
                 about="not checked",
                 what=f"{path} cannot be read",
-                evidence=str(answer),
+                evidence=str(response),
                 remedy=f"use a token with the scope admin (--token-file or {TOKEN_VARIABLE})"
-                if isinstance(answer, AccessError)
+                if isinstance(response, AccessError)
                 else "read the log of the node",
             )
 
@@ -154,17 +162,17 @@ def _not_checked(snapshot: Snapshot) -> Iterator[Finding]:
 # --- all of them ------------------------------------------------------------------------------------------------------
 
 
-def _about_all(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
-    yield from _versions(snapshots)
-    yield from _settings(snapshots)
-    yield from _backends(snapshots)
-    yield from _caches(snapshots)
-    yield from _workers(snapshots)
-    yield from _dead_letters(snapshots)
+def _check_cluster(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    yield from _check_versions(snapshots)
+    yield from _check_settings(snapshots)
+    yield from _check_backends(snapshots)
+    yield from _check_caches(snapshots)
+    yield from _check_workers(snapshots)
+    yield from _check_dead_letters(snapshots)
 
 
-def _versions(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
-    urls = _by_value(
+def _check_versions(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    urls = _group_by_value(
         {snapshot.url: snapshot.health.version for snapshot in snapshots if isinstance(snapshot.health, Health)}
     )
     if len(urls) > 1:
@@ -172,54 +180,54 @@ def _versions(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
             level="warning",
             about="versions",
             what="not all run the same version of kvcore",
-            evidence=_listed(urls),
+            evidence=_format_groups(urls),
             remedy="finish the update: restart those with the older version",
         )
 
 
-def _settings(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_settings(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
     nodes = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
     values: dict[str, dict[str, str]] = defaultdict(dict)
     for url, settings in nodes.items():
-        for one in settings:
-            values[one.setting][url] = json.dumps(one.value)
+        for entry in settings:
+            values[entry.setting][url] = json.dumps(entry.value)
     for setting, by_url in values.items():
-        is_data = bool(_DATA.fullmatch(setting))
-        urls = _by_value(by_url)
-        if (is_data or _SHARED.fullmatch(setting)) and len(by_url) == len(nodes) and len(urls) > 1:
+        is_data = bool(_DATA_LOCATION_SETTINGS.fullmatch(setting))
+        urls = _group_by_value(by_url)
+        if (is_data or _CLUSTER_WIDE_SETTINGS.fullmatch(setting)) and len(by_url) == len(nodes) and len(urls) > 1:
             yield Finding(
                 level="error" if is_data else "warning",
                 about=f"setting {setting}",
                 what="the nodes have different values",
-                evidence=_listed(urls),
+                evidence=_format_groups(urls),
                 remedy="set the same value on all nodes and restart them; `kvctl config show` says where it was set",
             )
 
 
-def _backends(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_backends(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
     """Find nodes that cannot share data because a backend works in one process only."""
-    separate: dict[str, list[str]] = defaultdict(list)
+    unshared: dict[str, list[str]] = defaultdict(list)
     for snapshot in snapshots:
         if isinstance(snapshot.plugins, Plugins):
-            backends = [one for plugin in snapshot.plugins.loaded for one in plugin.backends]
-            shared = {(one.kind, one.name) for one in backends if "shared" in one.abilities}
+            backends = [backend for plugin in snapshot.plugins.loaded for backend in plugin.backends]
+            shared = {(backend.kind, backend.name) for backend in backends if "shared" in backend.capabilities}
             for kind in ("cache", "queue", "store"):
-                name = snapshot.value_of(f"{kind}.backend")
+                name = snapshot.get_setting(f"{kind}.backend")
                 if name not in (None, "none") and (kind, name) not in shared:
-                    separate[f"{kind} {name}"].append(snapshot.url)
-    several = {f"{backend} is not shared": urls for backend, urls in separate.items() if len(urls) > 1}
-    if several:
+                    unshared[f"{kind} {name}"].append(snapshot.url)
+    conflicts = {f"{label} is not shared": urls for label, urls in unshared.items() if len(urls) > 1}
+    if conflicts:
         yield Finding(
             level="error",
             about="backends",
             what="these nodes do not share their data",
-            evidence=_listed(several),
-            remedy="run one node only, or use backends with the ability `shared` (see `kvctl plugins`)",
+            evidence=_format_groups(conflicts),
+            remedy="run one node only, or use backends with the capability `shared` (see `kvctl plugins`)",
         )
 
 
-def _caches(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
-    urls = _by_value(
+def _check_caches(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    urls = _group_by_value(
         {
             snapshot.url: cache.server
             for snapshot in snapshots
@@ -233,17 +241,19 @@ def _caches(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
             level="error",
             about="cache",
             what="the nodes use different cache servers, so they may return old values",
-            evidence=_listed(urls),
+            evidence=_format_groups(urls),
             remedy="set the same cache on all nodes; after a failover, check again in a moment",
         )
 
 
-def _workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
-    channels = {url: queue.channels.get("writes", Channel()) for url, queue in _queues(snapshots).items()}
+def _check_workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+    channels = {url: queue.channels.get("writes", Channel()) for url, queue in _get_queue_stats(snapshots).items()}
     consumers = [channel.consumers for channel in channels.values() if channel.consumers is not None]
     workers = [snapshot.url for snapshot in snapshots if _has_worker(snapshot)]
     if consumers and not min(consumers):
-        waiting = _listed(_by_value({url: f"{channel.waiting} messages waiting" for url, channel in channels.items()}))
+        waiting = _format_groups(
+            _group_by_value({url: f"{channel.waiting} messages waiting" for url, channel in channels.items()})
+        )
         yield Finding(
             level="error",
             about="workers",
@@ -269,16 +279,18 @@ def _workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
         )
 
 
-def _dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
     counts = {
-        url: f"{queue.dead_letters} dead letters" for url, queue in _queues(snapshots).items() if queue.dead_letters
+        url: f"{queue.dead_letters} dead letters"
+        for url, queue in _get_queue_stats(snapshots).items()
+        if queue.dead_letters
     }
     if counts:
         yield Finding(
             level="warning",
             about="dead letters",
             what="the store has rejected writes",
-            evidence=_listed(_by_value(counts)),
+            evidence=_format_groups(_group_by_value(counts)),
             remedy=f"see the reasons with `kvctl dead-letters list --url {next(iter(counts))}`, then replay or discard them",
         )
 
@@ -286,10 +298,10 @@ def _dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
 def _has_worker(snapshot: Snapshot) -> bool:
     """Return True for a worker, and for a node that runs one. Only workers have the metric."""
     has_metric = isinstance(snapshot.metrics, Samples) and snapshot.metrics.total("kvcore_queue_consumers") is not None
-    return snapshot.is_worker or has_metric or bool(snapshot.value_of("worker.in_node"))
+    return snapshot.is_worker or has_metric or bool(snapshot.get_setting("worker.in_node"))
 
 
-def _queues(snapshots: Sequence[Snapshot]) -> dict[str, QueueStats]:
+def _get_queue_stats(snapshots: Sequence[Snapshot]) -> dict[str, QueueStats]:
     return {snapshot.url: snapshot.queue for snapshot in snapshots if isinstance(snapshot.queue, QueueStats)}
 
 
@@ -297,7 +309,7 @@ def _have_queue(snapshots: Sequence[Snapshot]) -> bool:
     return any(isinstance(snapshot.health, Health) and "queue" in snapshot.health.components for snapshot in snapshots)
 
 
-def _by_value(by_url: Mapping[str, str]) -> dict[str, list[str]]:
+def _group_by_value(by_url: Mapping[str, str]) -> dict[str, list[str]]:
     """Return the URLs for each value."""
     urls: dict[str, list[str]] = defaultdict(list)
     for url, value in by_url.items():
@@ -305,5 +317,5 @@ def _by_value(by_url: Mapping[str, str]) -> dict[str, list[str]]:
     return urls
 
 
-def _listed(urls: Mapping[str, Sequence[str]]) -> str:
-    return "; ".join(f"{value}: {', '.join(some)}" for value, some in urls.items())
+def _format_groups(urls: Mapping[str, Sequence[str]]) -> str:
+    return "; ".join(f"{value}: {', '.join(group)}" for value, group in urls.items())

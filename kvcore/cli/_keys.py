@@ -10,35 +10,35 @@ from uuid import uuid4
 
 import typer
 
-from kvcore.cli._arguments import Yes, confirm, seconds_of
-from kvcore.cli._connection import READ_FIRST, SEND_AGAIN, TokenFile, Url, connected
+from kvcore.cli._arguments import Yes, confirm, parse_duration
+from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, open_client
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
     ValueFile,
-    note,
-    progress,
-    save,
+    format_key,
+    format_table,
+    print_message,
+    progress_bar,
+    save_value,
     show,
-    shown_key,
-    table,
-    value_members,
+    value_to_dict,
     write_value,
 )
 from kvcore.environment import LOCAL_URL
 
 if TYPE_CHECKING:
-    from kvcore.client import Listed, Value, Written
+    from kvcore.client import ListedKey, Value, Written
 
 __all__ = ("Ack", "NoCache", "delete", "get", "list_keys", "put")
 
 T = TypeVar("T")
 
-_PAGE_KEYS: Final = 1000
+_PAGE_SIZE: Final = 1000
 
 
-def _version(text: str | None) -> str | None:
-    """Refuse a text that is not a version."""
+def _check_version(text: str | None) -> str | None:
+    """Reject a string that is not a version."""
     from kvcore.model import is_version
 
     if text is not None and not is_version(text):
@@ -46,12 +46,12 @@ def _version(text: str | None) -> str | None:
     return text
 
 
-def _version_or_any(text: str | None) -> str | None:
-    return text if text == "*" else _version(text)
+def _check_version_or_wildcard(text: str | None) -> str | None:
+    return text if text == "*" else _check_version(text)
 
 
-def _ttl(text: str) -> int:
-    seconds = seconds_of(text)
+def _parse_ttl(text: str) -> int:
+    seconds = parse_duration(text)
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 30m, 12h or 90d")
     return seconds
@@ -72,7 +72,7 @@ IfMatch = Annotated[
     typer.Option(
         "--if-match",
         metavar="VERSION",
-        callback=_version_or_any,
+        callback=_check_version_or_wildcard,
         help="Write only if the key has this version, or if it is '*', only if the key exists.",
     ),
 ]
@@ -81,8 +81,8 @@ IdempotencyKey = Annotated[
     typer.Option(
         "--idempotency-key",
         metavar="TEXT",
-        help="Makes a conditional write safe to repeat: with the same text, it is applied once and has the same result."
-        " Default: a random text, which is printed if the outcome is unknown. '' turns it off.",
+        help="Makes a conditional write safe to repeat: with the same string, it is applied once and has the same result."
+        " Default: a random string, which is printed if the outcome is unknown. '' turns it off.",
     ),
 ]
 
@@ -91,14 +91,17 @@ def get(
     key: Key,
     output: ValueFile = None,
     min_version: Annotated[
-        str | None, typer.Option(metavar="VERSION", callback=_version, help="Wait for this version or a newer one.")
+        str | None,
+        typer.Option(metavar="VERSION", callback=_check_version, help="Wait for this version or a newer one."),
     ] = None,
     wait: Annotated[
         float, typer.Option(metavar="SECONDS", min=0, max=10, help="How long to wait for --min-version.")
     ] = 10.0,
     if_none_match: Annotated[
         str | None,
-        typer.Option(metavar="VERSION", callback=_version, help="Exit with code 4 if the key still has this version."),
+        typer.Option(
+            metavar="VERSION", callback=_check_version, help="Exit with code 4 if the key still has this version."
+        ),
     ] = None,
     head: Annotated[bool, typer.Option("--head", help="Print only the version, size, media type and expiry.")] = False,
     no_cache: NoCache = False,
@@ -117,20 +120,20 @@ def get(
     """
     if head and (output or if_none_match):
         raise typer.BadParameter("it cannot be combined with --output or --if-none-match", param_hint="--head")
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         if head:
-            line = _existing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
-            show(line, _metadata(line), as_json=as_json)
+            entry = _exit_if_missing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
+            show(entry, _format_metadata(entry), as_json=as_json)
             return
-        found = client.get(key, min_version=min_version, wait_s=wait, from_store=no_cache, if_none_match=if_none_match)
-    if isinstance(found, str):
-        note(f"the key {key!r} still has version {found}")
+        result = client.get(key, min_version=min_version, wait_s=wait, from_store=no_cache, if_none_match=if_none_match)
+    if isinstance(result, str):
+        print_message(f"the key {key!r} still has version {result}")
         raise typer.Exit(ExitCode.CONDITION_FAILED)
-    value = _existing(key, found)
+    value = _exit_if_missing(key, result)
     if output:
-        save(output, value.data)
+        save_value(output, value.data)
     elif as_json or value.is_json:
-        show({"key": key, **value_members(value)}, _text(value), as_json=as_json)
+        show({"key": key, **value_to_dict(value)}, _format_value(value), as_json=as_json)
     else:
         write_value(value.data)
 
@@ -153,7 +156,9 @@ def put(
     ] = None,
     ttl: Annotated[
         int | None,
-        typer.Option(metavar="TIME", parser=_ttl, help="Delete the key after this time: 3600, 45s, 30m, 12h or 90d."),
+        typer.Option(
+            metavar="TIME", parser=_parse_ttl, help="Delete the key after this time: 3600, 45s, 30m, 12h or 90d."
+        ),
     ] = None,
     ack: Ack = None,
     if_match: IfMatch = None,
@@ -185,10 +190,12 @@ def put(
         raise typer.BadParameter("use --media-type application/json with --file", param_hint="--json-value")
     if if_match is not None and if_none_match:
         raise typer.BadParameter("it cannot be used with --if-none-match", param_hint="--if-match")
-    data = _file_content(file) if file is not None else _parsed(value or "", json_value=json_value)
-    name, if_unknown = _repeatable(idempotency_key, is_conditional=if_match is not None or if_none_match)
-    with connected(url, token_file, if_unknown=if_unknown) as client:
-        written = client.put(
+    data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
+    effective_key, unknown_outcome_hint = _resolve_idempotency_key(
+        idempotency_key, is_conditional=if_match is not None or if_none_match
+    )
+    with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
+        result = client.put(
             key,
             data,
             media_type=media_type,
@@ -196,9 +203,9 @@ def put(
             ack=ack,
             if_match=if_match,
             if_absent=if_none_match,
-            idempotency_key=name or False,
+            idempotency_key=effective_key or False,
         )
-    _show_written(written, "stored", as_json=as_json)
+    _show_write_result(result, "stored", as_json=as_json)
 
 
 def delete(
@@ -230,14 +237,14 @@ def delete(
         if if_match is not None or idempotency_key is not None:
             raise typer.BadParameter("it cannot be used with a condition", param_hint="--prefix")
         confirm(f"Delete {f'all keys that begin with {prefix!r}' if prefix else 'ALL keys'} at {url}?", yes=yes)
-        with connected(url, token_file) as client, progress("keys deleted") as at:
-            deleted = client.delete_prefix(prefix, ack=ack, progress=at)
+        with open_client(url, token_file) as client, progress_bar("keys deleted") as update_progress:
+            deleted = client.delete_prefix(prefix, ack=ack, progress=update_progress)
         show({"deleted": deleted}, f"deleted {deleted}", as_json=as_json)
         return
-    name, if_unknown = _repeatable(idempotency_key, is_conditional=if_match is not None)
-    with connected(url, token_file, if_unknown=if_unknown) as client:
-        written = client.delete(key or "", ack=ack, if_match=if_match, idempotency_key=name or False)
-    _show_written(written, "deleted", as_json=as_json)
+    effective_key, unknown_outcome_hint = _resolve_idempotency_key(idempotency_key, is_conditional=if_match is not None)
+    with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
+        result = client.delete(key or "", ack=ack, if_match=if_match, idempotency_key=effective_key or False)
+    _show_write_result(result, "deleted", as_json=as_json)
 
 
 def list_keys(
@@ -265,62 +272,62 @@ def list_keys(
     """
     if values and not as_json:
         raise typer.BadParameter("it needs --json, because a value can have several lines", param_hint="--values")
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         remaining = limit or sys.maxsize
         while remaining > 0:
-            page = client.page(prefix, values=values, limit=min(remaining, _PAGE_KEYS), cursor=cursor)
+            page = client.page(prefix, values=values, limit=min(remaining, _PAGE_SIZE), cursor=cursor)
             cursor = page.cursor
-            for line in page.lines[:remaining]:
+            for entry in page.items[:remaining]:
                 remaining -= 1
-                members = _with_cursor(line, cursor) if cursor and not remaining else line
-                show(members, shown_key(line.key), as_json=as_json)
+                members = _with_cursor(entry, cursor) if cursor and not remaining else entry
+                show(members, format_key(entry.key), as_json=as_json)
             if cursor is None:
                 return
     if not as_json:
-        note(f"there may be more keys: continue with --cursor={cursor}")
+        print_message(f"there may be more keys: continue with --cursor={cursor}")
 
 
-def _with_cursor(line: Listed, cursor: str) -> dict[str, object]:
+def _with_cursor(entry: ListedKey, cursor: str) -> dict[str, object]:
     import msgspec
 
-    return {**msgspec.json.decode(msgspec.json.encode(line), type=dict[str, msgspec.Raw]), "cursor": cursor}
+    return {**msgspec.json.decode(msgspec.json.encode(entry), type=dict[str, msgspec.Raw]), "cursor": cursor}
 
 
-def _show_written(written: Written, done: str, *, as_json: bool) -> None:
-    """Print the result of a write. `done` is the word for it if it is stored, and not only queued."""
-    detail = "stored" if written.stored else "queued"
-    found: dict[str, object] = {"key": written.key, "version": written.version, "detail": detail}
-    if written.created:
-        found["created"] = True
-    show(found, f"{done if written.stored else detail} {written.version}", as_json=as_json)
+def _show_write_result(result: Written, stored_label: str, *, as_json: bool) -> None:
+    """Print the result of a write. `stored_label` is the word for it if it is stored, and not only queued."""
+    detail = "stored" if result.stored else "queued"
+    members: dict[str, object] = {"key": result.key, "version": result.version, "detail": detail}
+    if result.created:
+        members["created"] = True
+    show(members, f"{stored_label if result.stored else detail} {result.version}", as_json=as_json)
 
 
-def _repeatable(idempotency_key: str | None, *, is_conditional: bool) -> tuple[str, str]:
+def _resolve_idempotency_key(idempotency_key: str | None, *, is_conditional: bool) -> tuple[str, str]:
     """Return the idempotency key to send, or "", and what to do if the outcome is unknown."""
-    name = uuid4().hex if idempotency_key is None and is_conditional else idempotency_key or ""
-    if name:
-        return name, f"repeat the command with --idempotency-key {shlex.quote(name)}"
-    return "", READ_FIRST if is_conditional else SEND_AGAIN
+    effective_key = uuid4().hex if idempotency_key is None and is_conditional else idempotency_key or ""
+    if effective_key:
+        return effective_key, f"repeat the command with --idempotency-key {shlex.quote(effective_key)}"
+    return "", READ_FIRST_HINT if is_conditional else RETRY_HINT
 
 
-def _existing(key: str, found: T | None) -> T:
-    if found is None:
-        note(f"the key {key!r} does not exist")
+def _exit_if_missing(key: str, result: T | None) -> T:
+    if result is None:
+        print_message(f"the key {key!r} does not exist")
         raise typer.Exit(ExitCode.NOT_FOUND)
-    return found
+    return result
 
 
-def _metadata(line: Listed) -> str:
+def _format_metadata(entry: ListedKey) -> str:
     rows = [
-        ("version", line.version),
-        ("size", f"{line.size_bytes:,} bytes"),
-        ("media type", line.media_type),
-        ("expires at", line.expires_at.isoformat() if line.expires_at else "never"),
+        ("version", entry.version),
+        ("size", f"{entry.size_bytes:,} bytes"),
+        ("media type", entry.media_type),
+        ("expires at", entry.expires_at.isoformat() if entry.expires_at else "never"),
     ]
-    return table(rows)
+    return format_table(rows)
 
 
-def _text(value: Value) -> str:
+def _format_value(value: Value) -> str:
     """Return a JSON string as its text, and other JSON unchanged."""
     import msgspec
 
@@ -330,8 +337,8 @@ def _text(value: Value) -> str:
         return value.data.decode(errors="backslashreplace")
 
 
-def _parsed(text: str, *, json_value: bool) -> Any:
-    """Return the value to store: a text, or JSON as it was written."""
+def _parse_value(text: str, *, json_value: bool) -> Any:
+    """Return the value to store: a string, or JSON as it was written."""
     import msgspec
 
     data = sys.stdin.buffer.read() if text == "-" else text.encode()
@@ -347,7 +354,7 @@ def _parsed(text: str, *, json_value: bool) -> Any:
         raise typer.BadParameter(message, param_hint="VALUE") from None
 
 
-def _file_content(file: str) -> bytes:
+def _read_file(file: str) -> bytes:
     if file == "-":
         return sys.stdin.buffer.read()
     try:

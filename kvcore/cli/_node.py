@@ -9,12 +9,12 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvcore.cli._output import ExitCode
-from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, read
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, SettingsError
 
 if TYPE_CHECKING:
-    from kvcore.config import Resolved
-    from kvcore.config.plugins import Plugins
+    from kvcore.config import ResolvedSettings
+    from kvcore.plugins import PluginRegistry
 
 __all__ = ("serve", "worker")
 
@@ -51,8 +51,8 @@ def serve(
         "queue": queue,
         "worker.in_node": "true" if with_worker else None,
     }
-    resolved, plugins = read(profile, config, overrides, options)
-    with _logging(resolved):
+    resolved, plugins = load_settings(profile, config, overrides, options)
+    with _configure_logging(resolved):
         from kvcore.http.server.run import run_node
 
         run_node(resolved, plugins)
@@ -79,7 +79,7 @@ def worker(
     kvctl worker --profile production
     kvctl worker --config /etc/kvcore.toml --port 0 --set worker.batch=500
     """
-    resolved, plugins = read(
+    resolved, plugins = load_settings(
         profile,
         config,
         overrides,
@@ -91,19 +91,19 @@ def worker(
             "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"
             " or use --cache none if they have none"
         )
-    with _logging(resolved):
+    with _configure_logging(resolved):
         from kvcore.http.server.run import run_worker
 
         run_worker(resolved, plugins)
 
 
-def _check_queue(resolved: Resolved, plugins: Plugins) -> None:
+def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     """Raise SettingsError if the nodes have no queue that another process could read."""
-    from kvcore.backends import Ability
+    from kvcore.backends import Capability
     from kvcore.config.settings import NO_QUEUE
 
     name = resolved.settings.queue.backend
-    if name == NO_QUEUE or Ability.SHARED not in plugins.choose("queue", name).abilities:
+    if name == NO_QUEUE or Capability.SHARED not in plugins.choose("queue", name).capabilities:
         source = resolved.sources.get("queue.backend", "default")
         raise SettingsError(
             f"queue.backend = {name!r} ({source}): a worker needs a queue that it shares with the nodes. Name it with --queue."
@@ -112,7 +112,7 @@ def _check_queue(resolved: Resolved, plugins: Plugins) -> None:
 
 
 @contextmanager
-def _logging(resolved: Resolved) -> Iterator[None]:
+def _configure_logging(resolved: ResolvedSettings) -> Iterator[None]:
     """Configure the log. If it is in JSON, an error that ends the process is logged too."""
     import logging
 
@@ -122,7 +122,7 @@ def _logging(resolved: Resolved) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if not logs.speaks_json():
+        if not logs.is_json_format():
             raise
         cause = None if isinstance(error, KvcoreError) else error
         logging.getLogger("kvcore.cli").critical("%s", error, exc_info=cause)

@@ -24,16 +24,16 @@ __all__ = (
     "AsJson",
     "ExitCode",
     "ValueFile",
-    "in_line",
-    "json_line",
-    "note",
-    "progress",
-    "save",
+    "escape_controls",
+    "escape_line",
+    "format_json_line",
+    "format_key",
+    "format_table",
+    "print_message",
+    "progress_bar",
+    "save_value",
     "show",
-    "shown_key",
-    "table",
-    "value_members",
-    "visible",
+    "value_to_dict",
     "write",
     "write_value",
 )
@@ -63,7 +63,7 @@ ValueFile = Annotated[
 ]
 
 
-def save(file: Path, data: bytes) -> None:
+def save_value(file: Path, data: bytes) -> None:
     """Write a value to the file of --output. Only its owner can read a new file."""
     try:
         file.touch(mode=0o600)
@@ -78,53 +78,53 @@ def show(result: Any, text: str, *, as_json: bool) -> None:
     On a terminal, control characters are escaped. In JSON they always are.
     """
     if as_json:
-        text = json_line(result)
-    elif _on_a_terminal():
-        text = visible(text)
+        text = format_json_line(result)
+    elif _stdout_is_terminal():
+        text = escape_controls(text)
     write(f"{text}\n".encode(errors="backslashreplace"))
 
 
-def json_line(result: Any) -> str:
+def format_json_line(result: Any) -> str:
     """Return a result as one line of JSON, with control characters escaped."""
     import msgspec
 
     document = msgspec.json.format(msgspec.json.encode(result), indent=-1).decode()
-    return _CONTROL.sub(lambda found: f"\\u{ord(found[0]):04x}", document)
+    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
 
 
-def note(message: str) -> None:
+def print_message(message: str) -> None:
     """Print a message on stderr, with control characters escaped and passwords hidden."""
-    typer.echo(f"kvctl: {visible(redact(message))}", err=True)
+    typer.echo(f"kvctl: {escape_controls(redact(message))}", err=True)
 
 
-def visible(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Return text with control characters escaped, except for tabs and line ends."""
-    return _CONTROL.sub(_escaped, text)
+    return _CONTROL.sub(_escape_match, text)
 
 
-def in_line(text: str) -> str:
+def escape_line(text: str) -> str:
     """Return text with control characters, tabs and line ends escaped."""
-    return _LINE_END.sub(_escaped, visible(text))
+    return _LINE_END.sub(_escape_match, escape_controls(text))
 
 
-def shown_key(key: str) -> str:
+def format_key(key: str) -> str:
     """Return a key as it is, or as a JSON string if it would break the line or look like one."""
     return json.dumps(key) if key.startswith('"') or _BREAKS_LINE.search(key) else key
 
 
-def table(rows: Sequence[tuple[str, ...]]) -> str:
-    """Return rows as aligned columns. Each cell is escaped by `in_line`."""
-    cells = [list(map(in_line, row)) for row in rows]
+def format_table(rows: Sequence[tuple[str, ...]]) -> str:
+    """Return rows as aligned columns. Each cell is escaped by `escape_line`."""
+    cells = [list(map(escape_line, row)) for row in rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     return "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in cells)
 
 
-def _escaped(found: re.Match[str]) -> str:
-    number = ord(found[0])
-    return f"\\x{number:02x}" if number < 0x100 else f"\\u{number:04x}"
+def _escape_match(match: re.Match[str]) -> str:
+    code_point = ord(match[0])
+    return f"\\x{code_point:02x}" if code_point < 0x100 else f"\\u{code_point:04x}"
 
 
-def _on_a_terminal() -> bool:
+def _stdout_is_terminal() -> bool:
     return sys.stdout is not None and sys.stdout.isatty()
 
 
@@ -151,22 +151,22 @@ def write(data: bytes) -> None:
 
 def write_value(data: bytes) -> None:
     """Write bytes to stdout unchanged, or to a terminal as text with control characters escaped."""
-    write(f"{visible(data.decode(errors='backslashreplace'))}\n".encode() if _on_a_terminal() else data)
+    write(f"{escape_controls(data.decode(errors='backslashreplace'))}\n".encode() if _stdout_is_terminal() else data)
 
 
-def value_members(value: Value) -> dict[str, object]:
+def value_to_dict(value: Value) -> dict[str, object]:
     """Return a value as members of a JSON document. JSON values keep all digits of their numbers."""
     import msgspec
 
-    shown: dict[str, object] = {"value_base64": value.data}
+    members: dict[str, object] = {"value_base64": value.data}
     if value.is_json:
-        with suppress(msgspec.DecodeError, UnicodeError):  # the answer may come from something that is not a node
-            shown = {"value": msgspec.Raw(msgspec.json.format(value.data, indent=-1))}
-    return shown | {"version": value.version, "media_type": value.media_type, "expires_at": value.expires_at}
+        with suppress(msgspec.DecodeError, UnicodeError):  # the response may come from something that is not a node
+            members = {"value": msgspec.Raw(msgspec.json.format(value.data, indent=-1))}
+    return members | {"version": value.version, "media_type": value.media_type, "expires_at": value.expires_at}
 
 
 @contextmanager
-def progress(what: str, total_bytes: int | None = None, *, hidden: bool = False) -> Iterator[Callable[..., None]]:
+def progress_bar(label: str, total_bytes: int | None = None, *, hidden: bool = False) -> Iterator[Callable[..., None]]:
     """Show on stderr how much is done, if it is a terminal.
 
     Yields a function that takes how many keys are done and, for a file of `total_bytes`, how many bytes were read.
@@ -179,5 +179,5 @@ def progress(what: str, total_bytes: int | None = None, *, hidden: bool = False)
         columns += [BarColumn(), TimeRemainingColumn()]
     hidden = hidden or not sys.stderr.isatty()
     with Progress(*columns, console=Console(stderr=True), transient=True, disable=hidden) as bar:
-        task = bar.add_task(what, total=total_bytes, keys=0)
+        task = bar.add_task(label, total=total_bytes, keys=0)
         yield lambda keys, done_bytes=0: bar.update(task, keys=keys, completed=done_bytes)

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Annotated, Any, get_args
 
 import typer
 
-from kvcore.cli._arguments import seconds_of
-from kvcore.cli._output import AsJson, note, show, table
-from kvcore.cli.settings import ConfigFile, Overrides, Profile, read
+from kvcore.cli._arguments import parse_duration
+from kvcore.cli._output import AsJson, format_table, print_message, show
+from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
 from kvcore.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -59,30 +59,30 @@ def create(
     """
     import tomlkit
 
-    from kvcore.auth.tokens import digest_of, new_token, refuse_doubles
+    from kvcore.auth.tokens import check_unique, hash_token, new_token
 
     path, configured = _token_file(file, profile, config, overrides)
     text = new_token()
-    entry: dict[str, Any] = {"name": name, "sha256": digest_of(text).hex(), "scopes": scopes}
+    entry: dict[str, Any] = {"name": name, "sha256": hash_token(text).hex(), "scopes": scopes}
     entry["prefixes"] = prefixes or [""]
     if expires is not None:
-        entry["expires"] = _time(expires)
-    token = _checked(entry)
+        entry["expires"] = _parse_expiry(expires)
+    token = _parse_token(entry)
     if path is None:
-        refuse_doubles((*configured, token))
+        check_unique((*configured, token))
     else:
-        with _changing(path) as (document, tokens):
-            refuse_doubles((*configured, *tokens, token))
-            new = tomlkit.item(entry)
-            new.trivia.indent = "\n"
-            document.setdefault("tokens", tomlkit.aot()).append(new)
+        with _edit_token_file(path) as (document, tokens):
+            check_unique((*configured, *tokens, token))
+            toml_entry = tomlkit.item(entry)
+            toml_entry.trivia.indent = "\n"
+            document.setdefault("tokens", tomlkit.aot()).append(toml_entry)
     lines = tomlkit.dumps({"auth": {"tokens": [entry]}} if path is None else {"tokens": [entry]})
-    found = {"name": name, "token": text, "file": None if path is None else str(path), "entry": lines}
-    show(found, text, as_json=as_json)
+    result = {"name": name, "token": text, "file": None if path is None else str(path), "entry": lines}
+    show(result, text, as_json=as_json)
     if path is None:
-        note(f"add this to the configuration file, and restart the nodes:\n\n{lines}")
+        print_message(f"add this to the configuration file, and restart the nodes:\n\n{lines}")
     else:
-        note(f"added {name} to {path}. The token cannot be shown again")
+        print_message(f"added {name} to {path}. The token cannot be shown again")
 
 
 @app.command("list")
@@ -95,20 +95,20 @@ def list_tokens(
 ) -> None:
     """List the tokens and what they allow."""
     path, configured = _token_file(file, profile, config, overrides)
-    places = [(token, "the configuration") for token in configured]
-    places += [(token, str(path)) for token in (_read(path) if path else ())]
+    sources = [(token, "the configuration") for token in configured]
+    sources += [(token, str(path)) for token in (_read_tokens(path) if path else ())]
     rows = [("NAME", "SCOPES", "PREFIXES", "EXPIRES", "PLACE")]
-    found = []
-    for token, place in places:
+    result = []
+    for token, source in sources:
         is_expired = token.expires is not None and token.expires <= datetime.now(UTC)
         members = {"name": token.name, "scopes": token.scopes, "prefixes": token.prefixes, "expires": token.expires}
-        found.append(members | {"expired": is_expired, "place": place})
+        result.append(members | {"expired": is_expired, "place": source})
         prefixes = "all keys" if "" in token.prefixes else ", ".join(map(repr, token.prefixes))
         expires = token.expires.isoformat() if token.expires else "never"
-        rows.append((token.name, ", ".join(token.scopes), prefixes, expires + " (expired)" * is_expired, place))
-    show(found, table(rows), as_json=as_json)
-    if path is None and not found:
-        note("the configuration has no tokens and no token file. Choose one with --file, or set auth.file")
+        rows.append((token.name, ", ".join(token.scopes), prefixes, expires + " (expired)" * is_expired, source))
+    show(result, format_table(rows), as_json=as_json)
+    if path is None and not result:
+        print_message("the configuration has no tokens and no token file. Choose one with --file, or set auth.file")
 
 
 @app.command()
@@ -126,7 +126,7 @@ def revoke(
         raise SettingsError(f"the token {name!r} is in the configuration file. Remove it there, and restart the nodes")
     if path is None:
         raise SettingsError("there is no token file. Choose one with --file, or set auth.file")
-    with _changing(path) as (document, tokens):
+    with _edit_token_file(path) as (document, tokens):
         names = [token.name for token in tokens]
         if name not in names:
             raise SettingsError(f"{path} has no token {name!r}. `kvctl token list` shows all tokens")
@@ -140,15 +140,15 @@ def _token_file(
     """Return the token file, and the tokens in the configuration. With --file, the configuration is not read."""
     if file is not None:
         return file, ()
-    from kvcore.config.settings import OWN_TOKENS
+    from kvcore.config.settings import AUTH_TOKENS
 
-    auth = read(profile, config, overrides)[0].settings.auth
-    if auth.mode not in (None, OWN_TOKENS):
-        note(f"nodes with this configuration do not use these tokens, because auth.mode is {auth.mode!r}")
+    auth = load_settings(profile, config, overrides)[0].settings.auth
+    if auth.mode not in (None, AUTH_TOKENS):
+        print_message(f"nodes with this configuration do not use these tokens, because auth.mode is {auth.mode!r}")
     return None if auth.file is None else Path(auth.file), auth.tokens
 
 
-def _checked(entry: dict[str, Any]) -> Token:
+def _parse_token(entry: dict[str, Any]) -> Token:
     import msgspec
 
     from kvcore.access import Scope
@@ -165,8 +165,8 @@ def _checked(entry: dict[str, Any]) -> Token:
         raise typer.BadParameter(str(error)) from None
 
 
-def _time(text: str) -> datetime:
-    seconds = None if text.isdecimal() else seconds_of(text)  # 20300131 is a date
+def _parse_expiry(text: str) -> datetime:
+    seconds = None if text.isdecimal() else parse_duration(text)  # 20300131 is a date
     now = datetime.now(UTC).replace(microsecond=0)
     try:
         time = now + timedelta(seconds=seconds) if seconds else datetime.fromisoformat(text).astimezone(UTC)
@@ -181,7 +181,7 @@ def _time(text: str) -> datetime:
 # --- the token file ---------------------------------------------------------------------------------------------------
 
 
-def _read(path: Path) -> tuple[Token, ...]:
+def _read_tokens(path: Path) -> tuple[Token, ...]:
     from kvcore.auth.tokens import parse_tokens
 
     try:
@@ -191,7 +191,7 @@ def _read(path: Path) -> tuple[Token, ...]:
 
 
 @contextmanager
-def _changing(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
+def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
     """Yield a token file as a document of tomlkit, which keeps comments, and its tokens. Then write the document.
 
     Other processes that want to change the file wait.
@@ -201,29 +201,33 @@ def _changing(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
 
     import tomlkit
 
-    from kvcore.environment import text_of
-    from kvcore.transfer.files import replace_file, writing
+    from kvcore.environment import decode_text
+    from kvcore.transfer.files import replace_file, translate_write_errors
 
     path = path.resolve()  # if it is a link, replace its target
-    with writing(path):
+    with translate_write_errors(path):
         folder = os.open(path.parent, os.O_RDONLY)
     try:
         fcntl.flock(folder, fcntl.LOCK_EX)
-        tokens = _read(path) if path.exists() else ()
-        document = tomlkit.parse(text_of(path.read_bytes()) if path.exists() else "")
+        tokens = _read_tokens(path) if path.exists() else ()
+        document = tomlkit.parse(decode_text(path.read_bytes()) if path.exists() else "")
         yield document, tokens
         replace_file(path, tomlkit.dumps(document).lstrip().encode())
     finally:
         os.close(folder)
 
 
-def _remove(document: Any, at: int) -> None:
+def _remove(document: Any, index: int) -> None:
     """Remove a token. The comments after it are kept, because they describe the next one."""
     tokens = document["tokens"]
-    after = [item for _, item in takewhile(lambda pair: pair[0] is None, reversed(tokens[at].value.body))][::-1]
-    del tokens[at]
-    if at < len(tokens):
-        tokens[at].trivia.indent = "".join(item.as_string() for item in after) + tokens[at].trivia.indent
+    trailing_comments = [
+        item for _, item in takewhile(lambda pair: pair[0] is None, reversed(tokens[index].value.body))
+    ][::-1]
+    del tokens[index]
+    if index < len(tokens):
+        tokens[index].trivia.indent = (
+            "".join(item.as_string() for item in trailing_comments) + tokens[index].trivia.indent
+        )
     else:
-        for item in after:
+        for item in trailing_comments:
             document.add(item)

@@ -9,15 +9,15 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, connected
-from kvcore.cli._output import AsJson, ExitCode, note, progress, show, write
+from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._output import AsJson, ExitCode, print_message, progress_bar, show, write
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import AccessError, RequestError, SettingsError
 
 if TYPE_CHECKING:
     from kvcore.client import Limits, Retries
-    from kvcore.transfer.exporting import ExportSummary
-    from kvcore.transfer.importing import ImportSummary, Write
+    from kvcore.transfer.exporter import ExportSummary
+    from kvcore.transfer.importer import BatchWriter, ImportSummary
 
 __all__ = ("export", "import_keys")
 
@@ -26,7 +26,7 @@ def _long_retries() -> Retries:
     """Return how a long transfer retries: it waits up to two minutes for a node that is down or overloaded."""
     from kvcore.client import Retries
 
-    return Retries(tries=10_000, deadline_s=120.0, longest_pause_s=1.0)
+    return Retries(tries=10_000, deadline_s=120.0, max_delay_s=1.0)
 
 
 def export(
@@ -57,30 +57,30 @@ def export(
     kvctl export --prefix session/ > sessions.jsonl
     kvctl export --output backup.jsonl.zst
     """
-    from kvcore.transfer.exporting import export as export_keys
-    from kvcore.transfer.exporting import export_file
+    from kvcore.transfer.exporter import export as export_keys
+    from kvcore.transfer.exporter import export_file
 
     if output is None and (as_json or resume):
         raise typer.BadParameter(
             "it needs --output, because the keys go to stdout", param_hint="--json" if as_json else "--resume"
         )
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         client.page(prefix, limit=1)  # fail early if the URL is wrong
     with (
-        connected(url, token_file, retries=_long_retries()) as client,
-        progress("keys exported", hidden=output is None and sys.stdout.isatty()) as at,
+        open_client(url, token_file, retries=_long_retries()) as client,
+        progress_bar("keys exported", hidden=output is None and sys.stdout.isatty()) as update_progress,
     ):
         if output is None:
-            summary = export_keys(client, prefix, write, lambda so_far: at(so_far.keys))
+            summary = export_keys(client, prefix, write, lambda current: update_progress(current.keys))
         else:
-            summary = export_file(client, prefix, output, lambda so_far: at(so_far.keys), resume=resume)
+            summary = export_file(client, prefix, output, lambda current: update_progress(current.keys), resume=resume)
     if output is None:
-        note(_exported(summary))
+        print_message(_format_export_summary(summary))
     else:
-        show({"file": str(output), "summary": summary}, _exported(summary), as_json=as_json)
+        show({"file": str(output), "summary": summary}, _format_export_summary(summary), as_json=as_json)
 
 
-def _exported(summary: ExportSummary) -> str:
+def _format_export_summary(summary: ExportSummary) -> str:
     return f"exported {summary.keys:,} keys ({summary.bytes / 1e6:,.1f} MB) in {summary.seconds:,.1f} s"
 
 
@@ -120,8 +120,8 @@ def import_keys(
     etcdctl get --prefix "" -w json | kvctl import - --prefix etcd/
     kvctl import backup.jsonl --resume
     """
-    from kvcore.transfer.importing import Importer, ImportOptions, Writer
-    from kvcore.transfer.reading import Source
+    from kvcore.transfer.importer import Importer, ImportOptions, Writer
+    from kvcore.transfer.reader import Source
 
     with ExitStack() as stack:
         source = stack.enter_context(Source(file))
@@ -131,54 +131,58 @@ def import_keys(
         failed = _failed_file(path, failed, dry_run=dry_run)
         progress_path = None if dry_run or not source.path else path.with_name(f"{path.name}.progress")
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
-        limits = _limits_of(url, token_file, needed=dry_run)
-        client = stack.enter_context(connected(url, token_file, retries=_long_retries()))
-        write_batch: Write = Writer(client, keep_versions=keep_versions)
+        limits = _fetch_limits(url, token_file, required=dry_run)
+        client = stack.enter_context(open_client(url, token_file, retries=_long_retries()))
+        write_batch: BatchWriter = Writer(client, keep_versions=keep_versions)
         if limits and dry_run:
-            from kvcore.transfer.checking import Checker
+            from kvcore.transfer.dry_run import DryRunWriter
 
-            write_batch = Checker(limits, keep_versions=keep_versions)
+            write_batch = DryRunWriter(limits, keep_versions=keep_versions)
         importer = Importer(source, options, failed, progress_path, resume=resume)
-        at = stack.enter_context(progress("entries read", source.status.st_size if source.status else None))
+        update_progress = stack.enter_context(
+            progress_bar("entries read", source.stat.st_size if source.stat else None)
+        )
         try:
-            summary = importer.run(write_batch, lambda so_far: at(so_far.read, source.position_bytes()))
+            summary = importer.run(write_batch, lambda current: update_progress(current.read, source.position_bytes()))
         except BaseException:  # also Ctrl-C; raised again
             if importer.summary.read:
-                note(f"the import was interrupted: {_imported(importer.summary, dry_run=dry_run)}")
+                print_message(
+                    f"the import was interrupted: {_format_import_summary(importer.summary, dry_run=dry_run)}"
+                )
             if progress_path and progress_path.exists():
-                note("continue it with --resume")
+                print_message("continue it with --resume")
             raise
-    found = {"file": file, "failed_file": str(failed) if summary.failed else None, "summary": summary}
-    show(found, _imported(summary, dry_run=dry_run), as_json=as_json)
+    result = {"file": file, "failed_file": str(failed) if summary.failed else None, "summary": summary}
+    show(result, _format_import_summary(summary, dry_run=dry_run), as_json=as_json)
     if summary.failed:
-        note(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with the reasons")
+        print_message(f"the entries that {'would fail' if dry_run else 'failed'} are in {failed}, with the reasons")
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _failed_file(source: Path, chosen: Path | None, *, dry_run: bool) -> Path:
+def _failed_file(source: Path, explicit_path: Path | None, *, dry_run: bool) -> Path:
     """Return the file for entries that fail. The default file of an earlier dry run is removed."""
-    if chosen:
-        if chosen.exists() and source.exists() and chosen.samefile(source):
+    if explicit_path:
+        if explicit_path.exists() and source.exists() and explicit_path.samefile(source):
             raise typer.BadParameter("it cannot be the file that is imported", param_hint="--failed")
-        return chosen
+        return explicit_path
     failed = source.with_name(f"{source.name}.{'dry-run.failed' if dry_run else 'failed'}.jsonl")
     if dry_run:
         failed.unlink(missing_ok=True)
     return failed
 
 
-def _limits_of(url: str, token_file: Path | None, *, needed: bool) -> Limits | None:
-    """Return the limits of the node, or None if a proxy hides them and they are not `needed`.
+def _fetch_limits(url: str, token_file: Path | None, *, required: bool) -> Limits | None:
+    """Return the limits of the node, or None if a proxy hides them and they are not `required`.
 
     Raises:
         KvcoreError: there is no node at this URL. This check fails fast, unlike the import itself.
     """
-    with connected(url, token_file) as client:
+    with open_client(url, token_file) as client:
         client.is_ready()
         try:
             limits = client.health().limits
         except (AccessError, RequestError):
-            if needed:
+            if required:
                 raise
             return None
     if limits is None:
@@ -186,11 +190,11 @@ def _limits_of(url: str, token_file: Path | None, *, needed: bool) -> Limits | N
     return limits
 
 
-def _imported(summary: ImportSummary, *, dry_run: bool) -> str:
+def _format_import_summary(summary: ImportSummary, *, dry_run: bool) -> str:
     skipped, dropped = summary.skipped, summary.dropped
     return (
         f"read {summary.read:,} entries in {summary.seconds:,.1f} s:"
         f" {summary.written:,} {'would be written' if dry_run else 'written'} ({summary.bytes / 1e6:,.1f} MB),"
         f" {skipped.expired:,} expired, {skipped.newer:,} older than on the node, {summary.failed:,} failed"
-        + "".join(f"; {count:,} {what} were dropped" for what, count in dropped.items())
+        + "".join(f"; {count:,} {feature} were dropped" for feature, count in dropped.items())
     )

@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcore.cli._connection import TokenFile, Url, connected
-from kvcore.cli._output import json_line, note, show
-from kvcore.environment import LOCAL_URL, text_of
+from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._output import format_json_line, print_message, show
+from kvcore.environment import LOCAL_URL, decode_text
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
 
 if TYPE_CHECKING:
@@ -69,14 +69,14 @@ def watch(
     if command is not None and not command.strip():
         raise typer.BadParameter("the command is empty", param_hint="--exec")
     position = _Position(cursor_file, after)
-    with _handling(signal.SIGTERM, _exit), connected(url, token_file) as client:
-        threading.Thread(target=_stop_with_the_reader, daemon=True).start()
+    with _signal_handler(signal.SIGTERM, _exit), open_client(url, token_file) as client:
+        threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
         # Unlike a watch, this request gives up if the URL is wrong.
         now = client.changes(prefix).cursor
         if position.cursor == "now":
             position.save(now)
         try:
-            for page in _pages(client, prefix, position.cursor, values=values):
+            for page in _iter_pages(client, prefix, position.cursor, values=values):
                 for change in page.changes:
                     if command:
                         _run(command, change, position)
@@ -86,8 +86,8 @@ def watch(
         except BrokenPipeError:
             _exit()
         except CursorExpiredError:
-            first = f"Delete {cursor_file} and start" if cursor_file else "Start"
-            raise CursorExpiredError(f"the cursor has expired. {first} again with --after beginning") from None
+            hint = f"Delete {cursor_file} and start" if cursor_file else "Start"
+            raise CursorExpiredError(f"the cursor has expired. {hint} again with --after beginning") from None
 
 
 class _Position:
@@ -95,39 +95,39 @@ class _Position:
 
     def __init__(self, file: Path | None, after: str) -> None:
         self._file = file
-        self._saved = ""
+        self._saved_cursor = ""
         try:
             with suppress(FileNotFoundError):
-                self._saved = text_of(file.read_bytes()).strip() if file else ""
+                self._saved_cursor = decode_text(file.read_bytes()).strip() if file else ""
         except OSError as error:
             raise SettingsError(f"cannot read the cursor file {file}: {error.strerror}") from None
         except UnicodeError:
             raise SettingsError(f"the cursor file {file} must contain a cursor and nothing else") from None
-        self.cursor = self._saved or after
+        self.cursor = self._saved_cursor or after
 
     def save(self, cursor: str) -> None:
         from kvcore.transfer.files import replace_file
 
         self.cursor = cursor
-        if self._file and cursor != self._saved:
-            with _uninterrupted():
+        if self._file and cursor != self._saved_cursor:
+            with _defer_signals():
                 replace_file(self._file, f"{cursor}\n".encode())
-            self._saved = cursor
+            self._saved_cursor = cursor
 
 
-def _pages(client: Client, prefix: str, after: str, *, values: bool) -> Iterator[ChangePage]:
+def _iter_pages(client: Client, prefix: str, after: str, *, values: bool) -> Iterator[ChangePage]:
     """Yield the pages, and say when an outage begins and ends."""
     is_down = False
 
     def report(error: UnavailableError) -> None:
         nonlocal is_down
         if not is_down:
-            note(f"reconnecting: {error}")
+            print_message(f"reconnecting: {error}")
         is_down = True
 
     for page in client.watch_pages(prefix, after=after, values=values, on_retry=report):
         if is_down:
-            note("reconnected")
+            print_message("reconnected")
         is_down = False
         yield page
 
@@ -140,9 +140,13 @@ def _run(command: str, change: Change, position: _Position) -> None:
         b"KV_VERSION": change.version.encode(),
         b"KV_DELETED": b"true" if change.deleted else b"false",
     }
-    with _uninterrupted():
+    with _defer_signals():
         code = subprocess.run(  # noqa: S602 - the user's own command; keys and values are never part of it
-            command, shell=True, input=f"{json_line(change)}\n".encode(), env=os.environb | variables, check=False
+            command,
+            shell=True,
+            input=f"{format_json_line(change)}\n".encode(),
+            env=os.environb | variables,
+            check=False,
         ).returncode
         position.save(position.cursor if code else change.cursor)
     if code:
@@ -152,7 +156,7 @@ def _run(command: str, change: Change, position: _Position) -> None:
         )
 
 
-def _stop_with_the_reader() -> None:
+def _exit_when_stdout_closes() -> None:
     """Stop when the reader of a pipe, such as `head`, exits. The next write could be hours away."""
     with suppress(AttributeError, OSError, ValueError):  # stdout is not a file
         poll = select.poll()
@@ -166,23 +170,23 @@ def _exit(*_: object) -> None:
 
 
 @contextmanager
-def _handling(number: signal.Signals, handler: Callable[[int, object], None]) -> Iterator[None]:
-    before = signal.signal(number, handler)
+def _signal_handler(signum: signal.Signals, handler: Callable[[int, object], None]) -> Iterator[None]:
+    previous_handler = signal.signal(signum, handler)
     try:
         yield
     finally:
-        signal.signal(number, before)
+        signal.signal(signum, previous_handler)
 
 
 @contextmanager
-def _uninterrupted() -> Iterator[None]:
+def _defer_signals() -> Iterator[None]:
     """Delay Ctrl-C and SIGTERM, so that no command or temporary file is left behind."""
     received: list[int] = []
 
-    def delay(number: int, _: object) -> None:
-        received.append(number)
+    def delay(signum: int, _: object) -> None:
+        received.append(signum)
 
-    with _handling(signal.SIGINT, delay), _handling(signal.SIGTERM, delay):
+    with _signal_handler(signal.SIGINT, delay), _signal_handler(signal.SIGTERM, delay):
         yield
-    for number in received:
-        signal.raise_signal(number)
+    for signum in received:
+        signal.raise_signal(signum)

@@ -12,10 +12,10 @@ import typer
 from kvcore.environment import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
-    from kvcore.config import Resolved
-    from kvcore.config.plugins import Plugins
+    from kvcore.config import ResolvedSettings
+    from kvcore.plugins import PluginRegistry
 
-__all__ = ("CacheUrl", "ConfigFile", "Overrides", "Profile", "QueueUrl", "StoreUrl", "read")
+__all__ = ("CacheUrl", "ConfigFile", "Overrides", "Profile", "QueueUrl", "StoreUrl", "load_settings")
 
 Profile = Annotated[
     str | None, typer.Option("--profile", help="The profile: memory, embedded (default) or production.")
@@ -52,9 +52,9 @@ QueueUrl = Annotated[
 ]
 
 
-def read(
+def load_settings(
     profile: str | None, config: Path | None, overrides: Iterable[str] | None, options: Mapping[str, object] = {}
-) -> tuple[Resolved, Plugins]:
+) -> tuple[ResolvedSettings, PluginRegistry]:
     """Load the plugins and the settings. `options` are settings with their own command-line options, such as --port.
 
     Raises:
@@ -62,15 +62,15 @@ def read(
         PluginError: a backend in the settings is not installed.
     """
     from kvcore.config import resolve
-    from kvcore.config.plugins import load_plugins
+    from kvcore.plugins import load_plugins
 
-    flags = dict(map(_pair, overrides or ()))
+    flags = dict(map(_parse_override, overrides or ()))
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
     plugins = load_plugins()
     return resolve(plugins, file=config, flags=flags), plugins
 
 
-def _pair(text: str) -> tuple[str, str]:
+def _parse_override(text: str) -> tuple[str, str]:
     path, equals, value = text.partition("=")
     if not equals or not re.fullmatch(r"[\w.-]+", path):
         # Do not repeat the text: it may have a password.

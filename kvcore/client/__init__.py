@@ -17,14 +17,14 @@ from __future__ import annotations
 from kvcore.client._admin import Admin, AsyncAdmin, Restore, Restored
 from kvcore.client._batches import Delete, Get, Operation, Put, Result, Written
 from kvcore.client._clients import AsyncClient, Client
-from kvcore.client._retrying import Retries
+from kvcore.client._retry import Retries
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
 from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.health import CacheStats, Health, NodeCacheStats
 from kvcore.wire.health import ComponentHealth as Tier
 from kvcore.wire.keys import KeyPage as Page
-from kvcore.wire.keys import ListedKey as Listed
+from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
 __all__ = (
@@ -44,7 +44,7 @@ __all__ = (
     "Get",
     "Health",
     "Limits",
-    "Listed",
+    "ListedKey",
     "NodeCacheStats",
     "Operation",
     "Page",

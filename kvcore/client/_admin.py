@@ -10,23 +10,23 @@ from typing import Any, Final, Literal, TypeVar
 import httpx
 import msgspec
 
-from kvcore.client._answers import foreign, has_problem, parsed, reading, refuse
-from kvcore.client._arguments import embedded_value, quoted
-from kvcore.client._retrying import Call, Retrying, Steps, awaitable, blocking
+from kvcore.client._arguments import build_embedded_value, percent_encode
+from kvcore.client._responses import has_problem, json_parser, parse_json, raise_for_status, unexpected_response_error
+from kvcore.client._retry import Call, Retrier, Steps, async_method, sync_method
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON
 from kvcore.wire import admin as wire
 from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, Setting
 from kvcore.wire.kv import Data
-from kvcore.wire.problems import Problem, error_of
+from kvcore.wire.problems import Problem, build_error
 
 __all__ = ("Admin", "AdminOperations", "AsyncAdmin", "Restore", "Restored")
 
 T = TypeVar("T")
 
-_PROBE_S: Final = 5.0
+_PROBE_TIMEOUT_S: Final = 5.0
 """How long a node waits for its probe to return."""
-_SLOW_OPERATION_S: Final = 30.0
+_SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """How long a node may take when there is much to do."""
 
 
@@ -51,8 +51,8 @@ class Restored(msgspec.Struct, frozen=True):
 class AdminOperations:
     """The operations of `Admin` and `AsyncAdmin`."""
 
-    def __init__(self, retrying: Retrying) -> None:
-        self._retrying = retrying
+    def __init__(self, retrier: Retrier) -> None:
+        self._retrier = retrier
 
     def config(self) -> Steps[list[Setting]]:
         """Return all settings of the node. The values of secrets are hidden."""
@@ -60,11 +60,11 @@ class AdminOperations:
 
     def plugins(self) -> Steps[Plugins]:
         """Return the plugins that are installed on the node."""
-        return self._retrying.result(Call(method="GET", target="/admin/plugins", read=reading(Plugins)))
+        return self._retrier.run(Call(method="GET", target="/admin/plugins", parse=json_parser(Plugins)))
 
     def clear_cache(self) -> Steps[None]:
         """Clear the cache for all nodes that share it. Until it is full again, more reads go to the store."""
-        return self._retrying.result(_post("/cache/clear", {}, refuse))
+        return self._retrier.run(_build_post("/cache/clear", {}, raise_for_status))
 
     def queue(self) -> Steps[QueueStats]:
         """Return the numbers of messages, workers and dead letters.
@@ -81,8 +81,14 @@ class AdminOperations:
             UnavailableError: the probe did not return within 5 seconds.
             UnsupportedError: the node has no queue.
         """
-        call = Call(method="GET", target="/admin/queue/lag", read=reading(Data[wire.Lag]), wait_s=_PROBE_S, once=True)
-        return (yield from self._retrying.result(call)).data.lag_s
+        call = Call(
+            method="GET",
+            target="/admin/queue/lag",
+            parse=json_parser(Data[wire.Lag]),
+            wait_s=_PROBE_TIMEOUT_S,
+            no_retry=True,
+        )
+        return (yield from self._retrier.run(call)).data.lag_s
 
     def dead_letters(self, limit: int = 100) -> Steps[list[DeadLetter]]:
         """Return up to `limit` (1 to 1000) dead letters without their values, oldest first.
@@ -97,17 +103,19 @@ class AdminOperations:
         if not id.strip("."):
             raise RequestError(f"{id!r} is not the id of a dead letter")  # and would be another path
 
-        def read(answer: httpx.Response) -> DeadLetter | None:
-            if has_problem(answer, "no-such-dead-letter"):
+        def parse(response: httpx.Response) -> DeadLetter | None:
+            if has_problem(response, "no-such-dead-letter"):
                 return None
-            return reading(Data[DeadLetter])(answer).data
+            return json_parser(Data[DeadLetter])(response).data
 
-        return self._retrying.result(Call(method="GET", target=f"/admin/dead-letters/{quoted('id', id)}", read=read))
+        return self._retrier.run(
+            Call(method="GET", target=f"/admin/dead-letters/{percent_encode('id', id)}", parse=parse)
+        )
 
     def replay(self, ids: Iterable[str]) -> Steps[int]:
         """Put dead letters back on the queue, and return how many existed.
 
-        If the store rejects one again, it becomes a dead letter again. If an answer is lost, the client repeats the request,
+        If the store rejects one again, it becomes a dead letter again. If a response is lost, the client retries the request,
         and the dead letters that were replayed the first time are not counted.
         """
         return self._settle("replay", ids)
@@ -123,122 +131,122 @@ class AdminOperations:
         """
         removed = 0
         while True:
-            call = _post("/purge", {}, reading(Data[wire.Purged]))
-            purged = (yield from self._retrying.part(call, may_have_applied=removed > 0)).data
-            removed += purged.removed
+            call = _build_post("/purge", {}, json_parser(Data[wire.Purged]))
+            result = (yield from self._retrier.run_part(call, may_have_applied=removed > 0)).data
+            removed += result.removed
             if progress:
                 progress(removed)
-            if not purged.more:
+            if not result.more:
                 return removed
 
     def restore(self, entries: Iterable[Restore]) -> Steps[Sequence[Restored | KvcoreError]]:
         """Write keys with the versions and expiry that they had, in one request, and return the result for each, in order.
 
         Newer versions in the store are not replaced. An invalid entry has its error as its result. If an entry may succeed
-        later, the client repeats the whole request. The limits are those of a batch.
+        later, the client retries the whole request. The limits are those of a batch.
 
         Raises:
             RequestError: an entry or the request is invalid. Nothing was restored.
         """
-        sent = [
-            wire.KeptEntry(
+        wire_entries = [
+            wire.RestoreEntry(
                 key=entry.key,
                 version=entry.version,
                 media_type=entry.media_type,
                 expires_at=entry.expires_at,
-                **embedded_value(entry.key, entry.value, entry.media_type),
+                **build_embedded_value(entry.key, entry.value, entry.media_type),
             )
             for entry in entries
         ]
 
-        def read(answer: httpx.Response) -> Sequence[Restored | KvcoreError]:
-            refuse(answer)
-            lines = parsed(answer, wire.RestoreResults).data
-            if len(lines) != len(sent):
-                raise foreign(answer)
-            results = [_restored(line, answer) for line in lines]
+        def parse(response: httpx.Response) -> Sequence[Restored | KvcoreError]:
+            raise_for_status(response)
+            items = parse_json(response, wire.RestoreResults).data
+            if len(items) != len(wire_entries):
+                raise unexpected_response_error(response)
+            results = [_parse_restore_result(item, response) for item in items]
             for result in results:
                 if isinstance(result, UnavailableError):
                     raise result.after(may_have_applied=any(map(_may_be_restored, results)))
             return results
 
-        return self._retrying.result(_post("/restore", wire.KeptEntries(entries=sent), read))
+        return self._retrier.run(_build_post("/restore", wire.RestoreRequest(entries=wire_entries), parse))
 
     def _settle(self, action: str, ids: Iterable[str]) -> Steps[int]:
         count, has_sent, remaining = 0, False, iter(ids)
-        while some := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
-            call = _post(f"/dead-letters/{action}", {"ids": some}, reading(Data[dict[str, int]]))
-            count += sum((yield from self._retrying.part(call, may_have_applied=has_sent)).data.values())
+        while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
+            call = _build_post(f"/dead-letters/{action}", {"ids": chunk}, json_parser(Data[dict[str, int]]))
+            count += sum((yield from self._retrier.run_part(call, may_have_applied=has_sent)).data.values())
             has_sent = True
         return count
 
     def _get(self, path: str, type_: type[Data[T]]) -> Steps[T]:
-        call = Call(method="GET", target=f"/admin{path}", read=reading(type_), wait_s=_SLOW_OPERATION_S)
-        return (yield from self._retrying.result(call)).data
+        call = Call(method="GET", target=f"/admin{path}", parse=json_parser(type_), wait_s=_SLOW_OPERATION_TIMEOUT_S)
+        return (yield from self._retrier.run(call)).data
 
 
 class Admin:
     """The administration of a node: `Client.admin`. The token needs the scope `admin`.
 
-    The methods repeat requests and raise errors as those of `Client` do. All of them are safe to repeat.
+    The methods retry requests and raise errors as those of `Client` do. All of them are safe to repeat.
     """
 
-    def __init__(self, operations: AdminOperations, drive: Callable[[Steps[Any]], Any]) -> None:
+    def __init__(self, operations: AdminOperations, run_steps: Callable[[Steps[Any]], Any]) -> None:
         self._operations = operations
-        self._drive = drive
+        self._run_steps = run_steps
 
-    config = blocking(AdminOperations.config)
-    plugins = blocking(AdminOperations.plugins)
-    clear_cache = blocking(AdminOperations.clear_cache)
-    queue = blocking(AdminOperations.queue)
-    lag = blocking(AdminOperations.lag)
-    dead_letters = blocking(AdminOperations.dead_letters)
-    dead_letter = blocking(AdminOperations.dead_letter)
-    replay = blocking(AdminOperations.replay)
-    discard = blocking(AdminOperations.discard)
-    purge = blocking(AdminOperations.purge)
-    restore = blocking(AdminOperations.restore)
+    config = sync_method(AdminOperations.config)
+    plugins = sync_method(AdminOperations.plugins)
+    clear_cache = sync_method(AdminOperations.clear_cache)
+    queue = sync_method(AdminOperations.queue)
+    lag = sync_method(AdminOperations.lag)
+    dead_letters = sync_method(AdminOperations.dead_letters)
+    dead_letter = sync_method(AdminOperations.dead_letter)
+    replay = sync_method(AdminOperations.replay)
+    discard = sync_method(AdminOperations.discard)
+    purge = sync_method(AdminOperations.purge)
+    restore = sync_method(AdminOperations.restore)
 
 
 class AsyncAdmin:
     """The same as `Admin`, for asyncio: `AsyncClient.admin`."""
 
-    def __init__(self, operations: AdminOperations, drive: Callable[[Steps[Any]], Awaitable[Any]]) -> None:
+    def __init__(self, operations: AdminOperations, run_steps: Callable[[Steps[Any]], Awaitable[Any]]) -> None:
         self._operations = operations
-        self._drive = drive
+        self._run_steps = run_steps
 
-    config = awaitable(AdminOperations.config)
-    plugins = awaitable(AdminOperations.plugins)
-    clear_cache = awaitable(AdminOperations.clear_cache)
-    queue = awaitable(AdminOperations.queue)
-    lag = awaitable(AdminOperations.lag)
-    dead_letters = awaitable(AdminOperations.dead_letters)
-    dead_letter = awaitable(AdminOperations.dead_letter)
-    replay = awaitable(AdminOperations.replay)
-    discard = awaitable(AdminOperations.discard)
-    purge = awaitable(AdminOperations.purge)
-    restore = awaitable(AdminOperations.restore)
+    config = async_method(AdminOperations.config)
+    plugins = async_method(AdminOperations.plugins)
+    clear_cache = async_method(AdminOperations.clear_cache)
+    queue = async_method(AdminOperations.queue)
+    lag = async_method(AdminOperations.lag)
+    dead_letters = async_method(AdminOperations.dead_letters)
+    dead_letter = async_method(AdminOperations.dead_letter)
+    replay = async_method(AdminOperations.replay)
+    discard = async_method(AdminOperations.discard)
+    purge = async_method(AdminOperations.purge)
+    restore = async_method(AdminOperations.restore)
 
 
-def _post(path: str, body: Any, read: Callable[[httpx.Response], T]) -> Call[T]:
+def _build_post(path: str, body: Any, parse: Callable[[httpx.Response], T]) -> Call[T]:
     """Return a request that changes something. All of them are safe to repeat."""
     return Call(
         method="POST",
         target=f"/admin{path}",
         headers={"Content-Type": JSON},
         body=msgspec.json.encode(body),
-        writes=True,
-        wait_s=_SLOW_OPERATION_S,
-        read=read,
+        is_write=True,
+        wait_s=_SLOW_OPERATION_TIMEOUT_S,
+        parse=parse,
     )
 
 
-def _restored(line: wire.RestoreResult, answer: httpx.Response) -> Restored | KvcoreError:
-    if line.problem:
-        return error_of(msgspec.json.decode(line.problem, type=Problem))
-    if not line.detail or not line.version:
-        raise foreign(answer)
-    return Restored(line.key, line.version, line.detail)
+def _parse_restore_result(item: wire.RestoreResult, response: httpx.Response) -> Restored | KvcoreError:
+    if item.problem:
+        return build_error(msgspec.json.decode(item.problem, type=Problem))
+    if not item.detail or not item.version:
+        raise unexpected_response_error(response)
+    return Restored(item.key, item.version, item.detail)
 
 
 def _may_be_restored(result: Restored | KvcoreError) -> bool:

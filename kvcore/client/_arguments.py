@@ -13,20 +13,30 @@ import msgspec
 
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
-from kvcore.wire.kv import embedded
+from kvcore.wire.kv import embed_value
 
-__all__ = ("body_of", "check_type", "embedded_value", "headers_of", "path_of", "query_of", "quoted")
+__all__ = (
+    "build_embedded_value",
+    "build_headers",
+    "build_key_path",
+    "build_query",
+    "check_type",
+    "encode_body",
+    "percent_encode",
+)
 
-_VISIBLE: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
+_VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 
 
-def check_type(name: str, argument: object, wanted: type | UnionType) -> None:
+def check_type(name: str, argument: object, expected_type: type | UnionType) -> None:
     """Raise TypeError if an argument has another type. A bool is not an int."""
-    if not isinstance(argument, wanted) or isinstance(argument, bool):
-        raise TypeError(f"{name} must be {getattr(wanted, '__name__', wanted)}, not {type(argument).__name__}")
+    if not isinstance(argument, expected_type) or isinstance(argument, bool):
+        raise TypeError(
+            f"{name} must be {getattr(expected_type, '__name__', expected_type)}, not {type(argument).__name__}"
+        )
 
 
-def body_of(value: Any, media_type: str | None) -> tuple[bytes, str]:
+def encode_body(value: Any, media_type: str | None) -> tuple[bytes, str]:
     """Return a value as bytes, and its media type. Everything except bytes is written as JSON.
 
     Raises:
@@ -63,7 +73,7 @@ def _check_json(value: Any) -> None:
         raise TypeError(f"JSON has no {type(value).__name__}")
 
 
-def embedded_value(key: str, value: bytes, media_type: str) -> dict[str, Any]:
+def build_embedded_value(key: str, value: bytes, media_type: str) -> dict[str, Any]:
     """Return the members of an `EmbeddedValue`. JSON with white space around it is sent in base64, which keeps it.
 
     Raises:
@@ -74,10 +84,10 @@ def embedded_value(key: str, value: bytes, media_type: str) -> dict[str, Any]:
             msgspec.json.decode(value)  # invalid JSON could end the document that contains it
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RequestError(f"the value of {key!r} is not valid JSON: {error}") from None
-    return embedded(value, as_json=media_type == JSON and value.strip(b" \t\r\n") == value)
+    return embed_value(value, as_json=media_type == JSON and value.strip(b" \t\r\n") == value)
 
 
-def path_of(key: str) -> str:
+def build_key_path(key: str) -> str:
     """Return the path of a key, with everything percent-encoded that a client or proxy could change.
 
     Raises:
@@ -87,20 +97,20 @@ def path_of(key: str) -> str:
     check_type("key", key, str)
     if not key:
         raise InvalidKeyError("a key must not be empty")
-    path = quoted("key", key)
+    path = percent_encode("key", key)
     # Clients and proxies remove the path segments `.` and `..`, even between encoded slashes.
     if {".", ".."} & set(key.split("/")):
         path = path.replace(".", "%2E")
     return f"/kv/{path}"
 
 
-def query_of(**parameters: object) -> str:
+def build_query(**parameters: object) -> str:
     """Return a query string of the parameters that are not None."""
-    given = [f"{name}={quoted(name, str(value))}" for name, value in parameters.items() if value is not None]
-    return "?" + "&".join(given) if given else ""
+    pairs = [f"{name}={percent_encode(name, str(value))}" for name, value in parameters.items() if value is not None]
+    return "?" + "&".join(pairs) if pairs else ""
 
 
-def quoted(name: str, text: str) -> str:
+def percent_encode(name: str, text: str) -> str:
     """Return percent-encoded text.
 
     Raises:
@@ -112,14 +122,14 @@ def quoted(name: str, text: str) -> str:
         raise InvalidKeyError(f"the {name} is not valid Unicode: it has half of a surrogate pair") from None
 
 
-def headers_of(headers: Mapping[str, str | None]) -> dict[str, str]:
+def build_headers(headers: Mapping[str, str | None]) -> dict[str, str]:
     """Return the headers that are not None.
 
     Raises:
         RequestError: one is not visible ASCII, for example because it has a line break.
     """
-    given = {name: text for name, text in headers.items() if text is not None}
-    for name, text in given.items():
-        if not _VISIBLE.fullmatch(text):
+    result = {name: text for name, text in headers.items() if text is not None}
+    for name, text in result.items():
+        if not _VISIBLE_ASCII.fullmatch(text):
             raise RequestError(f"{name} must be visible ASCII, not {text!r}")
-    return given
+    return result

@@ -1,4 +1,4 @@
-"""Batches: packing operations into requests, and repeating the ones that failed."""
+"""Batches: packing operations into requests, and retrying the ones that failed."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from typing import Any
 import httpx
 import msgspec
 
-from kvcore.client._answers import Memory, foreign, parsed, refuse
-from kvcore.client._arguments import body_of, check_type, embedded_value, query_of
-from kvcore.client._retrying import Call, Retrying, Steps
+from kvcore.client._arguments import build_embedded_value, build_query, check_type, encode_body
+from kvcore.client._responses import SeenVersions, parse_json, raise_for_status, unexpected_response_error
+from kvcore.client._retry import Call, Retrier, Steps
 from kvcore.errors import (
     AccessError,
-    AnswerTooLargeError,
     ConditionFailedError,
     KvcoreError,
     RequestError,
+    ResponseTooLargeError,
     UnavailableError,
     ValueTooLargeError,
 )
 from kvcore.model import JSON, Ack
 from kvcore.wire.batch import BatchResult, BatchResults, DeleteOperation, GetOperation, PutOperation
 from kvcore.wire.kv import Value
-from kvcore.wire.problems import Problem, error_of
+from kvcore.wire.problems import Problem, build_error
 
-__all__ = ("Batches", "Delete", "Get", "Operation", "Put", "Result", "Written")
+__all__ = ("BatchRunner", "Delete", "Get", "Operation", "Put", "Result", "Written")
 
 
 class Written(msgspec.Struct, frozen=True, kw_only=True):
@@ -76,33 +76,33 @@ Chunk = list[tuple[Operation, bytes]]
 """The operations of one request, each with its JSON."""
 
 
-class Batches:
-    """Does many operations. `read` reads a single key."""
+class BatchRunner:
+    """Runs many operations in batches. `read` reads a single key."""
 
     def __init__(
         self,
-        retrying: Retrying,
-        memory: Memory,
+        retrier: Retrier,
+        seen_versions: SeenVersions,
         read: Callable[[str], Steps[Value | None]],
         *,
         ack: Ack | None,
         from_store: bool,
     ) -> None:
-        self._retrying = retrying
-        self._memory = memory
+        self._retrier = retrier
+        self._seen_versions = seen_versions
         self._read = read
-        self._target = "/batch" + query_of(ack=ack)
+        self._target = "/batch" + build_query(ack=ack)
         self._headers = {"Content-Type": JSON} | ({"Cache-Control": "no-cache"} if from_store else {})
 
-    def results(self, operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Steps[list[Result]]:
+    def run(self, operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Steps[list[Result]]:
         """Return the result of each operation. See `Operations.batch`."""
         results: list[Result] = []
-        chunks = deque(_chunks(operations, max_operations, max_bytes))
+        chunks = deque(_split_into_chunks(operations, max_operations, max_bytes))
         is_single = sum(map(len, chunks)) == 1
         while chunks:
             chunk = chunks.popleft()
             try:
-                results += yield from self._chunk_results(chunk)
+                results += yield from self._run_chunk(chunk)
             except ValueTooLargeError as error:
                 if is_single:
                     raise
@@ -120,111 +120,117 @@ class Batches:
                 break
         return results
 
-    def _chunk_results(self, chunk: Chunk) -> Steps[list[Result]]:
-        call = self._call(chunk)
-        attempts = self._retrying.begin(call)
+    def _run_chunk(self, chunk: Chunk) -> Steps[list[Result]]:
+        call = self._build_call(chunk)
+        attempts = self._retrier.begin(call)
         results = yield from self._send(chunk, call)
-        while failed := [at for at, result in enumerate(results) if _must_repeat(chunk[at][0], result)]:
-            again = [chunk[at] for at in failed]
+        while failed_indexes := [
+            index for index, result in enumerate(results) if _should_retry(chunk[index][0], result)
+        ]:
+            retry_chunk = [chunk[index] for index in failed_indexes]
             try:
-                yield attempts.pause_after(UnavailableError("some operations failed", outcome="not-applied"))
-                repeated = yield from self._send(again, self._call(again))
+                yield attempts.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
+                retry_results = yield from self._send(retry_chunk, self._build_call(retry_chunk))
             except KvcoreError as error:
-                for at in failed:
-                    results[at] = _after(chunk[at][0], results[at], may_have_applied=not _is_refusal(error))
+                for index in failed_indexes:
+                    results[index] = _merge_outcome(
+                        chunk[index][0], results[index], may_have_applied=not _was_not_applied(error)
+                    )
                 break
-            for at, result in zip(failed, repeated, strict=True):
-                results[at] = _after(chunk[at][0], result, may_have_applied=not _is_refusal(results[at]))
-        for at, (operation, _) in enumerate(chunk):
-            if isinstance(operation, Get) and self._must_read_alone(operation.key, results[at]):
+            for index, result in zip(failed_indexes, retry_results, strict=True):
+                results[index] = _merge_outcome(
+                    chunk[index][0], result, may_have_applied=not _was_not_applied(results[index])
+                )
+        for index, (operation, _) in enumerate(chunk):
+            if isinstance(operation, Get) and self._needs_single_read(operation.key, results[index]):
                 try:
-                    results[at] = yield from self._read(operation.key)
+                    results[index] = yield from self._read(operation.key)
                 except KvcoreError as error:
-                    results[at] = error
-            result = results[at]
+                    results[index] = error
+            result = results[index]
             if isinstance(result, Written | Value | ConditionFailedError) and result.version:
-                self._memory.note(operation.key, result.version)
+                self._seen_versions.record(operation.key, result.version)
         return results
 
     def _send(self, chunk: Chunk, call: Call[list[Result]]) -> Steps[list[Result]]:
         """Return the results in the first response that arrives. They also cover the attempts without a response."""
-        attempts = self._retrying.begin(call)
-        results = yield from self._retrying.result(call, attempts)
+        attempts = self._retrier.begin(call)
+        results = yield from self._retrier.run(call, attempts)
         return [
-            _after(operation, result, may_have_applied=attempts.may_have_applied)
+            _merge_outcome(operation, result, may_have_applied=attempts.may_have_applied)
             for (operation, _), result in zip(chunk, results, strict=True)
         ]
 
-    def _call(self, chunk: Chunk) -> Call[list[Result]]:
+    def _build_call(self, chunk: Chunk) -> Call[list[Result]]:
         operations = [operation for operation, _ in chunk]
 
-        def read(answer: httpx.Response) -> list[Result]:
-            refuse(answer)
-            results = parsed(answer, BatchResults).data
+        def parse(response: httpx.Response) -> list[Result]:
+            raise_for_status(response)
+            results = parse_json(response, BatchResults).data
             if len(results) != len(chunk):
-                raise foreign(answer)
-            return list(map(_result, results))
+                raise unexpected_response_error(response)
+            return list(map(_parse_result, results))
 
         return Call(
             method="POST",
             target=self._target,
             headers=self._headers,
-            body=b'{"operations":[%s]}' % b",".join(line for _, line in chunk),
-            writes=any(not isinstance(operation, Get) for operation in operations),
-            repeatable=all(map(_is_repeatable, operations)),
-            read=read,
+            body=b'{"operations":[%s]}' % b",".join(payload for _, payload in chunk),
+            is_write=any(not isinstance(operation, Get) for operation in operations),
+            idempotent=all(map(_is_idempotent, operations)),
+            parse=parse,
         )
 
-    def _must_read_alone(self, key: str, result: Result) -> bool:
-        """Return True if the value was too large for the answer, or is older than a version that the session knows."""
+    def _needs_single_read(self, key: str, result: Result) -> bool:
+        """Return True if the value was too large for the response, or is older than a version that the session knows."""
         if isinstance(result, KvcoreError):
-            return isinstance(result, AnswerTooLargeError)
-        return (result.version if isinstance(result, Value) else "") < self._memory.newest(key)
+            return isinstance(result, ResponseTooLargeError)
+        return (result.version if isinstance(result, Value) else "") < self._seen_versions.newest(key)
 
 
-def _chunks(operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Iterator[Chunk]:
+def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Iterator[Chunk]:
     """Divide operations into requests. A request can have each key only once."""
     chunk: Chunk = []
     keys: set[str] = set()
     size = 0
     for operation in operations:
-        line = _encoded(operation)
-        if chunk and (len(chunk) == max_operations or size + len(line) > max_bytes or operation.key in keys):
+        payload = _encode_operation(operation)
+        if chunk and (len(chunk) == max_operations or size + len(payload) > max_bytes or operation.key in keys):
             yield chunk
             chunk, keys, size = [], set(), 0
-        chunk.append((operation, line))
+        chunk.append((operation, payload))
         keys.add(operation.key)
-        size += len(line) + 1
+        size += len(payload) + 1
     if chunk:
         yield chunk
 
 
-def _encoded(operation: Operation) -> bytes:
+def _encode_operation(operation: Operation) -> bytes:
     check_type("key", operation.key, str)
-    sent: PutOperation | GetOperation | DeleteOperation
+    wire_operation: PutOperation | GetOperation | DeleteOperation
     if isinstance(operation, Put):
-        sent = _put(operation)
+        wire_operation = _build_put(operation)
     elif isinstance(operation, Delete):
         check_type("if_match", operation.if_match, str | None)
-        sent = DeleteOperation(
+        wire_operation = DeleteOperation(
             key=operation.key, if_match=operation.if_match, idempotency_key=operation.idempotency_key
         )
     else:
-        sent = GetOperation(key=operation.key)
+        wire_operation = GetOperation(key=operation.key)
     try:
-        return msgspec.json.encode(sent)
+        return msgspec.json.encode(wire_operation)
     except UnicodeEncodeError:
         raise RequestError(f"the key {operation.key!r} is not valid Unicode") from None
 
 
-def _put(put: Put) -> PutOperation:
+def _build_put(put: Put) -> PutOperation:
     check_type("ttl_s", put.ttl_s, int | None)
     check_type("if_match", put.if_match, str | None)
-    body, media_type = body_of(put.value, put.media_type)
-    value = embedded_value(put.key, body, media_type)
+    body, media_type = encode_body(put.value, put.media_type)
+    value = build_embedded_value(put.key, body, media_type)
     return PutOperation(
         key=put.key,
-        media_type=media_type if "other_value" in value else None,
+        media_type=media_type if "binary_value" in value else None,
         ttl=put.ttl_s,
         if_match=put.if_match,
         if_none_match="*" if put.if_absent else None,
@@ -233,35 +239,35 @@ def _put(put: Put) -> PutOperation:
     )
 
 
-def _result(line: BatchResult) -> Result:
-    if line.problem:
-        problem = msgspec.json.decode(line.problem, type=Problem)
+def _parse_result(item: BatchResult) -> Result:
+    if item.problem:
+        problem = msgspec.json.decode(item.problem, type=Problem)
         if problem.type == "/problems/key-not-found":
             return None
-        return error_of(problem)
-    version = line.version or ""
-    if line.detail:
-        return Written(key=line.key, version=version, stored=line.detail == "stored", created=line.status == 201)
-    return line.value_as(line.media_type or "", version, line.expires_at or None)
+        return build_error(problem)
+    version = item.version or ""
+    if item.detail:
+        return Written(key=item.key, version=version, stored=item.detail == "stored", created=item.status == 201)
+    return item.to_value(item.media_type or "", version, item.expires_at or None)
 
 
-def _is_repeatable(operation: Operation) -> bool:
+def _is_idempotent(operation: Operation) -> bool:
     if isinstance(operation, Get) or operation.idempotency_key:
         return True
     return operation.if_match is None and not (isinstance(operation, Put) and operation.if_absent)
 
 
-def _must_repeat(operation: Operation, result: Result) -> bool:
+def _should_retry(operation: Operation, result: Result) -> bool:
     """Return True if an operation failed, may succeed later, and is safe to repeat."""
-    return isinstance(result, UnavailableError) and (result.outcome == "not-applied" or _is_repeatable(operation))
+    return isinstance(result, UnavailableError) and (result.outcome == "not-applied" or _is_idempotent(operation))
 
 
-def _is_refusal(result: Result) -> bool:
+def _was_not_applied(result: Result) -> bool:
     """Return True if an attempt has certainly changed nothing. A `RequestError` can stand for an unreadable response."""
     return result.outcome == "not-applied" if isinstance(result, UnavailableError) else isinstance(result, AccessError)
 
 
-def _after(operation: Operation, result: Result, *, may_have_applied: bool) -> Result:
+def _merge_outcome(operation: Operation, result: Result, *, may_have_applied: bool) -> Result:
     """Return the result of an operation, given whether another attempt may have been applied."""
     if isinstance(result, UnavailableError) and not isinstance(operation, Get):
         return result.after(may_have_applied=may_have_applied)

@@ -12,11 +12,11 @@ from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 import httpx
 
 from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
-from kvcore.client._answers import Memory
-from kvcore.client._connecting import Endpoint
 from kvcore.client._operations import Operations
-from kvcore.client._retrying import Attempt, Retries, Retrying, Steps, awaitable, blocking
-from kvcore.client._watching import OnRetry, Watch
+from kvcore.client._responses import SeenVersions
+from kvcore.client._retry import Attempt, Retrier, Retries, Steps, async_method, sync_method
+from kvcore.client._transport import Endpoint
+from kvcore.client._watch import OnRetry, Watch
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import KvcoreError
 from kvcore.secret import Secret
@@ -28,10 +28,10 @@ __all__ = ("AsyncClient", "Client")
 T = TypeVar("T")
 Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
 
-WAIT_S: Final = 20
+DEFAULT_WAIT_S: Final = 20
 
 
-class _Connected(Generic[Http]):
+class _BaseClient(Generic[Http]):
     """The parts that both clients share."""
 
     _make_http: ClassVar[Callable[..., Any]]
@@ -48,9 +48,9 @@ class _Connected(Generic[Http]):
     ) -> None:
         self._endpoint = Endpoint(url, token)
         self._retries = retries or Retries()
-        self._retrying = Retrying(self._retries, clock)
-        self._operations = Operations(self._retrying, Memory(0))
-        self._http: Http = http or self._make_http(**self._endpoint.connecting())
+        self._retrier = Retrier(self._retries, clock)
+        self._operations = Operations(self._retrier, SeenVersions(0))
+        self._http: Http = http or self._make_http(**self._endpoint.client_kwargs())
         self._owns_http = http is None
         self._sleep = sleep
 
@@ -61,7 +61,7 @@ class _Connected(Generic[Http]):
         session uses the connections of this client, so close only this client.
         """
         session = copy(self)
-        session._operations = Operations(self._retrying, Memory(max_keys))  # noqa: SLF001 - the same class
+        session._operations = Operations(self._retrier, SeenVersions(max_keys))  # noqa: SLF001 - the same class
         session._owns_http = False  # noqa: SLF001 - the same class
         return session
 
@@ -69,7 +69,7 @@ class _Connected(Generic[Http]):
         return f"{type(self).__name__}({self._endpoint.url!r})"
 
 
-class Client(_Connected[httpx.Client]):
+class Client(_BaseClient[httpx.Client]):
     """A client of a node or of a load balancer. Several threads can use it at once.
 
     `token`: a token from `kvctl token create`. It does not appear in errors and logs.
@@ -77,9 +77,9 @@ class Client(_Connected[httpx.Client]):
     `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables. It raises `SettingsError` if one of them is invalid.
     `sleep` and `clock` (in seconds) are for tests.
 
-    Every method except a watch repeats requests as `retries` says. After that, it raises one of these errors:
+    Every method except a watch retries requests as `retries` says. After that, it raises one of these errors:
 
-    * `UnavailableError`: the node did not answer, or cannot do this now. If `outcome` is "not-applied", nothing was changed.
+    * `UnavailableError`: the node did not respond, or cannot do this now. If `outcome` is "not-applied", nothing was changed.
       If it is "unknown", the write may have happened, or may still happen. You can safely call the method again, except for
       a conditional write. For that, pass the same `idempotency_key` both times, or read the key first.
     * `RateLimitedError`, an `UnavailableError`: this token or address has sent too many requests.
@@ -91,18 +91,18 @@ class Client(_Connected[httpx.Client]):
 
     _make_http = httpx.Client
 
-    get = blocking(Operations.get)
-    head = blocking(Operations.head)
-    put = blocking(Operations.put)
-    delete = blocking(Operations.delete)
-    batch = blocking(Operations.batch)
-    page = blocking(Operations.page)
-    delete_prefix = blocking(Operations.delete_prefix)
-    changes = blocking(Operations.changes)
-    health = blocking(Operations.health)
-    is_ready = blocking(Operations.is_ready)
-    metrics = blocking(Operations.metrics)
-    cache_stats = blocking(Operations.cache_stats)
+    get = sync_method(Operations.get)
+    head = sync_method(Operations.head)
+    put = sync_method(Operations.put)
+    delete = sync_method(Operations.delete)
+    batch = sync_method(Operations.batch)
+    page = sync_method(Operations.page)
+    delete_prefix = sync_method(Operations.delete_prefix)
+    changes = sync_method(Operations.changes)
+    health = sync_method(Operations.health)
+    is_ready = sync_method(Operations.is_ready)
+    metrics = sync_method(Operations.metrics)
+    cache_stats = sync_method(Operations.cache_stats)
 
     def keys(self, prefix: str = "", *, values: bool = False, page_size: int = 1000) -> Iterator[ListedKey]:
         """Yield the keys that begin with a prefix, in the order of their bytes.
@@ -112,7 +112,7 @@ class Client(_Connected[httpx.Client]):
         cursor = None
         while True:
             page = self.page(prefix, values=values, limit=page_size, cursor=cursor)
-            yield from page.lines
+            yield from page.items
             cursor = page.cursor
             if cursor is None:
                 return
@@ -123,7 +123,7 @@ class Client(_Connected[httpx.Client]):
         *,
         after: str = NOW,
         values: bool = False,
-        wait_s: int = WAIT_S,
+        wait_s: int = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> Iterator[Change]:
         """Yield the changes of the keys that begin with a prefix, without end. Reconnect and resume when necessary.
@@ -145,7 +145,7 @@ class Client(_Connected[httpx.Client]):
         *,
         after: str = NOW,
         values: bool = False,
-        wait_s: int = WAIT_S,
+        wait_s: int = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> Iterator[ChangePage]:
         """Do the same as `watch`, but yield whole pages, including empty ones. The first page comes without waiting.
@@ -154,12 +154,12 @@ class Client(_Connected[httpx.Client]):
         """
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
         while True:
-            yield self._drive(watch.next_page())
+            yield self._run_steps(watch.next_page())
 
     @property
     def admin(self) -> Admin:
         """The administration of the node."""
-        return Admin(AdminOperations(self._retrying), self._drive)
+        return Admin(AdminOperations(self._retrier), self._run_steps)
 
     def close(self) -> None:
         """Close the connections."""
@@ -170,56 +170,56 @@ class Client(_Connected[httpx.Client]):
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.close()
 
     def _send(self, attempt: Attempt) -> httpx.Response:
-        with self._endpoint.translating():
-            request = self._http.build_request(**self._endpoint.request(attempt))
+        with self._endpoint.translate_errors():
+            request = self._http.build_request(**self._endpoint.request_kwargs(attempt))
             return self._http.send(request, follow_redirects=False)
 
-    def _drive(self, steps: Steps[T]) -> T:
+    def _run_steps(self, steps: Steps[T]) -> T:
         sleep = self._sleep or time.sleep
         try:
             step = next(steps)
             while True:
                 try:
-                    answer = self._send(step) if isinstance(step, Attempt) else sleep(step)
+                    response = self._send(step) if isinstance(step, Attempt) else sleep(step)
                 except KvcoreError as error:
                     step = steps.throw(error)
                 else:
-                    step = steps.send(answer)
-        except StopIteration as end:
-            result: T = end.value
+                    step = steps.send(response)
+        except StopIteration as stop:
+            result: T = stop.value
             return result
 
 
-class AsyncClient(_Connected[httpx.AsyncClient]):
+class AsyncClient(_BaseClient[httpx.AsyncClient]):
     """The same as `Client`, for asyncio. Several tasks of one event loop can use it at once."""
 
     _make_http = httpx.AsyncClient
 
-    get = awaitable(Operations.get)
-    head = awaitable(Operations.head)
-    put = awaitable(Operations.put)
-    delete = awaitable(Operations.delete)
-    batch = awaitable(Operations.batch)
-    page = awaitable(Operations.page)
-    delete_prefix = awaitable(Operations.delete_prefix)
-    changes = awaitable(Operations.changes)
-    health = awaitable(Operations.health)
-    is_ready = awaitable(Operations.is_ready)
-    metrics = awaitable(Operations.metrics)
-    cache_stats = awaitable(Operations.cache_stats)
+    get = async_method(Operations.get)
+    head = async_method(Operations.head)
+    put = async_method(Operations.put)
+    delete = async_method(Operations.delete)
+    batch = async_method(Operations.batch)
+    page = async_method(Operations.page)
+    delete_prefix = async_method(Operations.delete_prefix)
+    changes = async_method(Operations.changes)
+    health = async_method(Operations.health)
+    is_ready = async_method(Operations.is_ready)
+    metrics = async_method(Operations.metrics)
+    cache_stats = async_method(Operations.cache_stats)
 
     async def keys(self, prefix: str = "", *, values: bool = False, page_size: int = 1000) -> AsyncIterator[ListedKey]:
         """Yield the keys that begin with a prefix. See `Client.keys`."""
         cursor = None
         while True:
             page = await self.page(prefix, values=values, limit=page_size, cursor=cursor)
-            for line in page.lines:
-                yield line
+            for entry in page.items:
+                yield entry
             cursor = page.cursor
             if cursor is None:
                 return
@@ -230,7 +230,7 @@ class AsyncClient(_Connected[httpx.AsyncClient]):
         *,
         after: str = NOW,
         values: bool = False,
-        wait_s: int = WAIT_S,
+        wait_s: int = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> AsyncIterator[Change]:
         """Yield the changes of the keys that begin with a prefix, without end. See `Client.watch`."""
@@ -244,18 +244,18 @@ class AsyncClient(_Connected[httpx.AsyncClient]):
         *,
         after: str = NOW,
         values: bool = False,
-        wait_s: int = WAIT_S,
+        wait_s: int = DEFAULT_WAIT_S,
         on_retry: OnRetry | None = None,
     ) -> AsyncIterator[ChangePage]:
         """Yield pages of changes, without end. See `Client.watch_pages`."""
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
         while True:
-            yield await self._drive(watch.next_page())
+            yield await self._run_steps(watch.next_page())
 
     @property
     def admin(self) -> AsyncAdmin:
         """The administration of the node."""
-        return AsyncAdmin(AdminOperations(self._retrying), self._drive)
+        return AsyncAdmin(AdminOperations(self._retrier), self._run_steps)
 
     async def close(self) -> None:
         """Close the connections."""
@@ -266,26 +266,26 @@ class AsyncClient(_Connected[httpx.AsyncClient]):
         return self
 
     async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await self.close()
 
     async def _send(self, attempt: Attempt) -> httpx.Response:
-        with self._endpoint.translating():
-            request = self._http.build_request(**self._endpoint.request(attempt))
+        with self._endpoint.translate_errors():
+            request = self._http.build_request(**self._endpoint.request_kwargs(attempt))
             return await self._http.send(request, follow_redirects=False)
 
-    async def _drive(self, steps: Steps[T]) -> T:
+    async def _run_steps(self, steps: Steps[T]) -> T:
         sleep = self._sleep or asyncio.sleep
         try:
             step = next(steps)
             while True:
                 try:
-                    answer = await (self._send(step) if isinstance(step, Attempt) else sleep(step))
+                    response = await (self._send(step) if isinstance(step, Attempt) else sleep(step))
                 except KvcoreError as error:
                     step = steps.throw(error)
                 else:
-                    step = steps.send(answer)
-        except StopIteration as end:
-            result: T = end.value
+                    step = steps.send(response)
+        except StopIteration as stop:
+            result: T = stop.value
             return result

@@ -1,4 +1,4 @@
-"""The operations on keys, without I/O: what to send, and what the answers mean."""
+"""The operations on keys, without I/O: what to send, and what the responses mean."""
 
 from __future__ import annotations
 
@@ -8,28 +8,28 @@ from uuid import uuid4
 
 import httpx
 
-from kvcore.client._answers import (
-    Memory,
-    expiry_of,
-    foreign,
+from kvcore.client._arguments import build_headers, build_key_path, build_query, check_type, encode_body
+from kvcore.client._batches import BatchRunner, Operation, Result, Written
+from kvcore.client._responses import (
+    SeenVersions,
+    get_media_type,
+    get_version,
     has_problem,
-    media_type_of,
-    parsed,
-    reading,
-    refuse,
-    retry_after_s,
-    version_of,
+    json_parser,
+    parse_expiry,
+    parse_json,
+    parse_retry_after,
+    raise_for_status,
+    unexpected_response_error,
 )
-from kvcore.client._arguments import body_of, check_type, headers_of, path_of, query_of
-from kvcore.client._batches import Batches, Operation, Result, Written
-from kvcore.client._retrying import Attempt, Call, Retrying, Steps
-from kvcore.client._watching import changes_call
+from kvcore.client._retry import Attempt, Call, Retrier, Steps
+from kvcore.client._watch import build_changes_call
 from kvcore.errors import ConditionFailedError, RequestError, UnavailableError
 from kvcore.model import JSON, Ack
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.health import CacheStats, Health, Ready
 from kvcore.wire.keys import DeletedPage, KeyPage, ListedKey
-from kvcore.wire.kv import Value, WrittenAnswer
+from kvcore.wire.kv import Value, WriteResponse
 
 __all__ = ("Operations",)
 
@@ -43,9 +43,9 @@ MAX_BATCH_BYTES: Final = (8 << 20) - 1024
 class Operations:
     """The operations of `Client` and `AsyncClient`."""
 
-    def __init__(self, retrying: Retrying, memory: Memory) -> None:
-        self._retrying = retrying
-        self._memory = memory
+    def __init__(self, retrier: Retrier, seen_versions: SeenVersions) -> None:
+        self._retrier = retrier
+        self._seen_versions = seen_versions
 
     # --- one key ------------------------------------------------------------------------------------------------------
 
@@ -90,7 +90,7 @@ class Operations:
         Raises:
             VersionNotReachedError: the key did not reach `min_version` in time.
         """
-        return self._retrying.result(self._get(key, min_version, wait_s, if_none_match, from_store=from_store))
+        return self._retrier.run(self._build_get_call(key, min_version, wait_s, if_none_match, from_store=from_store))
 
     def head(
         self, key: str, *, min_version: str | None = None, wait_s: float = MAX_WAIT_S, from_store: bool = False
@@ -100,31 +100,33 @@ class Operations:
         The parameters are those of `get`.
         """
 
-        def read(answer: httpx.Response) -> ListedKey | None:
-            if answer.status_code == httpx.codes.TOO_MANY_REQUESTS or answer.is_server_error:
-                raise UnavailableError(f"answered {answer.status_code}", retry_after_s=retry_after_s(answer))
-            version, size = version_of(answer), str(answer.headers.get("content-length", ""))
-            if answer.status_code != httpx.codes.OK or version is None or not size.isdecimal():
+        def parse(response: httpx.Response) -> ListedKey | None:
+            if response.status_code == httpx.codes.TOO_MANY_REQUESTS or response.is_server_error:
+                raise UnavailableError(
+                    f"responded with {response.status_code}", retry_after_s=parse_retry_after(response)
+                )
+            version, size = get_version(response), str(response.headers.get("content-length", ""))
+            if response.status_code != httpx.codes.OK or version is None or not size.isdecimal():
                 return None
-            self._memory.note(key, version)
-            media_type = answer.headers.get("content-type", "application/octet-stream")
-            return ListedKey(key, version, int(size), media_type, expiry_of(answer))
+            self._seen_versions.record(key, version)
+            media_type = response.headers.get("content-type", "application/octet-stream")
+            return ListedKey(key, version, int(size), media_type, parse_expiry(response))
 
-        headers: dict[str, str | None] = {"Accept-Encoding": "identity"}  # a compressed answer has another size
-        call = self._read("HEAD", key, read, headers, min_version, wait_s, from_store=from_store)
-        attempts = self._retrying.begin(call)
-        found = None
+        headers: dict[str, str | None] = {"Accept-Encoding": "identity"}  # a compressed response has another size
+        call = self._build_read_call("HEAD", key, parse, headers, min_version, wait_s, from_store=from_store)
+        attempts = self._retrier.begin(call)
+        metadata = None
         try:
-            found = call.read((yield Attempt(call, attempts.timeout_s())))
+            metadata = call.parse((yield Attempt(call, attempts.timeout_s())))
         except UnavailableError as error:
-            pause_s = attempts.pause_after(error)
-            yield pause_s
-        if found is not None:
-            return found
-        # An answer to HEAD has no body, so it does not say what is wrong. GET does.
+            delay_s = attempts.next_delay_s(error)
+            yield delay_s
+        if metadata is not None:
+            return metadata
+        # A response to HEAD has no body, so it does not say what is wrong. GET does.
         remaining_s = max(wait_s - attempts.elapsed_s(), 0.0)
-        get = self._get(key, min_version, remaining_s, None, from_store=from_store)
-        value = yield from self._retrying.result(get, attempts)
+        get = self._build_get_call(key, min_version, remaining_s, None, from_store=from_store)
+        value = yield from self._retrier.run(get, attempts)
         if value is None:
             return None
         return ListedKey(key, value.version, len(value.data), value.media_type, value.expires_at)
@@ -156,17 +158,17 @@ class Operations:
             UnsupportedError: the store does not support idempotency keys.
         """
         check_type("ttl_s", ttl_s, int | None)
-        body, media_type = body_of(value, media_type)
+        body, media_type = encode_body(value, media_type)
         if if_absent and if_match is not None:
             raise RequestError("a write can have either if_match or if_absent")
         headers = {"Content-Type": media_type, "If-None-Match": "*" if if_absent else None}
-        return self._write("PUT", key, query_of(ttl=ttl_s, ack=ack), headers, if_match, idempotency_key, body)
+        return self._write("PUT", key, build_query(ttl=ttl_s, ack=ack), headers, if_match, idempotency_key, body)
 
     def delete(
         self, key: str, *, ack: Ack | None = None, if_match: str | None = None, idempotency_key: str | bool = True
     ) -> Steps[Written]:
         """Delete a key. Deleting a key that does not exist succeeds. The parameters are those of `put`."""
-        return self._write("DELETE", key, query_of(ack=ack), {}, if_match, idempotency_key, None)
+        return self._write("DELETE", key, build_query(ack=ack), {}, if_match, idempotency_key, None)
 
     # --- many keys ----------------------------------------------------------------------------------------------------
 
@@ -182,7 +184,7 @@ class Operations:
         """Do many operations in a few requests, and return the result of each, in the same order.
 
         This is not a transaction: an operation that fails has its error as its result, and the others continue. Operations
-        are repeated under the same rules as single ones. Operations on the same key are done in their order.
+        are retried under the same rules as single ones. Operations on the same key are done in their order.
 
         `max_operations` and `max_bytes` limit one request. The defaults match those of a node. If a node has lower limits,
         the client sends smaller requests.
@@ -196,8 +198,8 @@ class Operations:
         def read(key: str) -> Steps[Value | None]:
             return self.get(key, from_store=from_store)
 
-        batches = Batches(self._retrying, self._memory, read, ack=ack, from_store=from_store)
-        return batches.results(operations, max_operations, max_bytes)
+        runner = BatchRunner(self._retrier, self._seen_versions, read, ack=ack, from_store=from_store)
+        return runner.run(operations, max_operations, max_bytes)
 
     def page(
         self, prefix: str = "", *, values: bool = False, limit: int = 1000, cursor: str | None = None
@@ -208,8 +210,8 @@ class Operations:
         expire. A page can be empty and not be the last.
         """
         check_type("prefix", prefix, str)
-        query = query_of(prefix=prefix, limit=limit, cursor=cursor, values="true" if values else None)
-        return self._retrying.result(Call(method="GET", target=f"/keys{query}", read=reading(KeyPage)))
+        query = build_query(prefix=prefix, limit=limit, cursor=cursor, values="true" if values else None)
+        return self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=json_parser(KeyPage)))
 
     def delete_prefix(
         self, prefix: str, *, ack: Ack | None = None, progress: Callable[[int], object] | None = None
@@ -221,9 +223,9 @@ class Operations:
         check_type("prefix", prefix, str)
         deleted, cursor = 0, None
         while True:
-            query = query_of(prefix=prefix, limit=1000, cursor=cursor, ack=ack)
-            call = Call(method="DELETE", target=f"/keys{query}", writes=True, read=reading(DeletedPage))
-            page = yield from self._retrying.part(call, may_have_applied=cursor is not None)
+            query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack)
+            call = Call(method="DELETE", target=f"/keys{query}", is_write=True, parse=json_parser(DeletedPage))
+            page = yield from self._retrier.run_part(call, may_have_applied=cursor is not None)
             deleted += page.data.deleted
             if progress:
                 progress(deleted)
@@ -242,87 +244,93 @@ class Operations:
         Raises:
             CursorExpiredError: the feed cannot continue without a gap. Start again from "beginning".
         """
-        call = changes_call(prefix, after, values=values, wait_s=wait_s, limit=limit)
-        return self._retrying.result(call, self._retrying.begin(call, extra_s=call.wait_s))
+        call = build_changes_call(prefix, after, values=values, wait_s=wait_s, limit=limit)
+        return self._retrier.run(call, self._retrier.begin(call, extra_s=call.wait_s))
 
     # --- the node -----------------------------------------------------------------------------------------------------
 
     def health(self) -> Steps[Health]:
         """Return the health of the node, even if it is unhealthy."""
 
-        def read(answer: httpx.Response) -> Health:
-            if media_type_of(answer) != JSON:  # an unhealthy node answers 503, but not with a problem
-                refuse(answer)
-            return parsed(answer, Health)
+        def parse(response: httpx.Response) -> Health:
+            if get_media_type(response) != JSON:  # an unhealthy node returns 503, but not with a problem
+                raise_for_status(response)
+            return parse_json(response, Health)
 
-        return self._retrying.result(Call(method="GET", target="/health", read=read))
+        return self._retrier.run(Call(method="GET", target="/health", parse=parse))
 
     def is_ready(self) -> Steps[bool]:
         """Return False if the node is starting or stopping."""
 
-        def read(answer: httpx.Response) -> bool:
-            if has_problem(answer, "draining"):
+        def parse(response: httpx.Response) -> bool:
+            if has_problem(response, "draining"):
                 return False
-            refuse(answer)
-            parsed(answer, Ready)  # any web server could answer 200
+            raise_for_status(response)
+            parse_json(response, Ready)  # any web server could return 200
             return True
 
-        return self._retrying.result(Call(method="GET", target="/health/ready", read=read))
+        return self._retrier.run(Call(method="GET", target="/health/ready", parse=parse))
 
     def metrics(self) -> Steps[str]:
         """Return the metrics of the node in the Prometheus text format."""
 
-        def read(answer: httpx.Response) -> str:
-            refuse(answer)
-            return answer.text
+        def parse(response: httpx.Response) -> str:
+            raise_for_status(response)
+            return response.text
 
-        return self._retrying.result(Call(method="GET", target="/metrics", read=read))
+        return self._retrier.run(Call(method="GET", target="/metrics", parse=parse))
 
     def cache_stats(self) -> Steps[CacheStats]:
         """Return the size and the hit rate of the cache."""
-        return self._retrying.result(Call(method="GET", target="/cache/stats", read=reading(CacheStats)))
+        return self._retrier.run(Call(method="GET", target="/cache/stats", parse=json_parser(CacheStats)))
 
     # ------------------------------------------------------------------------------------------------------------------
 
-    def _get(
+    def _build_get_call(
         self, key: str, min_version: str | None, wait_s: float, if_none_match: Value | str | None, *, from_store: bool
     ) -> Call[Any]:
-        held = if_none_match.version if isinstance(if_none_match, Value) else if_none_match
+        known_version = if_none_match.version if isinstance(if_none_match, Value) else if_none_match
 
-        def read(answer: httpx.Response) -> Value | str | None:
-            if answer.status_code == httpx.codes.NOT_MODIFIED and held is not None:
-                self._memory.note(key, held)
+        def parse(response: httpx.Response) -> Value | str | None:
+            if response.status_code == httpx.codes.NOT_MODIFIED and known_version is not None:
+                self._seen_versions.record(key, known_version)
                 return if_none_match
-            if has_problem(answer, "key-not-found"):
+            if has_problem(response, "key-not-found"):
                 return None
-            refuse(answer)
-            version = version_of(answer)
-            if version is None or answer.status_code != httpx.codes.OK:
-                raise foreign(answer)
-            self._memory.note(key, version)
-            media_type = answer.headers.get("content-type", "application/octet-stream")
-            return Value(data=answer.content, media_type=media_type, version=version, expires_at=expiry_of(answer))
+            raise_for_status(response)
+            version = get_version(response)
+            if version is None or response.status_code != httpx.codes.OK:
+                raise unexpected_response_error(response)
+            self._seen_versions.record(key, version)
+            media_type = response.headers.get("content-type", "application/octet-stream")
+            return Value(
+                data=response.content, media_type=media_type, version=version, expires_at=parse_expiry(response)
+            )
 
-        headers = {"If-None-Match": None if held is None else f'"{held}"'}
-        return self._read("GET", key, read, headers, min_version, wait_s, from_store=from_store)
+        headers = {"If-None-Match": None if known_version is None else f'"{known_version}"'}
+        return self._build_read_call("GET", key, parse, headers, min_version, wait_s, from_store=from_store)
 
-    def _read(
+    def _build_read_call(
         self,
         method: str,
         key: str,
-        read: Callable[[httpx.Response], T],
+        parse: Callable[[httpx.Response], T],
         headers: dict[str, str | None],
         min_version: str | None,
         wait_s: float,
         *,
         from_store: bool,
     ) -> Call[T]:
-        path = path_of(key)
-        newest = max(min_version or "", self._memory.newest(key))
-        query = query_of(min_version=newest, wait=round(wait_s * 1000)) if newest else ""
+        path = build_key_path(key)
+        newest = max(min_version or "", self._seen_versions.newest(key))
+        query = build_query(min_version=newest, wait=round(wait_s * 1000)) if newest else ""
         headers["Cache-Control"] = "no-cache" if from_store else None
         return Call(
-            method=method, target=path + query, headers=headers_of(headers), read=read, wait_s=wait_s if newest else 0.0
+            method=method,
+            target=path + query,
+            headers=build_headers(headers),
+            parse=parse,
+            wait_s=wait_s if newest else 0.0,
         )
 
     def _write(
@@ -338,32 +346,32 @@ class Operations:
         check_type("if_match", if_match, str | None)
         headers["If-Match"] = if_match if if_match in (None, "*") else f'"{if_match}"'
         is_conditional = if_match is not None or headers.get("If-None-Match") is not None
-        name = uuid4().hex if is_conditional and idempotency_key is True else idempotency_key
-        headers["Idempotency-Key"] = name if isinstance(name, str) else None
+        effective_key = uuid4().hex if is_conditional and idempotency_key is True else idempotency_key
+        headers["Idempotency-Key"] = effective_key if isinstance(effective_key, str) else None
 
-        def read(answer: httpx.Response) -> Written:
+        def parse(response: httpx.Response) -> Written:
             try:
-                refuse(answer)
+                raise_for_status(response)
             except ConditionFailedError as error:
                 if error.version is not None:
-                    self._memory.note(key, error.version)  # the next read must see it
+                    self._seen_versions.record(key, error.version)  # the next read must see it
                 raise
-            written = parsed(answer, WrittenAnswer)
-            self._memory.note(key, written.data.version)
+            result = parse_json(response, WriteResponse)
+            self._seen_versions.record(key, result.data.version)
             return Written(
-                key=written.data.key,
-                version=written.data.version,
-                stored=written.detail == "stored",
-                created=answer.status_code == httpx.codes.CREATED,
+                key=result.data.key,
+                version=result.data.version,
+                stored=result.detail == "stored",
+                created=response.status_code == httpx.codes.CREATED,
             )
 
         call = Call(
             method=method,
-            target=path_of(key) + query,
-            headers=headers_of(headers),
+            target=build_key_path(key) + query,
+            headers=build_headers(headers),
             body=body,
-            writes=True,
-            repeatable=not is_conditional or isinstance(name, str),
-            read=read,
+            is_write=True,
+            idempotent=not is_conditional or isinstance(effective_key, str),
+            parse=parse,
         )
-        return self._retrying.result(call)
+        return self._retrier.run(call)

@@ -15,24 +15,24 @@ import os
 from collections.abc import Mapping
 from pathlib import Path
 
-from kvcore.config._combinations import refuse_combinations, refuse_wrong_networks
 from kvcore.config._layers import read_layers
-from kvcore.config._resolved import Resolved, build
-from kvcore.config._schema import Setting, describe, schema_of
-from kvcore.config._tiers import merged
-from kvcore.config._values import checked
-from kvcore.config.plugins import Plugins
+from kvcore.config._resolved import ResolvedSettings, build
+from kvcore.config._schema import Setting, build_schema, describe
+from kvcore.config._tiers import merge_layers
+from kvcore.config._validation import check_conflicts, check_trusted_proxies
+from kvcore.config._values import convert_values
+from kvcore.plugins import PluginRegistry
 
-__all__ = ("Resolved", "Setting", "describe", "resolve")
+__all__ = ("ResolvedSettings", "Setting", "describe", "resolve")
 
 
 def resolve(
-    plugins: Plugins,
+    plugins: PluginRegistry,
     *,
     file: Path | None = None,
     environment: Mapping[str, str] | None = None,
     flags: Mapping[str, str] | None = None,
-) -> Resolved:
+) -> ResolvedSettings:
     """Read and check the settings.
 
     Args:
@@ -45,10 +45,10 @@ def resolve(
         SettingsError: a setting is wrong.
         PluginError: the chosen backend is not installed.
     """
-    schema = schema_of(plugins)
-    values = merged(plugins, read_layers(file, os.environ if environment is None else environment, flags or {}))
-    tree, sources = checked(schema, values)
+    schema = build_schema(plugins)
+    values = merge_layers(plugins, read_layers(file, os.environ if environment is None else environment, flags or {}))
+    tree, sources = convert_values(schema, values)
     resolved = build(plugins, tree, sources)
-    refuse_wrong_networks(resolved)
-    refuse_combinations(plugins, resolved)
+    check_trusted_proxies(resolved)
+    check_conflicts(plugins, resolved)
     return resolved

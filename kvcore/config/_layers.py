@@ -10,11 +10,11 @@ from typing import Any, Final
 
 import msgspec
 
-from kvcore.config._schema import Where
+from kvcore.config._schema import SettingPath
 from kvcore.config.settings import DEFAULT_PROFILE, PROFILES
-from kvcore.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, own_variables, text_of
+from kvcore.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, decode_text, get_kvcore_variables
 from kvcore.errors import SettingsError
-from kvcore.secret import remember
+from kvcore.secret import register_secrets
 
 __all__ = ("Value", "leaves", "read_layers")
 
@@ -31,20 +31,20 @@ class Value(msgspec.Struct, frozen=True):
 
 def read_layers(
     file: Path | None, environment: Mapping[str, str], flags: Mapping[str, str]
-) -> list[dict[Where, Value]]:
+) -> list[dict[SettingPath, Value]]:
     """Return the values of the profile, the file, the environment and the flags. For `file` see `resolve`.
 
     Raises:
         SettingsError: the file cannot be read or is not TOML, or the profile does not exist.
     """
-    variables = own_variables(environment)
+    variables = get_kvcore_variables(environment)
     layers = [_file_values(file, variables), _variable_values(variables), _flag_values(flags)]
-    remember([(path, value.raw) for layer in layers for path, value in layer.items()])
+    register_secrets([(path, value.raw) for layer in layers for path, value in layer.items()])
     profile = next((layer[("profile",)] for layer in reversed(layers) if ("profile",) in layer), None)
     return [_profile_values(profile), *layers]
 
 
-def leaves(path: Where, tree: Mapping[str, Any]) -> Iterator[tuple[Where, Any]]:
+def leaves(path: SettingPath, tree: Mapping[str, Any]) -> Iterator[tuple[SettingPath, Any]]:
     """Yield the leaves of a tree with their paths. An empty table is a leaf."""
     for name, value in tree.items():
         if isinstance(value, dict) and value:
@@ -53,22 +53,22 @@ def leaves(path: Where, tree: Mapping[str, Any]) -> Iterator[tuple[Where, Any]]:
             yield (*path, name), value
 
 
-def _profile_values(chosen: Value | None) -> dict[Where, Value]:
-    name = DEFAULT_PROFILE if chosen is None else str(chosen.raw).strip()
+def _profile_values(profile: Value | None) -> dict[SettingPath, Value]:
+    name = DEFAULT_PROFILE if profile is None else str(profile.raw).strip()
     if name not in PROFILES:
-        source = chosen.source if chosen else "default"
+        source = profile.source if profile else "default"
         raise SettingsError(f"profile: {name!r} does not exist; choose one of {', '.join(PROFILES)} (from {source})")
     text = resources.files("kvcore.config.profiles").joinpath(f"{name}.toml").read_text(encoding="utf-8")
     return _toml_values(text, f"profile {name}")
 
 
-def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Where, Value]:
+def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[SettingPath, Value]:
     if file is None and CONFIG_VARIABLE in variables:
         file = Path(variables[CONFIG_VARIABLE].strip())
     is_named = file is not None
     file = file or Path(DEFAULT_FILE)
     try:
-        return _toml_values(text_of(file.read_bytes()), str(file))
+        return _toml_values(decode_text(file.read_bytes()), str(file))
     except UnicodeDecodeError:
         raise SettingsError(f"the configuration file {file} is not UTF-8 text: save it as UTF-8") from None
     except OSError as error:
@@ -77,16 +77,16 @@ def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Where,
         raise SettingsError(f"the configuration file {file} cannot be read: {error}") from None
 
 
-def _toml_values(text: str, source: str) -> dict[Where, Value]:
+def _toml_values(text: str, source: str) -> dict[SettingPath, Value]:
     try:
         tree = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
-        remember(str(error))  # it may quote a key
+        register_secrets(str(error))  # it may quote a key
         raise SettingsError(f"{source} is not valid TOML: {error}") from None
     return {path: Value(raw, source) for path, raw in leaves((), tree)}
 
 
-def _variable_values(variables: Mapping[str, str]) -> dict[Where, Value]:
+def _variable_values(variables: Mapping[str, str]) -> dict[SettingPath, Value]:
     return {
         tuple(name.removeprefix(SETTING_PREFIX).lower().split("__")): Value(
             text, f"environment variable {name}", text=True
@@ -96,5 +96,5 @@ def _variable_values(variables: Mapping[str, str]) -> dict[Where, Value]:
     }
 
 
-def _flag_values(flags: Mapping[str, str]) -> dict[Where, Value]:
+def _flag_values(flags: Mapping[str, str]) -> dict[SettingPath, Value]:
     return {tuple(path.split(".")): Value(text, f"flag for {path}", text=True) for path, text in flags.items()}

@@ -8,16 +8,16 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from kvcore.config.plugins import KINDS, Plugins
-from kvcore.config.settings import OPEN, OWN_TOKENS, Settings
+from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, Settings
 from kvcore.errors import PluginError
+from kvcore.plugins import KINDS, PluginRegistry
 from kvcore.secret import Secret
 
-__all__ = ("Setting", "Where", "describe", "may_be", "schema_of", "secret_of")
+__all__ = ("Setting", "SettingPath", "allows_type", "build_schema", "describe", "get_secret_path")
 
-Where = tuple[str, ...]
+SettingPath = tuple[str, ...]
 """The path of a setting as a tuple of names."""
-_FILE: Final = "_file"
+_FILE_SUFFIX: Final = "_file"
 
 
 class Setting(msgspec.Struct, frozen=True):
@@ -29,22 +29,22 @@ class Setting(msgspec.Struct, frozen=True):
     description: str
 
 
-def describe(plugins: Plugins) -> list[Setting]:
+def describe(plugins: PluginRegistry) -> list[Setting]:
     """Return all settings in the order of the documentation."""
-    found: list[Setting] = []
+    settings: list[Setting] = []
 
-    def walk(path: Where, node: Any) -> None:
+    def walk(path: SettingPath, node: Any) -> None:
         if isinstance(node, dict):
-            for name, inner in node.items():
-                walk((*path, name), inner)
+            for name, child in node.items():
+                walk((*path, name), child)
         else:
-            found.append(Setting(".".join(path), node.type, node.default, _description(node.type)))
+            settings.append(Setting(".".join(path), node.type, node.default, _description(node.type)))
 
-    walk((), schema_of(plugins))
-    return found
+    walk((), build_schema(plugins))
+    return settings
 
 
-def schema_of(plugins: Plugins) -> dict[str, Any]:
+def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
     """Return the tree.
 
     Raises:
@@ -55,7 +55,7 @@ def schema_of(plugins: Plugins) -> dict[str, Any]:
         for name, factory in sorted(plugins.factories[kind].items()):
             tree[kind][name] = _table(factory.settings)
     for name, authentication in sorted(plugins.authentications.items()):
-        if name in tree["auth"] or name in (OPEN, OWN_TOKENS):
+        if name in tree["auth"] or name in (AUTH_NONE, AUTH_TOKENS):
             raise PluginError(
                 f"a plugin authenticates with the name {name!r}, which is a setting in auth: remove the plugin"
             )
@@ -69,20 +69,24 @@ def schema_of(plugins: Plugins) -> dict[str, Any]:
     return tree
 
 
-def secret_of(schema: dict[str, Any], path: Where) -> Where | None:
+def get_secret_path(schema: dict[str, Any], path: SettingPath) -> SettingPath | None:
     """Return the path of the secret that a setting such as `password_file` belongs to, or None."""
     node: Any = schema
     for name in path[:-1]:
         node = node[name]
-    secret = path[-1].removesuffix(_FILE)
-    twin = node.get(secret) if secret != path[-1] else None
-    return (*path[:-1], secret) if isinstance(twin, msgspec.structs.FieldInfo) and may_be(Secret, twin.type) else None
+    secret = path[-1].removesuffix(_FILE_SUFFIX)
+    field = node.get(secret) if secret != path[-1] else None
+    return (
+        (*path[:-1], secret)
+        if isinstance(field, msgspec.structs.FieldInfo) and allows_type(Secret, field.type)
+        else None
+    )
 
 
-def may_be(wanted: type, type_: Any) -> bool:
+def allows_type(target: type, type_: Any) -> bool:
     """Return True if a type is the wanted one or a union with it."""
     options = get_args(type_) if get_origin(type_) in (Annotated, Union, UnionType) else ()
-    return type_ is wanted or any(may_be(wanted, option) for option in options)
+    return type_ is target or any(allows_type(target, option) for option in options)
 
 
 def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
@@ -91,10 +95,10 @@ def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
         table[field.name] = (
             _table(field.type) if isinstance(field.type, type) and issubclass(field.type, msgspec.Struct) else field
         )
-        if may_be(Secret, field.type):
-            name = field.name + _FILE
-            described = Annotated[str | None, Meta(description=f"File with the value of `{field.name}`.")]
-            table[name] = msgspec.structs.FieldInfo(name, name, described, default=None)
+        if allows_type(Secret, field.type):
+            name = field.name + _FILE_SUFFIX
+            annotation = Annotated[str | None, Meta(description=f"File with the value of `{field.name}`.")]
+            table[name] = msgspec.structs.FieldInfo(name, name, annotation, default=None)
     return table
 
 

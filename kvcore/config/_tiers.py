@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from kvcore.backends import Ability, Kind
+from kvcore.backends import Capability, Kind
 from kvcore.config._layers import Value
-from kvcore.config._schema import Where
-from kvcore.config.plugins import KINDS, Plugins
+from kvcore.config._schema import SettingPath
 from kvcore.config.settings import NO_CACHE, NO_QUEUE
 from kvcore.errors import SettingsError
+from kvcore.plugins import KINDS, PluginRegistry
 
-__all__ = ("merged",)
+__all__ = ("merge_layers",)
 
 
-def merged(plugins: Plugins, layers: Sequence[Mapping[Where, Value]]) -> dict[Where, Value]:
+def merge_layers(plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, Value]]) -> dict[SettingPath, Value]:
     """Return the value of each setting that is set in any layer. The first layer is the profile, and later ones win.
 
-    A text in place of the table `cache`, `queue` or `store` is a URL or the name of a backend.
+    A string in place of the table `cache`, `queue` or `store` is a URL or the name of a backend.
 
     Raises:
-        SettingsError: such a text is neither, or a setting would be ignored.
+        SettingsError: such a string is neither, or a setting would be ignored.
         PluginError: no installed backend has the scheme of the URL.
     """
-    values: dict[Where, Value] = {}
+    values: dict[SettingPath, Value] = {}
     for layer in layers:
         values |= layer
         for kind in KINDS:
             if (kind,) in values and isinstance(values[kind,].raw, str):
-                values |= _expanded(plugins, kind, values.pop((kind,)))
+                values |= _expand_shorthand(plugins, kind, values.pop((kind,)))
     queue = values["queue", "backend"]
     if any(("queue",) in layer and layer["queue",].raw for layer in layers) and queue.raw != NO_QUEUE:
         # Otherwise `kvctl serve --queue URL` would accept writes that nothing stores.
@@ -36,17 +36,21 @@ def merged(plugins: Plugins, layers: Sequence[Mapping[Where, Value]]) -> dict[Wh
     is_default = values["cache", "backend"] is layers[0]["cache", "backend"]
     if is_default and values["cache", "backend"].raw == "memory":
         store = plugins.factories["store"].get(str(values["store", "backend"].raw).strip())
-        if store is not None and Ability.SHARED in store.abilities:  # a private cache would miss other nodes' writes
+        if (
+            store is not None and Capability.SHARED in store.capabilities
+        ):  # a private cache would miss other nodes' writes
             values["cache", "backend"] = Value(NO_CACHE, "default with a shared store")
     for kind in KINDS:
         name = values[kind, "backend"].raw
         if any(path[:2] == (kind, name) for path in values):
             plugins.choose(kind, name)  # says how to install a missing plugin, whose settings would only be "unknown"
-        _refuse_ignored(plugins, kind, str(name).strip(), values)
+        _check_ignored_settings(plugins, kind, str(name).strip(), values)
     return values
 
 
-def _refuse_ignored(plugins: Plugins, kind: Kind, name: str, values: Mapping[Where, Value]) -> None:
+def _check_ignored_settings(
+    plugins: PluginRegistry, kind: Kind, name: str, values: Mapping[SettingPath, Value]
+) -> None:
     """Refuse a setting that is set only for another backend of the same plugin, such as cockroach for postgres."""
     modules = {
         other: factory.settings.__module__ for other, factory in plugins.factories[kind].items() if factory.schemes
@@ -63,7 +67,7 @@ def _refuse_ignored(plugins: Plugins, kind: Kind, name: str, values: Mapping[Whe
             )
 
 
-def _expanded(plugins: Plugins, kind: Kind, value: Value) -> dict[Where, Value]:
+def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: Value) -> dict[SettingPath, Value]:
     text = value.raw.strip()
     names = sorted(plugins.factories[kind]) + {"cache": [NO_CACHE], "queue": [NO_QUEUE], "store": []}[kind]
     if text in names:

@@ -11,15 +11,17 @@ from typing import Any, get_args
 import msgspec
 
 from kvcore.config._layers import Value, leaves
-from kvcore.config._schema import Where, may_be, secret_of
-from kvcore.environment import text_of, variable_of
+from kvcore.config._schema import SettingPath, allows_type, get_secret_path
+from kvcore.environment import decode_text, get_variable_name
 from kvcore.errors import SettingsError
-from kvcore.secret import HIDDEN, Secret, as_secret, has_password, remember, without_value
+from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, register_secrets
 
-__all__ = ("checked",)
+__all__ = ("convert_values",)
 
 
-def checked(schema: dict[str, Any], values: Mapping[Where, Value]) -> tuple[dict[str, Any], dict[str, str]]:
+def convert_values(
+    schema: dict[str, Any], values: Mapping[SettingPath, Value]
+) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the converted values as a tree of tables, and the source of each by path.
 
     Raises:
@@ -27,28 +29,32 @@ def checked(schema: dict[str, Any], values: Mapping[Where, Value]) -> tuple[dict
     """
     tree: dict[str, Any] = {}
     sources: dict[str, str] = {}
-    for given, value in values.items():
-        path, content, source = given, _converted(schema, given, value), value.source
-        secret = secret_of(schema, given)
+    for input_path, value in values.items():
+        path, content, source = input_path, _convert(schema, input_path, value), value.source
+        secret = get_secret_path(schema, input_path)
         if secret is not None:
             if secret in values:
                 raise SettingsError(
-                    f"{'.'.join(secret)}: this and {given[-1]} are both set; set one of them"
+                    f"{'.'.join(secret)}: this and {input_path[-1]} are both set; set one of them"
                     f" (from {values[secret].source} and {source})"
                 )
-            path, content, source = secret, _read_secret(".".join(given), content, source), f"{content}, by {source}"
-        remember(content)
+            path, content, source = (
+                secret,
+                _read_secret(".".join(input_path), content, source),
+                f"{content}, by {source}",
+            )
+        register_secrets(content)
         if content != {}:
             _put(tree, path, content)
         sources[".".join(path)] = source
     return tree, sources
 
 
-def _converted(schema: dict[str, Any], path: Where, value: Value) -> Any:
+def _convert(schema: dict[str, Any], path: SettingPath, value: Value) -> Any:
     node: Any = schema
     for depth, name in enumerate(path):
         if not isinstance(node, dict) or name not in node:
-            hint = _what_is_meant(schema, path, path[depth], node if isinstance(node, dict) else {})
+            hint = _suggest_setting(schema, path, path[depth], node if isinstance(node, dict) else {})
             raise SettingsError(
                 f"{'.'.join(path[: depth + 1])}: this setting does not exist; {hint} (from {value.source})"
             )
@@ -58,74 +64,76 @@ def _converted(schema: dict[str, Any], path: Where, value: Value) -> Any:
         if value.raw == {}:
             return {}
         # Do not repeat the value: it may have secrets.
-        raise SettingsError(f"{dotted}: this is a table; set {_named(node)} in it (from {value.source})")
-    is_secret = may_be(Secret, node.type)
-    if not _may_hide(node.type) and _is_misplaced_password(path, value):
+        raise SettingsError(f"{dotted}: this is a table; set {_format_settings(node)} in it (from {value.source})")
+    is_secret = allows_type(Secret, node.type)
+    if not _may_contain_secret(node.type) and _is_misplaced_password(path, value):
         raise SettingsError(
             f"{dotted}: this setting must not contain a password; give the URL of a server with --store, --cache or --queue,"
             f" or in the setting `url` of its backend (from {value.source})"
         )
     raw = value.raw.strip() if value.text and not is_secret else value.raw
     try:
-        if value.text and not may_be(str, node.type) and not is_secret and raw[:1] in ("[", "{"):
-            # A text setting may begin with a bracket, such as an IPv6 address.
+        if value.text and not allows_type(str, node.type) and not is_secret and raw[:1] in ("[", "{"):
+            # A string setting may begin with a bracket, such as an IPv6 address.
             return msgspec.json.decode(raw, type=node.type, dec_hook=as_secret)
         return msgspec.convert(raw, node.type, strict=not value.text, dec_hook=as_secret)
     except msgspec.MsgspecError as error:
-        shown, what = (HIDDEN, without_value(error)) if _may_hide(node.type) else (repr(value.raw), str(error))
+        display, reason = (
+            (HIDDEN, format_without_value(error)) if _may_contain_secret(node.type) else (repr(value.raw), str(error))
+        )
         hint = """; a list is written as JSON: '["a", "b"]'""" if "`array`" in str(error) and value.text else ""
-        raise SettingsError(f"{dotted}: {what}; got {shown} (from {value.source}){hint}") from None
+        raise SettingsError(f"{dotted}: {reason}; got {display} (from {value.source}){hint}") from None
 
 
-def _is_misplaced_password(path: Where, value: Value) -> bool:
+def _is_misplaced_password(path: SettingPath, value: Value) -> bool:
     """Return True for a password that a driver would take for a name, and send to DNS or to the log of a server."""
-    may_look_like_one = path[0] == "auth" or path[-1].endswith(("url", "urls", "endpoint"))
-    return not may_look_like_one and has_password(value.raw)
+    is_exempt = path[0] == "auth" or path[-1].endswith(("url", "urls", "endpoint"))
+    return not is_exempt and has_password(value.raw)
 
 
-def _may_hide(type_: Any) -> bool:
+def _may_contain_secret(type_: Any) -> bool:
     """Return True if a value of this type may have a secret."""
     if isinstance(type_, type) and issubclass(type_, msgspec.Struct | Secret):
         return True
-    return any(map(_may_hide, get_args(type_)))
+    return any(map(_may_contain_secret, get_args(type_)))
 
 
 def _read_secret(path: str, file: str, source: str) -> Secret:
     """Read a secret from a file, without the line end."""
     try:
-        text = text_of(Path(file).read_bytes())
+        text = decode_text(Path(file).read_bytes())
     except (OSError, ValueError) as error:
         # Unless it names a folder that exists, the value may be the secret itself.
         folder = file.rpartition("/")[0]
-        shown = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - this one never raises
+        display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - this one never raises
         reason = error.strerror if isinstance(error, OSError) else "it is not text"
-        raise SettingsError(f"{path}: the file{shown} cannot be read: {reason} (from {source})") from None
+        raise SettingsError(f"{path}: the file{display} cannot be read: {reason} (from {source})") from None
     return Secret(text.removesuffix("\n").removesuffix("\r"))
 
 
-def _what_is_meant(schema: dict[str, Any], path: Where, name: str, table: dict[str, Any]) -> str:
+def _suggest_setting(schema: dict[str, Any], path: SettingPath, name: str, table: dict[str, Any]) -> str:
     """Return a hint for an unknown setting."""
-    if meant := _ending_in("_".join(path), schema):  # of KVCORE_HTTP_PORT, or KVCORE_PORT
-        return f"did you mean {' or '.join(meant[:3])}?"
-    if close := difflib.get_close_matches(name, table, n=1):
-        return f"did you mean {close[0]!r}?"
-    return f"choose one of {_named(table)}"
+    if candidates := _find_by_suffix("_".join(path), schema):  # of KVCORE_HTTP_PORT, or KVCORE_PORT
+        return f"did you mean {' or '.join(candidates[:3])}?"
+    if similar := difflib.get_close_matches(name, table, n=1):
+        return f"did you mean {similar[0]!r}?"
+    return f"choose one of {_format_settings(table)}"
 
 
-def _ending_in(name: str, schema: dict[str, Any]) -> list[str]:
+def _find_by_suffix(name: str, schema: dict[str, Any]) -> list[str]:
     """Return the settings whose last names, joined by underscores, are `name`."""
     return [
-        f"{'.'.join(path)} ({variable_of(path)})"
+        f"{'.'.join(path)} ({get_variable_name(path)})"
         for path, _ in leaves((), schema)
         if any("_".join(path[start:]) == name for start in range(len(path)))
     ]
 
 
-def _named(names: Iterable[str]) -> str:
+def _format_settings(names: Iterable[str]) -> str:
     return ", ".join(sorted(names)) or "nothing"
 
 
-def _put(tree: dict[str, Any], path: Where, value: Any) -> None:
+def _put(tree: dict[str, Any], path: SettingPath, value: Any) -> None:
     for name in path[:-1]:
         tree = tree.setdefault(name, {})
     tree[path[-1]] = value

@@ -14,11 +14,11 @@ from kvcore.backends import MAX_KEY_BYTES
 from kvcore.secret import Secret
 
 __all__ = (
+    "AUTH_NONE",
+    "AUTH_TOKENS",
     "DEFAULT_PROFILE",
     "NO_CACHE",
     "NO_QUEUE",
-    "OPEN",
-    "OWN_TOKENS",
     "PROFILES",
     "AuthSettings",
     "CacheSettings",
@@ -41,16 +41,16 @@ NO_CACHE: Final = "none"
 """`cache.backend` of a node without a cache."""
 NO_QUEUE: Final = "none"
 """`queue.backend` of a node without a queue."""
-OPEN: Final = "none"
+AUTH_NONE: Final = "none"
 """`auth.mode` of a node that asks for no tokens."""
-OWN_TOKENS: Final = "tokens"
+AUTH_TOKENS: Final = "tokens"
 """`auth.mode` of a node that asks for the tokens of `kvctl token`."""
 
-_LONGEST_S: Final = 100 * 366 * 86_400.0
+_MAX_DURATION_S: Final = 100 * 366 * 86_400.0
 """A hundred years. Longer times would overflow in milliseconds."""
-Seconds = Annotated[float, Meta(gt=0, le=_LONGEST_S)]
+Seconds = Annotated[float, Meta(gt=0, le=_MAX_DURATION_S)]
 Count = Annotated[int, Meta(ge=1)]
-ClientTimeout = Annotated[float, Meta(ge=1, le=_LONGEST_S)]
+ClientTimeout = Annotated[float, Meta(ge=1, le=_MAX_DURATION_S)]
 """Timeouts of clients, which are checked once a second."""
 Rate = Annotated[float, Meta(gt=0, le=1e6)]
 
@@ -137,8 +137,8 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     buffered_bytes: Annotated[
         Count,
         Meta(
-            description="Maximum number of bytes of all requests in progress and unread answers together. Beyond it, the node closes slow"
-            " connections, or answers requests with 503."
+            description="Maximum number of bytes of all requests in progress and unread responses. Beyond it, the node closes slow"
+            " connections, or rejects requests with 503."
         ),
     ] = 256 << 20
 
@@ -163,7 +163,7 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         ),
     ] = ()
     head_timeout_s: Annotated[
-        ClientTimeout, Meta(description="Maximum time for the head of a request. After it, the client gets 408.")
+        ClientTimeout, Meta(description="Maximum time for the headers of a request. After it, the client gets 408.")
     ] = 10.0
     body_timeout_s: Annotated[
         ClientTimeout,
@@ -174,13 +174,13 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     send_timeout_s: Annotated[
         ClientTimeout,
         Meta(
-            description="Maximum time that a client may read an answer more slowly than `http.min_bytes_per_s`. After it, the"
+            description="Maximum time that a client may read a response more slowly than `http.min_bytes_per_s`. After it, the"
             " connection is closed."
         ),
     ] = 30.0
-    min_bytes_per_s: Annotated[Count, Meta(description="Lowest speed of a body or an answer, in bytes per second.")] = (
-        1024
-    )
+    min_bytes_per_s: Annotated[
+        Count, Meta(description="Lowest speed of a body or a response, in bytes per second.")
+    ] = 1024
     keep_alive_s: Annotated[
         ClientTimeout,
         Meta(
@@ -191,8 +191,8 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         float,
         Meta(
             ge=0,
-            le=_LONGEST_S,
-            description="How long the node still serves requests after SIGTERM, while `/health/ready` answers 503.",
+            le=_MAX_DURATION_S,
+            description="How long the node still serves requests after SIGTERM, while `/health/ready` returns 503.",
         ),
     ] = 0.0
     shutdown_s: Annotated[Seconds, Meta(description="How long requests in progress may take after that.")] = 10.0
@@ -257,9 +257,9 @@ class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     ] = None
     open_health: Annotated[
         bool,
-        Meta(description="Answer /health without a token."),
+        Meta(description="Serve /health without a token."),
     ] = True
-    open_metrics: Annotated[bool, Meta(description="Answer /metrics without a token.")] = True
+    open_metrics: Annotated[bool, Meta(description="Serve /metrics without a token.")] = True
     open_docs: Annotated[bool, Meta(description="Show /docs without a token.")] = True
     open_console: Annotated[bool, Meta(description="Show the web console without a token. Its data needs one.")] = True
 
@@ -291,7 +291,7 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.1
     failures: Annotated[Count, Meta(description="Failed calls in a row that open the circuit breaker.")] = 1
-    ttl_s: Annotated[Seconds, Meta(description="Lifetime of an entry in the cache.")] = 3600.0
+    ttl_s: Annotated[Seconds, Meta(description="TTL of an entry in the cache.")] = 3600.0
     max_staleness_s: Annotated[
         Seconds,
         Meta(
@@ -299,16 +299,16 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
             " within this time, it checks each read with the store."
         ),
     ] = 5.0
-    pending_ttl_s: Annotated[
-        Seconds, Meta(description="Lifetime of an accepted entry that the store may not have yet.")
-    ] = 86_400.0
+    pending_ttl_s: Annotated[Seconds, Meta(description="TTL of an accepted entry that the store may not have yet.")] = (
+        86_400.0
+    )
     missing_ttl_s: Annotated[Seconds, Meta(description="How long the cache remembers that a key does not exist.")] = (
         30.0
     )
-    lease_ttl_s: Annotated[Seconds, Meta(description="Lifetime of a lease. A fill of the cache must be faster.")] = 10.0
+    lease_ttl_s: Annotated[Seconds, Meta(description="TTL of a lease. A fill of the cache must be faster.")] = 10.0
     ttl_jitter: Annotated[
         float,
-        Meta(ge=0, le=0.5, description="Random part of lifetimes, so that entries do not all expire at once."),
+        Meta(ge=0, le=0.5, description="Random part of TTLs, so that entries do not all expire at once."),
     ] = 0.1
 
 
@@ -328,7 +328,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     tombstone_retention_s: Annotated[
         Seconds,
         Meta(
-            description="How long the store remembers deletes, and the answers to requests with an `Idempotency-Key`. It must be longer"
+            description="How long the store remembers deletes, and the results of requests with an `Idempotency-Key`. It must be longer"
             " than any message waits in the queue."
         ),
     ] = 7 * 86_400.0

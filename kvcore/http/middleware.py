@@ -1,4 +1,4 @@
-"""What happens to every request before and after its handler: ids and traces, admission, metrics, the log."""
+"""What happens to every request before and after its handler: ids and traces, authorization, limits, metrics, the log."""
 
 from __future__ import annotations
 
@@ -17,198 +17,205 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Send
 
 from kvcore.errors import KvcoreError, UnavailableError
-from kvcore.http.admission.gate import Gate, key_of
-from kvcore.http.admission.limiting import Limiter
-from kvcore.http.answers import Answer, asgi_headers
-from kvcore.http.events import for_event_source
-from kvcore.http.problems import problem, problem_of
-from kvcore.http.reading.headers import http_date
-from kvcore.http.reading.requests import RAW_PREFIX
-from kvcore.logs import about
+from kvcore.http.auth import RequestAuthorizer, get_request_key
+from kvcore.http.headers import http_date
+from kvcore.http.problems import problem, problem_response
+from kvcore.http.rate_limit import Limiter
+from kvcore.http.requests import RAW_PREFIX
+from kvcore.http.responses import Response, asgi_headers
+from kvcore.http.sse import adapt_for_event_source
+from kvcore.logs import log_fields
 from kvcore.node.runtime import Instance
-from kvcore.tracing import ORIGIN, Origin, traceparent_in
+from kvcore.tracing import REQUEST_CONTEXT, RequestContext, parse_traceparent
 
 __all__ = (
-    "SEND_WHOLE",
-    "SENT_METHOD",
-    "WAITS",
+    "LONG_LIVED",
+    "ORIGINAL_METHOD",
+    "SEND_RESPONSE",
+    "LongLivedResponse",
     "Middleware",
-    "Waiting",
-    "common_fields",
+    "build_common_headers",
     "internal_error",
     "method_not_allowed",
-    "stopped",
+    "shutdown_response",
 )
 
 logger = logging.getLogger(__name__)
 
-SEND_WHOLE: Final = "kvcore.send_whole"
-"""In the scope: a function of our server that sends an `Answer` with more header fields."""
-WAITS: Final = "kvcore.waits"
-"""In the scope: True if a `Waiting` answer may take long. The server may then close its connection."""
-SENT_METHOD: Final = "kvcore.sent_method"
+SEND_RESPONSE: Final = "kvcore.send_response"
+"""In the scope: a function of our server that sends a `Response` with more headers."""
+LONG_LIVED: Final = "kvcore.long_lived"
+"""In the scope: True if a `LongLivedResponse` may take long. The server may then close its connection."""
+ORIGINAL_METHOD: Final = "kvcore.original_method"
 """In the scope of a HEAD or OPTIONS request, whose `method` is replaced."""
 _CLIENT_CLOSED: Final = 499
-"""For logs and metrics, as in NGINX: the client disconnected before the answer."""
+"""For logs and metrics, as in NGINX: the client disconnected before the response."""
 _OPERATION: Final = "kvcore.operation"
 _MAX_PATH_CHARS: Final = 1024
-"""Of a path that is not a key. Litestar remembers the last thousand paths."""
+"""The maximum length of a path that is not a key. Litestar remembers the last thousand paths."""
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
-_FOR_BROWSERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
-"""No page of another site can load an answer, which may contain a value, and a browser does not guess its type."""
+_SECURITY_HEADERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
+"""No page of another site can load a response, which may contain a value, and a browser does not guess its type."""
 _ANY_METHOD: Final = "*"
-_HANDLED_AS: Final = {"HEAD": "GET", "OPTIONS": _ANY_METHOD}
-"""The server leaves out the body of an answer to HEAD. Litestar's own OPTIONS knows only one handler of a path, but its refusal
+_METHOD_ALIASES: Final = {"HEAD": "GET", "OPTIONS": _ANY_METHOD}
+"""The server leaves out the body of a response to HEAD. Litestar's own OPTIONS knows only one handler of a path, but its refusal
 of an unknown method names the methods of all: see `method_not_allowed`."""
 
-Handle = Callable[[Request[Any, Any, Any]], Awaitable[ASGIApp]]
+Handler = Callable[[Request[Any, Any, Any]], Awaitable[ASGIApp]]
 
 
-class Waiting(ABC):
-    """An answer that waits for events. It does not count as work in progress, and is cancelled if the client disconnects."""
+class LongLivedResponse(ABC):
+    """A response that waits for events. It does not count as work in progress, and is cancelled if the client disconnects."""
 
     @abstractmethod
-    async def answer(self, receive: Receive, send: Send) -> None:
-        """Send the answer."""
+    async def respond(self, receive: Receive, send: Send) -> None:
+        """Send the response."""
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
-        """Run `answer` while the client is connected."""
+        """Run `respond` while the client is connected."""
 
         async def cancel_on_disconnect() -> None:
             while (await receive())["type"] != "http.disconnect":
                 pass
-            answering.cancel()
+            response_task.cancel()
 
         async with asyncio.TaskGroup() as tasks:
-            answering = tasks.create_task(self.answer(receive, send))
-            listening = tasks.create_task(cancel_on_disconnect())
-            answering.add_done_callback(lambda _: listening.cancel())
+            response_task = tasks.create_task(self.respond(receive, send))
+            disconnect_task = tasks.create_task(cancel_on_disconnect())
+            response_task.add_done_callback(lambda _: disconnect_task.cancel())
 
 
 class Middleware:
-    """The outermost application. `kvcore.http.bulk` shares its gate, limits, ids, metrics and log.
+    """The outermost application. `kvcore.http.server.fast_path` shares its authorizer, limits, ids, metrics and log.
 
-    It calls the handlers `direct` itself, because Litestar takes as long to find and call a handler as these need to
-    answer, and would take apart the keys in paths behind `RAW_PREFIX`. Litestar has them too, for the documentation.
+    It calls the handlers `direct_handlers` itself, because Litestar takes as long to find and call a handler as these need to
+    respond, and would take apart the keys in paths behind `RAW_PREFIX`. Litestar has them too, for the documentation.
     """
 
     def __init__(
-        self, app: ASGIApp, instance: Instance, gate: Gate, limiter: Limiter, direct: Iterable[HTTPRouteHandler] = ()
+        self,
+        app: ASGIApp,
+        instance: Instance,
+        authorizer: RequestAuthorizer,
+        limiter: Limiter,
+        direct_handlers: Iterable[HTTPRouteHandler] = (),
     ) -> None:
         self._app = app
-        self.gate = gate
+        self.authorizer = authorizer
         self.limiter = limiter
-        self._direct: dict[tuple[str, str], tuple[Handle, str]] = {
-            (method, RAW_PREFIX if path.startswith(RAW_PREFIX) else path): (handler.fn, _operation(handler))
-            for handler in direct
+        self._direct_routes: dict[tuple[str, str], tuple[Handler, str]] = {
+            (method, RAW_PREFIX if path.startswith(RAW_PREFIX) else path): (handler.fn, _get_operation_id(handler))
+            for handler in direct_handlers
             for path in handler.paths
             for method in handler.http_methods
         }
-        self._raw_methods = [method for method, path in self._direct if path == RAW_PREFIX]
+        self._raw_methods = [method for method, path in self._direct_routes if path == RAW_PREFIX]
         self._ids = map((instance.tag.encode() + b"-%x").__mod__, itertools.count(1))
         self.durations = cache(lambda operation, status: instance.metrics.http.requests.labels(operation, str(status)))
-        self.in_progress = self._receiving = 0
+        self.in_progress = self._pending_uploads = 0
         instance.metrics.http.in_progress.set_function(lambda: self.in_progress)
         self._tracer = instance.tracer
         self.logs_requests = instance.settings.log.requests
 
     @property
-    def served(self) -> int:
+    def active_requests(self) -> int:
         """The number of requests in progress, without those that wait for their bodies."""
-        return self.in_progress - self._receiving
+        return self.in_progress - self._pending_uploads
 
-    def request_id(self, given: bytes | None) -> bytes:
+    def request_id(self, header: bytes | None) -> bytes:
         """Return the id that the client has sent if it is valid, or else a new one."""
-        return given if given and _REQUEST_ID.fullmatch(given) else next(self._ids)
+        return header if header and _REQUEST_ID.fullmatch(header) else next(self._ids)
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Serve one request. The server has no other scopes."""
-        began_s = time.perf_counter()
+        started_at = time.perf_counter()
         method = scope["method"]
-        request_id, traceparent = self._identify(scope)
+        request_id, traceparent = self._get_request_ids(scope)
         span = None
         if self._tracer is not None:
             parents = (traceparent,) if traceparent else ()
             span = self._tracer.begin(method, "server", parents, {"http.request.method": method})
             traceparent = span.traceparent
-        ORIGIN.set(Origin(request_id.decode(), (traceparent,) if traceparent else ()))
+        REQUEST_CONTEXT.set(RequestContext(request_id.decode(), (traceparent,) if traceparent else ()))
         status, waited_s = 0, 0.0
 
         async def send_with_id(message: Message) -> None:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                message["headers"] = [*message["headers"], *asgi_headers(common_fields() % request_id)]
+                message["headers"] = [*message["headers"], *asgi_headers(build_common_headers() % request_id)]
             await send(message)
 
-        scope = scope | {"method": _HANDLED_AS[method], SENT_METHOD: method} if method in _HANDLED_AS else scope
-        counting = self._counting(receive, scope["path"])
+        scope = (
+            scope | {"method": _METHOD_ALIASES[method], ORIGINAL_METHOD: method} if method in _METHOD_ALIASES else scope
+        )
+        tracked_receive = self._track_receive(receive, scope["path"])
         self.in_progress += 1
         try:
-            answer = await self._answer(scope, counting)
-            if isinstance(answer, Answer) and SEND_WHOLE in scope:
-                status = answer.status
-                scope[SEND_WHOLE](answer, common_fields() % request_id)
-            elif isinstance(answer, Waiting):
-                waited_s = await self._wait(answer(scope, receive, send_with_id))
+            response = await self._dispatch(scope, tracked_receive)
+            if isinstance(response, Response) and SEND_RESPONSE in scope:
+                status = response.status
+                scope[SEND_RESPONSE](response, build_common_headers() % request_id)
+            elif isinstance(response, LongLivedResponse):
+                waited_s = await self._await_long_lived(response(scope, receive, send_with_id))
                 status = status or _CLIENT_CLOSED
             else:
-                await answer(scope, counting, send_with_id)
+                await response(scope, tracked_receive, send_with_id)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
-                await stopped()(scope, receive, send_with_id)
+                await shutdown_response()(scope, receive, send_with_id)
         finally:
             self.in_progress -= 1
             status = status or 500
-            operation = scope.get(_OPERATION) or _operation(scope.get("route_handler"))
-            seconds = time.perf_counter() - began_s
+            operation = scope.get(_OPERATION) or _get_operation_id(scope.get("route_handler"))
+            seconds = time.perf_counter() - started_at
             self.durations(operation, status).observe(seconds - waited_s)
             if self.logs_requests:
-                self.log(scope, key_of(scope), operation, status, seconds)
+                self.log(scope, get_request_key(scope), operation, status, seconds)
             if span is not None:
                 failure = str(status) if status >= 500 else ""
                 span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
 
-    async def _wait(self, answering: Awaitable[None]) -> float:
-        """Await an answer without counting it as in progress. Return how long it took."""
-        began_s = time.perf_counter()
+    async def _await_long_lived(self, response: Awaitable[None]) -> float:
+        """Await a response without counting it as in progress. Return how long it took."""
+        started_at = time.perf_counter()
         self.in_progress -= 1
         try:
-            await answering
+            await response
         finally:
             self.in_progress += 1
-        return time.perf_counter() - began_s
+        return time.perf_counter() - started_at
 
-    def _identify(self, scope: HTTPScope) -> tuple[bytes, str]:
+    def _get_request_ids(self, scope: HTTPScope) -> tuple[bytes, str]:
         """Return the id of a request, a new one if the client sends no valid one, and its traceparent, or ""."""
         ids = [value for name, value in scope["headers"] if name == b"x-request-id" and _REQUEST_ID.fullmatch(value)]
         traceparents = [value for name, value in scope["headers"] if name == b"traceparent"]
         return (
             ids[0] if ids else next(self._ids),
-            traceparent_in(traceparents[0]) if len(traceparents) == 1 else "",
+            parse_traceparent(traceparents[0]) if len(traceparents) == 1 else "",
         )
 
-    async def _answer(self, scope: HTTPScope, receive: Receive) -> ASGIApp:
-        """Admit a request and call its handler. Return the answer, or Litestar, which gives it."""
+    async def _dispatch(self, scope: HTTPScope, receive: Receive) -> ASGIApp:
+        """Authorize a request and call its handler. Return the response, or the Litestar app for other routes."""
         path = scope["path"]
         try:
-            self.limiter.check_served(path, self.served)
+            self.limiter.check_concurrency(path, self.active_requests)
             self.limiter.check_address(scope)
-            self.limiter.check_token(await self.gate.admit(scope))
+            self.limiter.check_token(await self.authorizer.authorize(scope))
             is_raw = bool(self._raw_methods) and path.startswith(RAW_PREFIX)
             if len(path) > _MAX_PATH_CHARS and not is_raw:
                 return problem("no-such-resource", f"no path here has more than {_MAX_PATH_CHARS} characters")
-            found = self._direct.get((scope["method"], RAW_PREFIX if is_raw else path))
-            if found is None:
+            route = self._direct_routes.get((scope["method"], RAW_PREFIX if is_raw else path))
+            if route is None:
                 return method_not_allowed(scope["method"], self._raw_methods) if is_raw else self._app
-            handle, scope[_OPERATION] = found  # type: ignore[typeddict-unknown-key]  # applications may add keys
-            return await handle(Request(scope, receive))
+            handler, scope[_OPERATION] = route  # type: ignore[typeddict-unknown-key]  # applications may add keys
+            return await handler(Request(scope, receive))
         except KvcoreError as error:
-            return for_event_source(scope, problem_of(error))
+            return adapt_for_event_source(scope, problem_response(error))
         except Exception as error:  # noqa: BLE001 - it is logged
-            return internal_error(key_of(scope), error)
+            return internal_error(get_request_key(scope), error)
 
-    def _counting(self, receive: Receive, path: str) -> Receive:
+    def _track_receive(self, receive: Receive, path: str) -> Receive:
         """Return a `receive` that counts the request as served only when its body is complete.
 
         Otherwise a few clients that send only a head would keep all others out.
@@ -219,14 +226,14 @@ class Middleware:
             nonlocal more_body
             if not more_body:
                 return await receive()  # waits for the client to disconnect
-            self._receiving += 1
+            self._pending_uploads += 1
             try:
                 event = await receive()
             finally:
-                self._receiving -= 1
+                self._pending_uploads -= 1
             more_body = bool(event.get("more_body"))
             if not more_body and event["type"] == "http.request":
-                self.limiter.check_served(path, self.served)
+                self.limiter.check_concurrency(path, self.active_requests)
             return event
 
         return receive_body
@@ -234,38 +241,38 @@ class Middleware:
     def log(self, scope: HTTPScope, key: str, operation: str, status: int, seconds: float) -> None:
         """Write a line of the access log."""
         client, duration_ms = self.limiter.caller(scope), round(seconds * 1000, 3)
-        members = about(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
-        logger.info("%s was answered %d", operation, status, extra=members)
+        extra = log_fields(key=key, operation=operation, status=status, duration_ms=duration_ms, client=client)
+        logger.info("%s returned %d", operation, status, extra=extra)
 
 
-def common_fields() -> bytes:
-    """Return the header fields that all answers have now, with `%s` for the request id."""
-    return b"date: %s\r\n%sx-request-id: %%s\r\n" % (http_date(int(time.time())), _FOR_BROWSERS)
+def build_common_headers() -> bytes:
+    """Return the headers that all responses have now, with `%s` for the request id."""
+    return b"date: %s\r\n%sx-request-id: %%s\r\n" % (http_date(int(time.time())), _SECURITY_HEADERS)
 
 
-def stopped() -> Answer:
-    """Return the answer to a request that is cancelled because the node stops."""
-    return problem_of(UnavailableError("this node stopped before the request was done"))
+def shutdown_response() -> Response:
+    """Return the response to a request that is cancelled because the node stops."""
+    return problem_response(UnavailableError("this node stopped before the request was done"))
 
 
-def _operation(handler: Any) -> str:
+def _get_operation_id(handler: Any) -> str:
     """Return the name of a handler in the OpenAPI document, or "none"."""
     operation = getattr(handler, "operation_id", None)
     return operation if isinstance(operation, str) else "none"
 
 
-def method_not_allowed(method: str, handled: Iterable[str]) -> Answer:
-    """Return the answer to a method that a path does not support, given those that it has handlers for; also to OPTIONS."""
-    methods = {*handled, "OPTIONS"} | ({"HEAD"} if "GET" in handled else set())
+def method_not_allowed(method: str, supported: Iterable[str]) -> Response:
+    """Return the response to a method that a path does not support, given those that it has handlers for; also to OPTIONS."""
+    methods = {*supported, "OPTIONS"} | ({"HEAD"} if "GET" in supported else set())
     allow = ", ".join(sorted(methods))
-    fields = b"allow: %s\r\n" % allow.encode()
+    headers = b"allow: %s\r\n" % allow.encode()
     if method == _ANY_METHOD:
-        return Answer(204, fields)
-    return problem("method-not-allowed", f"this path supports {allow}", fields)
+        return Response(204, headers)
+    return problem("method-not-allowed", f"this path supports {allow}", headers)
 
 
-def internal_error(key: str, error: Exception) -> Answer:
-    """Log an unexpected error, and return the answer."""
-    request_id = ORIGIN.get().request_id
-    logger.error("a request caused an unexpected error", exc_info=error, extra=about(key=key))
+def internal_error(key: str, error: Exception) -> Response:
+    """Log an unexpected error, and return the response."""
+    request_id = REQUEST_CONTEXT.get().request_id
+    logger.error("a request caused an unexpected error", exc_info=error, extra=log_fields(key=key))
     return problem("internal", f"an internal error; the log has it under the request id {request_id}")

@@ -1,7 +1,7 @@
 """The OpenAPI document: Litestar makes it from the handlers, and msgspec the schemas from their types.
 
 Litestar could also derive parameters and bodies from the signature of a handler. But then it would read the requests itself,
-and less strictly than `kvcore.http.reading`.
+and less strictly than `kvcore.http.requests`.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ from litestar.openapi.spec import Components, License, Operation, SecurityScheme
 from litestar.router import Router
 
 from kvcore import __version__
-from kvcore.http.pages.documentation import SwaggerUi
+from kvcore.http.routes.documentation import SwaggerUi
 from kvcore.model import JSON
 from kvcore.wire.kv import Data, NoQuery
 from kvcore.wire.problems import Problem
 
-__all__ = ("described", "openapi_config")
+__all__ = ("describe_operation", "openapi_config")
 
 Schema = dict[str, Any]
 
@@ -48,7 +48,7 @@ _TAGS: Final = {
 _SCHEMAS: Final = "#/components/schemas/"
 _BYTES: Final[Schema] = {"schema": {"type": "string", "format": "binary"}}
 _PROBLEM: Final[Schema] = {"application/problem+json": {"schema": {"$ref": f"{_SCHEMAS}Problem"}}}
-_ONE_VALUE: Final[Schema] = {
+_EXACTLY_ONE_VALUE: Final[Schema] = {
     "if": {"required": ["value"]},
     "then": {"not": {"required": ["value_base64"]}, "properties": {"media_type": {"enum": [JSON, None]}}},
     "else": {"required": ["value_base64"]},
@@ -56,8 +56,8 @@ _ONE_VALUE: Final[Schema] = {
 """The rule for requests with an `EmbeddedValue`. Client generators ignore it; they would make a class for each option of a `oneOf`."""
 
 
-def described(
-    answers: Mapping[int, Any],
+def describe_operation(
+    responses: Mapping[int, Any],
     *,
     path: type[msgspec.Struct] = NoQuery,
     query: type[msgspec.Struct] = NoQuery,
@@ -66,12 +66,12 @@ def described(
 ) -> type[Operation]:
     """Return the description of an operation, for the parameter `operation_class` of its handler.
 
-    `answers` has the type of the body for each status, other than problems: a Struct (sent as JSON), bytes, str, or None
+    `responses` has the type of the body for each status, other than problems: a Struct (sent as JSON), bytes, str, or None
     for no body. `body` is the type of the request body. The first line of the handler's docstring becomes the summary.
     """
     parts: Schema = {
         "parameters": [*_parameters(path, "path"), *_parameters(query, "query"), *_parameters(headers, "header")],
-        "responses": {str(status): _answer(status, type_) for status, type_ in answers.items()}
+        "responses": {str(status): _describe_response(status, type_) for status, type_ in responses.items()}
         | {"default": {"description": "Any error", "content": _PROBLEM}},
     }
     if body is not None:
@@ -80,12 +80,12 @@ def described(
 
     @dataclass
     class DescribedOperation(Operation):
-        types: ClassVar = [_unwrapped(type_) for type_ in (body, *answers.values()) if type_ not in (None, bytes, str)]
+        types: ClassVar = [_unwrap(type_) for type_ in (body, *responses.values()) if type_ not in (None, bytes, str)]
 
         def to_schema(self) -> Schema:
             summary, _, description = (self.description or "").partition("\n")
-            texts = {"summary": summary.rstrip("."), "description": description.strip()}
-            return super().to_schema() | parts | texts
+            documentation = {"summary": summary.rstrip("."), "description": description.strip()}
+            return super().to_schema() | parts | documentation
 
     return DescribedOperation
 
@@ -115,12 +115,14 @@ def openapi_config(handlers: Iterable[Any] = ()) -> OpenAPIConfig:
 
 def _components(types: Iterable[Any]) -> Components:
     """Return the schemas of types, and how to send a token."""
-    schemas = _for_generators(msgspec.json.schema_components([Problem, *types], ref_template=_SCHEMAS + "{name}")[1])
+    schemas = _adapt_for_generators(
+        msgspec.json.schema_components([Problem, *types], ref_template=_SCHEMAS + "{name}")[1]
+    )
     for schema in schemas.values():
         if "description" in schema:
             schema["description"] = inspect.cleandoc(schema["description"])
         if "value_base64" in schema.get("properties", ()) and schema.get("additionalProperties") is False:
-            schema |= _ONE_VALUE
+            schema |= _EXACTLY_ONE_VALUE
 
     @dataclass
     class DescribedComponents(Components):
@@ -132,12 +134,12 @@ def _components(types: Iterable[Any]) -> Components:
     return DescribedComponents(security_schemes={_BEARER: token})
 
 
-def _parameters(type_: type[msgspec.Struct], place: str) -> list[Schema]:
-    schema = _for_generators(msgspec.json.schema_components([type_])[1][type_.__name__])
+def _parameters(type_: type[msgspec.Struct], location: str) -> list[Schema]:
+    schema = _adapt_for_generators(msgspec.json.schema_components([type_])[1][type_.__name__])
     return [
         {
             "name": name,
-            "in": place,
+            "in": location,
             "required": name in schema.get("required", ()),
             "description": field.pop("description", ""),
             "schema": field.get("anyOf", [field])[0],  # without null, which a parameter cannot be
@@ -146,35 +148,35 @@ def _parameters(type_: type[msgspec.Struct], place: str) -> list[Schema]:
     ]
 
 
-def _answer(status: int, type_: Any) -> Schema:
-    answer: Schema = {"description": HTTPStatus(status).phrase}
+def _describe_response(status: int, type_: Any) -> Schema:
+    response: Schema = {"description": HTTPStatus(status).phrase}
     if type_ is bytes:
         # Some generators do not support `*/*`. It has no schema, since a JSON value need not be a string.
-        answer["content"] = {"application/octet-stream": _BYTES, "*/*": {}}
+        response["content"] = {"application/octet-stream": _BYTES, "*/*": {}}
     elif type_ is str:
-        answer["content"] = {"text/plain": {"schema": {"type": "string"}}}
+        response["content"] = {"text/plain": {"schema": {"type": "string"}}}
     elif type_ is not None:
-        answer["content"] = {JSON: {"schema": _schema(type_)}} | (_PROBLEM if status >= 400 else {})
-    return answer
+        response["content"] = {JSON: {"schema": _schema(type_)}} | (_PROBLEM if status >= 400 else {})
+    return response
 
 
 def _schema(type_: Any) -> Schema:
     if get_origin(type_) is Data:  # as a component, it would have an unreadable name
-        return {"type": "object", "properties": {"data": _schema(_unwrapped(type_))}, "required": ["data"]}
+        return {"type": "object", "properties": {"data": _schema(_unwrap(type_))}, "required": ["data"]}
     (schema,), _ = msgspec.json.schema_components([type_], ref_template=_SCHEMAS + "{name}")
     return schema
 
 
-def _unwrapped(type_: Any) -> Any:
+def _unwrap(type_: Any) -> Any:
     """Return the type inside an envelope."""
     return get_args(type_)[0] if get_origin(type_) is Data else type_
 
 
-def _for_generators(schema: Any) -> Any:
+def _adapt_for_generators(schema: Any) -> Any:
     """Return a schema of msgspec in the form that client generators need."""
     if not isinstance(schema, dict):
-        return [_for_generators(part) for part in schema] if isinstance(schema, list) else schema
-    schema = {word: _for_generators(part) for word, part in schema.items()}
+        return [_adapt_for_generators(part) for part in schema] if isinstance(schema, list) else schema
+    schema = {keyword: _adapt_for_generators(part) for keyword, part in schema.items()}
     if schema.get("default", ...) is None:
         del schema["default"]  # openapi-typescript makes a member with a default required
     if "discriminator" in schema:

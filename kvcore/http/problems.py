@@ -1,4 +1,4 @@
-"""Error answers: problem documents (RFC 9457) of the types in `kvcore.wire.problems`."""
+"""Error responses: problem documents (RFC 9457) of the types in `kvcore.wire.problems`."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from kvcore.errors import (
     UnavailableError,
     ValueTooLargeError,
 )
-from kvcore.http.answers import CLOSE, Answer, answer_with
+from kvcore.http.responses import CLOSE, Response, make_response
 from kvcore.secret import redact
-from kvcore.wire.problems import PROBLEMS, ProblemName, name_of
+from kvcore.wire.problems import PROBLEMS, ProblemName, get_problem_name
 
 __all__ = (
     "KEY_NOT_FOUND",
@@ -26,7 +26,7 @@ __all__ = (
     "InvalidRequestError",
     "problem",
     "problem_body",
-    "problem_of",
+    "problem_response",
 )
 
 KEY_NOT_FOUND: Final = "Key not found"
@@ -35,7 +35,7 @@ MEDIA_TYPE: Final = b"application/problem+json"
 
 
 class InvalidRequestError(RequestError):
-    """A request that does not have the form that the API requires. `problem` names the type of the answer."""
+    """A request that does not have the form that the API requires. `problem` names the type of the response."""
 
     def __init__(self, message: str, *, problem: ProblemName = "invalid-request") -> None:
         super().__init__(message)
@@ -58,28 +58,28 @@ def problem_body(name: str, detail: str, **members: Any) -> bytes:
     return msgspec.json.encode(document)
 
 
-def problem(name: str, detail: str, fields: bytes = b"", **members: Any) -> Answer:
-    """Return a problem document as an answer."""
+def problem(name: str, detail: str, headers: bytes = b"", **members: Any) -> Response:
+    """Return a problem document as a response."""
     body = problem_body(name, detail, **members)
-    return answer_with(body, MEDIA_TYPE, fields, status=PROBLEMS[name].status)
+    return make_response(body, MEDIA_TYPE, headers, status=PROBLEMS[name].status)
 
 
-def problem_of(error: KvcoreError) -> Answer:
-    """Return the answer to an error."""
-    name = error.problem if isinstance(error, InvalidRequestError) else name_of(error)
-    detail, fields = str(error), b""
+def problem_response(error: KvcoreError) -> Response:
+    """Return the response to an error."""
+    name = error.problem if isinstance(error, InvalidRequestError) else get_problem_name(error)
+    detail, headers = str(error), b""
     members: dict[str, Any] = {}
     if isinstance(error, UnavailableError):
         detail = redact(detail)  # it may quote a driver
         members["outcome"] = error.outcome
-        fields = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
+        headers = b"retry-after: %d\r\n" % max(1, math.ceil(error.retry_after_s))
     elif isinstance(error, UnauthenticatedError):
-        fields = b'www-authenticate: Bearer realm="kvcore"\r\n'
+        headers = b'www-authenticate: Bearer realm="kvcore"\r\n'
     elif isinstance(error, KeyTooLongError | ValueTooLargeError | BodyTooLargeError):
         members["limit_bytes"] = error.limit_bytes
         if isinstance(error, BodyTooLargeError):
-            fields = CLOSE
+            headers = CLOSE
     elif isinstance(error, ConditionFailedError) and error.version is not None:
         members["version"] = error.version  # a batch has no ETag for each operation
-        fields = b'etag: "%s"\r\n' % error.version.encode()
-    return problem(name, detail, fields, **members)
+        headers = b'etag: "%s"\r\n' % error.version.encode()
+    return problem(name, detail, headers, **members)

@@ -17,7 +17,7 @@ logger = logging.getLogger(__name__)
 _RESTART_DELAY_S: Final = 1.0
 _RECOVERY_S: Final = 10.0
 """A task has recovered when it has run for this long."""
-_CRASH_LOOP: Final = 3
+_CRASH_LOOP_THRESHOLD: Final = 3
 """This many crashes without a recovery make the process unhealthy."""
 
 
@@ -30,13 +30,13 @@ class BackgroundTasks:
 
     @property
     def problem(self) -> str:
-        """Which tasks have crashed and not recovered yet, or an empty text."""
+        """Which tasks have crashed and not recovered yet, or an empty string."""
         return "; ".join(f"the {name} task crashed and was restarted: see the log" for name in self._crashes)
 
     @property
     def is_crash_looping(self) -> bool:
         """Whether restarting a task does not help."""
-        return any(count >= _CRASH_LOOP for count in self._crashes.values())
+        return any(count >= _CRASH_LOOP_THRESHOLD for count in self._crashes.values())
 
     @asynccontextmanager
     async def running(self, name: str, run: Callable[[], Awaitable[None]]) -> AsyncIterator[None]:

@@ -8,22 +8,22 @@ from kvcore.backends import Limits, Store
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError
 
-__all__ = ("Bounds",)
+__all__ = ("EntryValidator",)
 
 
-class Bounds:
+class EntryValidator:
     """Checks keys and values. The limits of a store may change while it is open."""
 
     def __init__(self, settings: LimitSettings, store: Store) -> None:
         self._settings = settings
         self._store = store
-        self._limits = self._theirs = store.limits
+        self._limits = self._store_limits = store.limits
         self._update()
 
     @property
     def limits(self) -> Limits:
         """The largest key and value, in bytes."""
-        if self._store.limits is not self._theirs:
+        if self._store.limits is not self._store_limits:
             self._update()
         return self._limits
 
@@ -78,8 +78,8 @@ class Bounds:
             )
 
     def _update(self) -> None:
-        ours, self._theirs = self._settings, self._store.limits
+        settings, self._store_limits = self._settings, self._store.limits
         self._limits = Limits(
-            max_key_bytes=min(ours.max_key_bytes, self._theirs.max_key_bytes),
-            max_value_bytes=min(ours.max_value_bytes, self._theirs.max_value_bytes),
+            max_key_bytes=min(settings.max_key_bytes, self._store_limits.max_key_bytes),
+            max_value_bytes=min(settings.max_value_bytes, self._store_limits.max_value_bytes),
         )

@@ -8,18 +8,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from kvcore.backends import Ability, Cache, CacheStats, ReadCounts, require
+from kvcore.backends import Cache, CacheStats, Capability, ReadCounts, require
 from kvcore.errors import UnavailableError
 from kvcore.node.metrics import Metrics
-from kvcore.node.tiers import Tier
+from kvcore.node.tier import Tier
 
-__all__ = ("CacheStatistics", "client_reads")
+__all__ = ("CacheStatistics", "get_read_counts")
 
 _INTERVAL_S: Final = 1.0
 _TIMEOUT_S: Final = 2.0
 
 
-def client_reads(metrics: Metrics) -> tuple[int, int]:
+def get_read_counts(metrics: Metrics) -> tuple[int, int]:
     """Return the hits and misses of this node."""
     results = metrics.reads.results
     return int(results["hit"].value + results["negative"].value), int(results["miss"].value + results["stale"].value)
@@ -31,18 +31,20 @@ class CacheStatistics:
     def __init__(self, cache: Tier[Cache], metrics: Metrics) -> None:
         self._cache = cache.backend
         self._metrics = metrics
-        self._sent = (0, 0)
-        self._sending = asyncio.Lock()
-        self._stats = cache.patient("stats", _TIMEOUT_S, lambda _: cache.backend.stats())
-        self._count = cache.with_own_breaker("counting reads").guarded("stats", self._count_reads, insists=True)
+        self._sent_counts = (0, 0)
+        self._send_lock = asyncio.Lock()
+        self._stats = cache.guarded_slow("stats", _TIMEOUT_S, lambda _: cache.backend.stats())
+        self._send_counts = cache.with_own_breaker("counting reads").guarded(
+            "stats", self._count_reads, bypass_breaker=True
+        )
 
     async def read(self) -> CacheStats:
         """Return the statistics. Raises `UnavailableError` if the cache does not respond."""
         await self.send()
         stats = await self._stats(None)
-        if Ability.SHARED in self._cache.abilities:
+        if Capability.SHARED in self._cache.capabilities:
             return stats
-        hits, misses = client_reads(self._metrics)
+        hits, misses = get_read_counts(self._metrics)
         return replace(stats, hits=hits, misses=misses)
 
     async def run(self) -> None:
@@ -53,12 +55,12 @@ class CacheStatistics:
 
     async def send(self) -> None:
         """Send the new counts. They are dropped after a failure, since they could otherwise count twice."""
-        async with self._sending:
-            before, self._sent = self._sent, client_reads(self._metrics)
-            if before != self._sent and Ability.READ_COUNTS in self._cache.abilities:
+        async with self._send_lock:
+            previous, self._sent_counts = self._sent_counts, get_read_counts(self._metrics)
+            if previous != self._sent_counts and Capability.READ_COUNTS in self._cache.capabilities:
                 with suppress(UnavailableError):
-                    await self._count((self._sent[0] - before[0], self._sent[1] - before[1]))
+                    await self._send_counts((self._sent_counts[0] - previous[0], self._sent_counts[1] - previous[1]))
 
     async def _count_reads(self, counts: tuple[int, int]) -> None:
-        cache: ReadCounts = require(self._cache, Ability.READ_COUNTS)
+        cache: ReadCounts = require(self._cache, Capability.READ_COUNTS)
         await cache.count_reads(*counts)

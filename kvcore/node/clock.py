@@ -17,7 +17,7 @@ from kvcore.model import Version, version_base, version_ms, version_stamp
 __all__ = ("HybridClock",)
 
 _COUNTER_BITS = 16
-_REFUSED_FOR_MS = 60_000
+_SKEW_REPORT_WINDOW_MS = 60_000
 
 
 def now_ms() -> int:
@@ -45,7 +45,7 @@ class HybridClock:
         return self._now_ms()
 
     def stamp(self, now_ms: int | None = None) -> Version:
-        """Return a version above every version that was stamped or absorbed before.
+        """Return a version above every version that was stamped or observed before.
 
         Callers that stamp many versions at once pass `now_ms`.
 
@@ -53,26 +53,26 @@ class HybridClock:
             ClockSkewError: the version would be too far ahead of the wall clock.
         """
         now = self._now_ms() if now_ms is None else now_ms
-        following = self._last + 1
-        if following >> _COUNTER_BITS < now:
-            following = now << _COUNTER_BITS
+        timestamp = self._last + 1
+        if timestamp >> _COUNTER_BITS < now:
+            timestamp = now << _COUNTER_BITS
         else:
-            self._refuse_ahead(following >> _COUNTER_BITS, now)
-        self._last = following
-        return Version(following.to_bytes(8).hex() + self.tag)
+            self._check_skew(timestamp >> _COUNTER_BITS, now)
+        self._last = timestamp
+        return Version(timestamp.to_bytes(8).hex() + self.tag)
 
-    def absorb(self, version: Version) -> None:
+    def observe(self, version: Version) -> None:
         """Stamp higher versions than this one from now on.
 
         Raises:
             ClockSkewError: the version is too far ahead of the wall clock, and is ignored.
         """
-        seen = int(max(version[:16], version[-24:-8]), 16)
-        if seen > self._last:
-            self._refuse_ahead(seen >> _COUNTER_BITS, self._now_ms())
-            self._last = seen
+        timestamp = int(max(version[:16], version[-24:-8]), 16)
+        if timestamp > self._last:
+            self._check_skew(timestamp >> _COUNTER_BITS, self._now_ms())
+            self._last = timestamp
 
-    def stamped(self, version: Version) -> bool:
+    def is_own_version(self, version: Version) -> bool:
         """Return True if this clock stamped the base of the version."""
         return version_base(version).endswith(self.tag)
 
@@ -80,17 +80,17 @@ class HybridClock:
         """Return True if no node with a correct clock can have stamped the version."""
         return version_ms(max(version_base(version), version_stamp(version))) > self._now_ms() + self._max_ahead_ms
 
-    def refuses(self) -> bool:
+    def is_set_back(self) -> bool:
         """Return True if `stamp` would raise an error, because the wall clock was set back."""
         return self._last >> _COUNTER_BITS > self._now_ms() + self._max_ahead_ms
 
     def ahead_ms(self) -> int:
         """Return how far the newest version is ahead of the wall clock, including versions refused in the last minute."""
         now = self._now_ms()
-        refused = self._refused_ms if now - self._refused_at_ms < _REFUSED_FOR_MS else 0
-        return max(0, (self._last >> _COUNTER_BITS) - now, refused - now)
+        refused_ms = self._refused_ms if now - self._refused_at_ms < _SKEW_REPORT_WINDOW_MS else 0
+        return max(0, (self._last >> _COUNTER_BITS) - now, refused_ms - now)
 
-    def _refuse_ahead(self, ms: int, now: int) -> None:
+    def _check_skew(self, ms: int, now: int) -> None:
         if ms > now + self._max_ahead_ms:
             self._refused_ms, self._refused_at_ms = ms, now
             raise ClockSkewError(

@@ -1,6 +1,6 @@
 """The change feed of a node: one poller serves all watchers.
 
-In each round, the poller asks the store where its log ends. Watchers at the same position share one read: first the keys from
+In each round, the poller reads the high watermarks of the log. Watchers at the same position share one read: first the keys from
 the log, then the current entries of those keys that one of them wants. Only watchers with a match wake up.
 
 Nothing is kept for later. Every entry that a watcher gets was read after it asked, so versions cannot go back, even if the
@@ -19,30 +19,30 @@ from typing import Final
 
 import msgspec
 
-from kvcore.backends import LogEnds, Store
+from kvcore.backends import HighWatermarks, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, Reading, UnavailableError
 from kvcore.model import Entry
-from kvcore.node.changelog import DEADLINE_S, Log, Logged, Position
+from kvcore.node.changelog import DEADLINE_S, ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics import Metrics
-from kvcore.node.tiers import Tier, complete
+from kvcore.node.tier import Tier, check_result_count
 from kvcore.wire.changes import MAX_CHANGES
 
-__all__ = ("Changed", "Feed", "Page")
+__all__ = ("ChangeEvent", "Feed", "Page")
 
 logger = logging.getLogger(__name__)
 
-_POLL_S: Final = 0.025
+_POLL_INTERVAL_S: Final = 0.025
 """How often the poller looks for the writes of other processes. Without watchers, it does not."""
-_PAUSE_S: Final = 0.01
-_READS: Final = 3
+_ROUND_DELAY_S: Final = 0.01
+_MAX_READS_PER_ROUND: Final = 3
 """Reads in one round. Further watchers that are behind take turns, so they cannot take all connections to the store."""
-_PAGE_BYTES: Final = 2 << 20
+_MAX_PAGE_BYTES: Final = 2 << 20
 """Less than for a listing, because each watcher needs a copy of the page at the same moment."""
-_TRIM_S: Final = 60.0
+_TRIM_INTERVAL_S: Final = 60.0
 
 
-class Changed(msgspec.Struct, frozen=True):
+class ChangeEvent(msgspec.Struct, frozen=True):
     """A changed key, its current entry, and the position after it. Its watchers share their encodings in `encoded`."""
 
     key: str
@@ -54,7 +54,7 @@ class Changed(msgspec.Struct, frozen=True):
 class Page(msgspec.Struct, frozen=True):
     """Changes, the position after them, and whether the log has `more`."""
 
-    changes: Sequence[Changed]
+    changes: Sequence[ChangeEvent]
     position: Position
     more: bool
 
@@ -65,32 +65,32 @@ class _Watcher(msgspec.Struct, eq=False):
     position: Position | None
     prefix: str
     limit: int
-    until_s: float
+    deadline_at: float
     result: asyncio.Future[Page | Exception]
 
-    def answer(self, result: Page | Exception) -> None:
+    def resolve(self, result: Page | Exception) -> None:
         if not self.result.done():
             self.result.set_result(result)
 
 
 class Feed:
-    """The changes of a store with the ability CHANGES. `poll` and `trim` must run in the background."""
+    """The changes of a store with the capability CHANGES. `poll` and `trim` must run in the background."""
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics) -> None:
         store = store.with_own_breaker("the change log")  # polls that work must not hide writes that fail
-        self._log = Log(store)
-        self._get = store.patient("get", DEADLINE_S, complete(store.backend.get, may_end_early=True))
-        self.page_bytes = min(settings.limits.page_bytes, _PAGE_BYTES)
+        self._log = ChangeLogReader(store)
+        self._get = store.guarded_slow("get", DEADLINE_S, check_result_count(store.backend.get, may_end_early=True))
+        self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
         # Without its tombstone, a key in the log could show an older version than before.
         self._retention_s = min(settings.store.change_retention_s, settings.store.tombstone_retention_s / 2)
         self._metrics = metrics.changes
-        self._waiting: dict[_Watcher, None] = {}  # in the order of their turns
-        self._woken = asyncio.Event()
-        self._ends = LogEnds(epoch=0, numbers=())
+        self._watchers: dict[_Watcher, None] = {}  # in the order of their turns
+        self._wakeup = asyncio.Event()
+        self._watermarks = HighWatermarks(epoch=0, numbers=())
         self._head = Position((), 0)
-        self._followed: Position | None = None  # the position of the watchers that keep up
+        self._live_position: Position | None = None  # the position of the watchers that keep up
         self.is_draining = False
-        self.listings = asyncio.Semaphore(_READS)
+        self.listing_semaphore = asyncio.Semaphore(_MAX_READS_PER_ROUND)
         """Watchers that start from the beginning take turns too."""
 
     async def read(self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, wait_s: float = 0) -> Page:
@@ -98,25 +98,25 @@ class Feed:
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
-            UnavailableError: the store does not answer.
+            UnavailableError: the store does not respond.
         """
         loop = asyncio.get_running_loop()
         watcher = _Watcher(after, prefix, limit, loop.time() + wait_s, loop.create_future())
-        self._waiting[watcher] = None
-        if not wait_s or after is None or after != self._followed:
-            self._woken.set()
+        self._watchers[watcher] = None
+        if not wait_s or after is None or after != self._live_position:
+            self._wakeup.set()
         try:
             result = await watcher.result
         finally:
-            del self._waiting[watcher]
+            del self._watchers[watcher]
         if isinstance(result, Exception):
             raise result.with_traceback(None)  # many watchers share it
         return result
 
     def wake(self) -> None:
         """Look for changes now, because this node has written."""
-        if self._waiting:
-            self._woken.set()
+        if self._watchers:
+            self._wakeup.set()
 
     def drain(self) -> None:
         """Stop waiting for changes, because the node shuts down."""
@@ -127,7 +127,7 @@ class Feed:
         """Return the current entries of the keys, or of the first ones if they are too large for a page.
 
         Raises:
-            UnavailableError: the store does not answer.
+            UnavailableError: the store does not respond.
         """
         with Reading():
             entries = list(await self._get(keys)) if keys else []
@@ -145,112 +145,114 @@ class Feed:
                 self._metrics.records.set(await self._log.trim(int((time.time() - self._retention_s) * 1e6)))
             except UnavailableError as error:
                 logger.warning("could not trim the change log: %s", error)
-            await asyncio.sleep(min(_TRIM_S, self._retention_s / 2))  # a short retention needs frequent trims
+            await asyncio.sleep(min(_TRIM_INTERVAL_S, self._retention_s / 2))  # a short retention needs frequent trims
 
     async def poll(self) -> None:
         """Serve watchers, until cancelled."""
         while True:
             with suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_S if self._waiting or self._followed else None):
-                    await self._woken.wait()
-            self._woken.clear()
-            # Take the watchers before the ends: a later one may bring a position beyond them.
-            watchers = list(self._waiting)
+                async with asyncio.timeout(_POLL_INTERVAL_S if self._watchers or self._live_position else None):
+                    await self._wakeup.wait()
+            self._wakeup.clear()
+            # Take the watchers before the high watermarks: a later one may bring a position beyond them.
+            watchers = list(self._watchers)
             try:
                 with Reading():
-                    await self._round(watchers)
+                    await self._poll_once(watchers)
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
-                    watcher.answer(error)
+                    watcher.resolve(error)
             del watchers  # they hold their pages
-            await asyncio.sleep(_PAUSE_S)  # watchers send their pages and come back, and writes add up
+            await asyncio.sleep(_ROUND_DELAY_S)  # watchers send their pages and come back, and writes add up
 
-    async def _round(self, watchers: Sequence[_Watcher]) -> None:
+    async def _poll_once(self, watchers: Sequence[_Watcher]) -> None:
         if not watchers:
-            self._followed = None
+            self._live_position = None
             return
-        ends = await self._log.ends()
-        if ends != self._ends:
-            self._ends, self._head = ends, await self._log.position(ends)
+        watermarks = await self._log.watermarks()
+        if watermarks != self._watermarks:
+            self._watermarks, self._head = watermarks, await self._log.position(watermarks)
         idle: list[_Watcher] = []
-        behind: dict[tuple[Position, int], list[_Watcher]] = {}
+        lagging: dict[tuple[Position, int], list[_Watcher]] = {}
         for watcher in watchers:
             if watcher.position is None or watcher.position == self._head:
                 idle.append(watcher)
             else:
-                behind.setdefault((watcher.position, watcher.limit), []).append(watcher)
-        self._hand_out(idle, [], self._head)
-        if (self._followed, MAX_CHANGES) not in behind:
-            self._followed = self._head
+                lagging.setdefault((watcher.position, watcher.limit), []).append(watcher)
+        self._deliver(idle, [], self._head)
+        if (self._live_position, MAX_CHANGES) not in lagging:
+            self._live_position = self._head
         # Those nearest to the end go first. One read is for the first in line, so that all get their turn.
-        nearest = sorted(behind, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
-        turns = list(dict.fromkeys([*islice(behind, 1), *nearest]))
-        if len(turns) > _READS:
-            self._woken.set()
-        await asyncio.gather(*(self._serve(behind[group], *group) for group in turns[:_READS]))
+        nearest = sorted(lagging, key=lambda group: (sum(group[0].numbers), group[1]), reverse=True)
+        groups = list(dict.fromkeys([*islice(lagging, 1), *nearest]))
+        if len(groups) > _MAX_READS_PER_ROUND:
+            self._wakeup.set()
+        await asyncio.gather(*(self._serve(lagging[group], *group) for group in groups[:_MAX_READS_PER_ROUND]))
 
     async def _serve(self, watchers: Sequence[_Watcher], after: Position, limit: int) -> None:
         """Read one page for the watchers at a position."""
         prefixes = {watcher.prefix for watcher in watchers}
         try:
             with Reading():
-                wanted, last = _matching(await self._log.read(after, self._ends), prefixes, limit)
-            keys = list(dict.fromkeys(logged.key for logged in wanted))
+                matches, last = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
+            keys = list(dict.fromkeys(log_entry.key for log_entry in matches))
             entries = dict(zip(keys, await self.entries(keys), strict=False))
         except KvcoreError as error:
             for watcher in watchers:
-                watcher.answer(error)
+                watcher.resolve(error)
             return
         if len(entries) < len(keys):  # the page is full
-            wanted = list(takewhile(lambda logged: logged.key in entries, wanted))
-            last = wanted[-1]
+            matches = list(takewhile(lambda log_entry: log_entry.key in entries, matches))
+            last = matches[-1]
         position = self._head if last is None else last.position
-        if (after, limit) == (self._followed, MAX_CHANGES) and last is not None:
-            self._followed = position
-            self._metrics.delay.observe(max(0.0, time.time() - (wanted or [last])[0].at_us / 1e6))
-        newest = {logged.key: logged for logged in wanted}
+        if (after, limit) == (self._live_position, MAX_CHANGES) and last is not None:
+            self._live_position = position
+            self._metrics.delay.observe(max(0.0, time.time() - (matches or [last])[0].at_us / 1e6))
+        newest = {log_entry.key: log_entry for log_entry in matches}
         changes = [
             # A key without an entry was deleted and purged.
-            Changed(logged.key, entries[logged.key] or Entry(logged.version), logged.position)
-            for logged in wanted
-            if logged is newest[logged.key]
+            ChangeEvent(log_entry.key, entries[log_entry.key] or Entry(log_entry.version), log_entry.position)
+            for log_entry in matches
+            if log_entry is newest[log_entry.key]
         ]
-        self._hand_out(watchers, changes, position)
+        self._deliver(watchers, changes, position)
         for watcher in watchers:
-            if watcher in self._waiting:
-                self._waiting[watcher] = self._waiting.pop(watcher)  # to the end of the line
+            if watcher in self._watchers:
+                self._watchers[watcher] = self._watchers.pop(watcher)  # to the end of the line
         if position != self._head:
-            self._woken.set()
+            self._wakeup.set()
 
-    def _hand_out(self, watchers: Sequence[_Watcher], changes: Sequence[Changed], position: Position) -> None:
-        """Move watchers to a position. Answer those that have a match among the changes, or cannot wait any longer."""
-        by_prefix = _by_prefix(changes, {watcher.prefix for watcher in watchers}) if changes else {}
+    def _deliver(self, watchers: Sequence[_Watcher], changes: Sequence[ChangeEvent], position: Position) -> None:
+        """Move watchers to a position. Wake those that have a match among the changes, or cannot wait any longer."""
+        by_prefix = _group_by_prefix(changes, {watcher.prefix for watcher in watchers}) if changes else {}
         now_s = asyncio.get_running_loop().time()
         for watcher in watchers:
             watcher.position = position
-            own = by_prefix.get(watcher.prefix, ())
-            if own or watcher.until_s <= now_s or self.is_draining:
-                watcher.answer(Page(own, position, more=position != self._head))
+            matches = by_prefix.get(watcher.prefix, ())
+            if matches or watcher.deadline_at <= now_s or self.is_draining:
+                watcher.resolve(Page(matches, position, more=position != self._head))
 
 
-def _matching(log: Iterable[Logged], prefixes: set[str], limit: int) -> tuple[list[Logged], Logged | None]:
+def _filter_by_prefix(
+    log: Iterable[LogEntry], prefixes: set[str], limit: int
+) -> tuple[list[LogEntry], LogEntry | None]:
     """Return up to `limit` keys that have one of the prefixes, and the last key that was read."""
     lengths = set(map(len, prefixes))
-    wanted: list[Logged] = []
-    logged = None
-    for logged in log:
-        if any(logged.key[:length] in prefixes for length in lengths):
-            wanted.append(logged)
-            if len(wanted) == limit:
+    matches: list[LogEntry] = []
+    log_entry = None
+    for log_entry in log:
+        if any(log_entry.key[:length] in prefixes for length in lengths):
+            matches.append(log_entry)
+            if len(matches) == limit:
                 break
-    return wanted, logged
+    return matches, log_entry
 
 
-def _by_prefix(changes: Sequence[Changed], prefixes: set[str]) -> dict[str, list[Changed]]:
+def _group_by_prefix(changes: Sequence[ChangeEvent], prefixes: set[str]) -> dict[str, list[ChangeEvent]]:
     """Return the changes for each prefix that has any."""
     lengths = set(map(len, prefixes))
-    found: dict[str, list[Changed]] = {}
+    groups: dict[str, list[ChangeEvent]] = {}
     for change in changes:
         for prefix in prefixes.intersection(change.key[:length] for length in lengths):
-            found.setdefault(prefix, []).append(change)
-    return found
+            groups.setdefault(prefix, []).append(change)
+    return groups

@@ -1,7 +1,7 @@
 """Keeps the cache in step with the store's change log, and knows whether the cache can be trusted.
 
 Writers update the cache themselves. The invalidator repairs what they could not, because they crashed or were cut off. In
-each round it reads the ends of the log, and makes sure that the *checkpoint* in the cache has reached them. This confirms
+each round it reads the high watermarks of the log, and makes sure that the *checkpoint* in the cache has reached them. This confirms
 that the cache has nothing older than the store had when the round began.
 
 Every node and worker does this, and skips what another has done. So there is no leader, and clocks need not agree.
@@ -16,13 +16,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-from kvcore.backends import Ability, Cache, LogEnds, Refresh, Store
+from kvcore.backends import Cache, Capability, HighWatermarks, RefreshRequest, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
-from kvcore.node.changelog import Log, Position
-from kvcore.node.isolating import PROBE_KEY, isolated_refresh
+from kvcore.node.changelog import ChangeLogReader, Position
 from kvcore.node.metrics import Metrics
-from kvcore.node.tiers import Tier
+from kvcore.node.poison import PROBE_KEY, isolated_refresh
+from kvcore.node.tier import Tier
 
 __all__ = ("Invalidator", "follows_log")
 
@@ -37,14 +37,14 @@ _MAX_CATCH_UP_S: Final = 10.0
 
 def follows_log(cache: Cache, store: Store) -> bool:
     """Return True if invalidators always follow the log for this cache."""
-    return Ability.SHARED in cache.abilities and Ability.CHANGES in store.abilities
+    return Capability.SHARED in cache.capabilities and Capability.CHANGES in store.capabilities
 
 
 class Invalidator:
     """Repairs the cache while `run` runs.
 
-    If the cache ends with this process, only this process can leave it stale. The invalidator then sleeps until `suspect` is
-    called, and stays awake afterwards. It also sleeps if the store has no change log, and clears the cache after each `suspect`.
+    If the cache ends with this process, only this process can leave it stale. The invalidator then sleeps until `distrust_cache` is
+    called, and stays awake afterwards. It also sleeps if the store has no change log, and clears the cache after each `distrust_cache`.
 
     Attributes:
         started: Set when the first round has ended, or none is needed.
@@ -60,27 +60,31 @@ class Invalidator:
         # Background calls must neither open nor close the circuit breakers of requests.
         cache = cache.with_own_breaker("the invalidator's cache")
         store = store.with_own_breaker("the invalidator's store")
-        self._log = Log(store, _CALL_TIMEOUT_S) if Ability.CHANGES in store.backend.abilities else None
-        self._probe_store = store.guarded("versions", store.backend.versions, insists=True)
+        self._log = (
+            ChangeLogReader(store, _CALL_TIMEOUT_S) if Capability.CHANGES in store.backend.capabilities else None
+        )
+        self._probe_store = store.guarded("versions", store.backend.versions, bypass_breaker=True)
         backend, timeout_s = cache.backend, max(_CALL_TIMEOUT_S, settings.deadline_s)
         self._refresh = isolated_refresh(cache, deadline_s=timeout_s)
         self._checkpoint = cache.guarded(
-            "checkpoint", lambda _: backend.checkpoint(), deadline_s=timeout_s, insists=True
+            "checkpoint", lambda _: backend.checkpoint(), deadline_s=timeout_s, bypass_breaker=True
         )
-        self._save: Callable[[tuple[str, str]], Awaitable[bool]] = cache.guarded(
+        self._save_checkpoint: Callable[[tuple[str, str]], Awaitable[bool]] = cache.guarded(
             "save_checkpoint", lambda pair: backend.save_checkpoint(*pair), deadline_s=timeout_s
         )
-        self._clear = cache.guarded("clear", lambda _: backend.clear(), deadline_s=_CLEAR_TIMEOUT_S, insists=True)
-        self._verified: tuple[str, LogEnds] | None = None
+        self._clear = cache.guarded(
+            "clear", lambda _: backend.clear(), deadline_s=_CLEAR_TIMEOUT_S, bypass_breaker=True
+        )
+        self._verified: tuple[str, HighWatermarks] | None = None
         self._error = ""
-        self._suspicions = 0
+        self._distrust_count = 0
         self._confirmed_at = self._now_s()
         self._trusted_until = math.inf
-        self._needed = asyncio.Event()
+        self._active = asyncio.Event()
         self.started = asyncio.Event()
         self.store_is_down = False
         if self._is_always_on:
-            self.suspect()
+            self.distrust_cache()
         else:
             self.started.set()
         self._metrics.lag.set_function(self.lag_s)
@@ -89,26 +93,26 @@ class Invalidator:
         """Return True if cached entries may be served without asking the store."""
         return self._now_s() < self._trusted_until
 
-    def suspect(self) -> None:
+    def distrust_cache(self) -> None:
         """Do not trust the cache until a round that begins later has confirmed it."""
-        if not self._needed.is_set():
+        if not self._active.is_set():
             self._confirmed_at = self._now_s()
-        self._suspicions += 1
+        self._distrust_count += 1
         self._trusted_until = -math.inf
-        self._needed.set()
+        self._active.set()
 
     def expect_late_write(self) -> None:
         """Prepare for a write that the store may apply without a response, so that nothing refreshes the cache."""
         if not self._is_always_on:
-            self.suspect()
+            self.distrust_cache()
 
     def lag_s(self) -> float:
         """Return the seconds since the cache was last confirmed, or 0 while it needs no confirmation."""
-        return self._now_s() - self._confirmed_at if self._needed.is_set() else 0.0
+        return self._now_s() - self._confirmed_at if self._active.is_set() else 0.0
 
     @property
     def problem(self) -> str:
-        """Why the cache was not confirmed within `cache.max_staleness_s`, or an empty text."""
+        """Why the cache was not confirmed within `cache.max_staleness_s`, or an empty string."""
         if (lag_s := self.lag_s()) <= self._max_staleness_s:
             return ""
         reason = self._error or "the invalidator is behind"
@@ -116,7 +120,7 @@ class Invalidator:
 
     @property
     def limitation(self) -> str:
-        """Why `cache.max_staleness_s` does not hold for these backends, or an empty text."""
+        """Why `cache.max_staleness_s` does not hold for these backends, or an empty string."""
         if self._log is None:
             return "the store has no change log, so only cache.ttl_s limits how long a stale value is served"
         return ""
@@ -124,9 +128,9 @@ class Invalidator:
     async def run(self) -> None:
         """Confirm the cache again and again, until cancelled."""
         while True:
-            await self._needed.wait()
+            await self._active.wait()
             try:
-                await self._round()
+                await self._run_round()
             except UnavailableError as error:
                 if not self._error:
                     logger.warning("cannot confirm that the cache is up to date: %s", error)
@@ -141,23 +145,23 @@ class Invalidator:
                 self._error = ""
                 self.started.set()
 
-    async def _round(self) -> None:
-        began_at, suspicions = self._now_s(), self._suspicions
+    async def _run_round(self) -> None:
+        started_at, distrust_count = self._now_s(), self._distrust_count
         if self._log is None:
             await self._check_store()  # while the store is down, the cache is all that readers have
             await self._clear_cache("it may have missed a write")
         else:
-            ends = await self._log.ends()
+            watermarks = await self._log.watermarks()
             self.store_is_down = False
             if self.started.is_set():
                 await asyncio.sleep(self._interval_s)  # writers refresh the cache first, which keeps their keys cached
-            await self._catch_up(self._log, ends)
-        self._confirmed_at = began_at
-        if suspicions == self._suspicions:
-            self._trusted_until = began_at + self._max_staleness_s
+            await self._catch_up(self._log, watermarks)
+        self._confirmed_at = started_at
+        if distrust_count == self._distrust_count:
+            self._trusted_until = started_at + self._max_staleness_s
             if self._log is None:
                 self._trusted_until = math.inf
-                self._needed.clear()
+                self._active.clear()
 
     async def _check_store(self) -> None:
         try:
@@ -167,22 +171,22 @@ class Invalidator:
             raise
         self.store_is_down = False
 
-    async def _catch_up(self, log: Log, ends: LogEnds) -> None:
-        """Return when the checkpoint has reached the ends."""
+    async def _catch_up(self, log: ChangeLogReader, watermarks: HighWatermarks) -> None:
+        """Return when the checkpoint has reached the high watermarks."""
         deadline_at = self._now_s() + _MAX_CATCH_UP_S
         checkpoint = await self._read_checkpoint()
-        while (checkpoint, ends) != self._verified:
-            position = await self._repair(log, checkpoint, ends)
-            if position is None or (self._now_s() > deadline_at and not position.covers(ends)):
+        while (checkpoint, watermarks) != self._verified:
+            position = await self._repair(log, checkpoint, watermarks)
+            if position is None or (self._now_s() > deadline_at and not position.covers(watermarks)):
                 self._trusted_until = -math.inf
-                ends = await log.ends()  # before clearing: a later write may come after a fill
-                position = await log.position(ends)
+                watermarks = await log.watermarks()  # before clearing: a later write may come after a fill
+                position = await log.position(watermarks)
                 await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
                 deadline_at = self._now_s() + _MAX_CATCH_UP_S
-            if str(position) == checkpoint or await self._save((checkpoint, str(position))):
+            if str(position) == checkpoint or await self._save_checkpoint((checkpoint, str(position))):
                 checkpoint = str(position)
-                if position.covers(ends):
-                    self._verified = checkpoint, ends
+                if position.covers(watermarks):
+                    self._verified = checkpoint, watermarks
             else:
                 await asyncio.sleep(self._interval_s / 4)  # another process is doing the same work
                 checkpoint = await self._read_checkpoint()
@@ -191,18 +195,20 @@ class Invalidator:
         try:
             return await self._checkpoint(None)
         except UnavailableError:
-            self.suspect()  # other writers may not reach the cache either
+            self.distrust_cache()  # other writers may not reach the cache either
             raise
 
-    async def _repair(self, log: Log, checkpoint: str, ends: LogEnds) -> Position | None:
+    async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
         """Refresh the next keys in the log. Return the position after them, or None if the log does not have the checkpoint."""
         try:
-            versions, position = await log.versions(Position.parse(checkpoint), ends)
+            versions, position = await log.versions(Position.parse(checkpoint), watermarks)
         except (RequestError, CursorExpiredError):
             return None
         if versions:
-            were_stale = await self._refresh([Refresh(key, version, None, 1) for key, version in versions.items()])
-            self._metrics.repairs.inc(sum(were_stale))
+            stale_flags = await self._refresh(
+                [RefreshRequest(key, version, None, 1) for key, version in versions.items()]
+            )
+            self._metrics.repairs.inc(sum(stale_flags))
         return position
 
     async def _clear_cache(self, reason: str) -> None:

@@ -17,18 +17,18 @@ from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 
 from kvcore import __version__
-from kvcore.backends import Ability, Channel, Kind, Pooled, QueueStats, require
-from kvcore.model import Outcome, Verdict, Version, version_ms
-from kvcore.node.counting import Count, Described, Families
-from kvcore.node.tiers import BreakerState, CallOutcome, Tier
+from kvcore.backends import Capability, Channel, Kind, Pooled, QueueStats, require
+from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
+from kvcore.node.metric_types import Counter, MetricFamilies, MetricInfo
+from kvcore.node.tier import BreakerState, CallOutcome, Tier
 
-__all__ = ("Limit", "Metrics", "ReadResult", "Retried", "WriteMetrics")
+__all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 
 logger = logging.getLogger(__name__)
 
-_SECONDS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
-_LAG_SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
-_ITEMS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
+_DURATION_BUCKETS = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
+_LAG_BUCKETS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0, 300.0, 1800.0, 7200.0)
+_BATCH_SIZE_BUCKETS = (1, 2, 4, 8, 16, 32, 64, 128, 256, 512, 1024)
 
 
 class Metrics:
@@ -39,7 +39,7 @@ class Metrics:
         ProcessCollector(registry=self.registry)
         PlatformCollector(registry=self.registry)
         GCCollector(registry=self.registry)
-        self._families = families = Families(self.registry)
+        self._families = families = MetricFamilies(self.registry)
         families.gauge(
             "kvcore_build_info",
             "Always 1. The labels show which versions run.",
@@ -75,9 +75,9 @@ class Metrics:
         self.tiers = TierMetrics(families)
         self.worker = WorkerMetrics(families)
 
-    def described(self) -> list[Described]:
+    def list_metrics(self) -> list[MetricInfo]:
         """Return all metrics of kvcore, by name."""
-        return self._families.described()
+        return self._families.list_metrics()
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -103,13 +103,13 @@ Limit = Literal[
 class HttpMetrics:
     """Requests and connections."""
 
-    def __init__(self, families: Families) -> None:
+    def __init__(self, families: MetricFamilies) -> None:
         self.requests = families.histogram(
             "kvcore_http_request_duration_seconds",
-            "Duration of requests, from the end of the head to the end of the answer. For /changes, only until the wait begins.",
-            _SECONDS,
+            "Duration of requests, from the end of the headers to the end of the response. For /changes, only until the wait begins.",
+            _DURATION_BUCKETS,
             operation="the `operationId` in the OpenAPI document, or `none` for unknown paths and requests that were refused early",
-            status="the status of the answer, such as `200`",
+            status="the status of the response, such as `200`",
         )
         self.in_progress = families.gauge(
             "kvcore_http_requests_in_progress",
@@ -120,13 +120,13 @@ class HttpMetrics:
         ).labels()
         self.buffered = families.gauge(
             "kvcore_http_buffered_bytes",
-            "Bytes of requests without an answer, and of answers that clients have not read. limits.buffered_bytes is the limit.",
+            "Bytes of requests without a response, and of responses that clients have not read. limits.buffered_bytes is the limit.",
         ).labels()
         self._limited = families.counter(
             "kvcore_http_limited_total",
             "Requests that were refused and connections that were closed because of a limit. See docs/limits.md.",
             limit=get_args(Limit),
-        ).from_zero()
+        ).initialize_labels()
         self.batch_operations = families.counter(
             "kvcore_batch_operations_total",
             "Operations in batches. The batch itself always has status 200.",
@@ -134,30 +134,30 @@ class HttpMetrics:
             status="the status of the operation, such as `200`",
         )
 
-    def limited(self, limit: Limit) -> None:
+    def count_limit_hit(self, limit: Limit) -> None:
         """Count a refused request or a closed connection."""
         self._limited.labels(limit).inc()
 
 
 # --- reads and writes -------------------------------------------------------------------------------------------------
 
-ReadResult = Literal["hit", "negative", "miss", "stale", "bypass", "error", "unconfirmed"]
-WriteWay = Literal["queue", "store"]
+CacheReadResult = Literal["hit", "negative", "miss", "stale", "bypass", "error", "unconfirmed"]
+WriteDestination = Literal["queue", "store"]
 
 
 class ReadMetrics:
     """Reads, and how the cache was used for them."""
 
-    def __init__(self, families: Families) -> None:
+    def __init__(self, families: MetricFamilies) -> None:
         results = families.counter(
             "kvcore_cache_reads_total",
-            "Reads by the answer of the cache. hit: the value; negative: the key does not exist; miss: unknown; stale: older than"
+            "Reads by the result of the cache lookup. hit: the value; negative: the key does not exist; miss: unknown; stale: older than"
             " min_version, or checked with the store because the cache was not confirmed; bypass: not asked, because of the request"
             " or an open circuit breaker; error: the cache failed; unconfirmed: served without that check, because the store is"
             " down. Only hit and negative need no store.",
-            result=get_args(ReadResult),
+            result=get_args(CacheReadResult),
         )
-        self.results = {result: results.labels(result) for result in get_args(ReadResult)}
+        self.results = {result: results.labels(result) for result in get_args(CacheReadResult)}
         self.leases_refused = families.counter(
             "kvcore_cache_leases_refused_total",
             "Reads that waited for another reader or writer to fill the cache, instead of asking the store.",
@@ -167,7 +167,7 @@ class ReadMetrics:
 class InvalidationMetrics:
     """How closely the cache follows the store."""
 
-    def __init__(self, families: Families) -> None:
+    def __init__(self, families: MetricFamilies) -> None:
         self.lag = families.gauge(
             "kvcore_cache_invalidation_lag_seconds",
             "Time since this process last confirmed that the cache has no stale entries. Above cache.max_staleness_s, a node checks"
@@ -186,15 +186,15 @@ class InvalidationMetrics:
 class WriteMetrics:
     """Writes, and what the store did with them."""
 
-    def __init__(self, families: Families) -> None:
-        ways = families.counter(
+    def __init__(self, families: MetricFamilies) -> None:
+        writes = families.counter(
             "kvcore_writes_total",
             "Writes through the queue, and writes of this process straight to the store. A retry counts again.",
-            way=get_args(WriteWay),
+            way=get_args(WriteDestination),
         )
-        self.ways = {way: ways.labels(way) for way in get_args(WriteWay)}
-        self.past_queue = families.counter(
-            "kvcore_writes_past_queue_total",
+        self.by_destination = {destination: writes.labels(destination) for destination in get_args(WriteDestination)}
+        self.queue_fallbacks = families.counter(
+            "kvcore_writes_queue_bypassed_total",
             "Writes straight to the store because the queue was down. They are slower.",
         ).labels()
         self.uncached = families.counter(
@@ -209,19 +209,19 @@ class WriteMetrics:
             "kvcore_mutations_total",
             "Writes that this process applied to the store, by result. superseded: the store had a newer version; conflict: the"
             " condition failed; rejected: the store refused it (a dead letter, if it came from the queue).",
-            verdict=tuple(Verdict),
-        ).from_zero()
+            apply_status=tuple(ApplyStatus),
+        ).initialize_labels()
 
-    def count(self, outcomes: Iterable[Outcome]) -> None:
-        """Count the outcomes of mutations."""
-        for verdict, number in collections.Counter([outcome.verdict for outcome in outcomes]).items():
-            self._mutations.labels(verdict.value).inc(number)
+    def count(self, results: Iterable[ApplyResult]) -> None:
+        """Count the results of mutations."""
+        for status, count in collections.Counter([result.status for result in results]).items():
+            self._mutations.labels(status.value).inc(count)
 
 
 class ChangeMetrics:
     """The change feed."""
 
-    def __init__(self, families: Families) -> None:
+    def __init__(self, families: MetricFamilies) -> None:
         self.watchers = families.gauge(
             "kvcore_watchers", "Open requests for /changes. limits.watchers is the limit."
         ).labels()
@@ -229,7 +229,7 @@ class ChangeMetrics:
             "kvcore_change_delay_seconds",
             "Time from a commit in the store until the node has read it for the watchers that keep up. It includes any difference"
             " between their clocks.",
-            _LAG_SECONDS,
+            _LAG_BUCKETS,
         ).labels()
         self.records = families.gauge(
             "kvcore_change_log_records",
@@ -243,21 +243,21 @@ class ChangeMetrics:
 class TierMetrics:
     """Calls to backends, circuit breakers and connections."""
 
-    def __init__(self, families: Families) -> None:
+    def __init__(self, families: MetricFamilies) -> None:
         kinds = get_args(Kind)
         operation = "the method of [the contract](plugins.md)"
         self._batches = families.histogram(
             "kvcore_batch_items",
             "Items in one bulk call to a backend. A busy node has large ones.",
-            _ITEMS,
+            _BATCH_SIZE_BUCKETS,
             tier=kinds,
             operation=f"{operation}; `fill`: keys that were missing in the cache",
         )
         self._calls = families.histogram(
             "kvcore_backend_call_duration_seconds",
-            "Duration of bulk calls to a backend, by result. overloaded: it did nothing; timeout: no answer within the deadline;"
+            "Duration of bulk calls to a backend, by result. overloaded: it did nothing; timeout: no response within the deadline;"
             " fault: a bug in the backend; cancelled: the caller stopped waiting.",
-            _SECONDS,
+            _DURATION_BUCKETS,
             tier=kinds,
             operation=operation,
             outcome=get_args(CallOutcome),
@@ -290,41 +290,41 @@ class TierMetrics:
             "Statements and connection attempts that the backend repeated by itself.",
             tier=kinds,
         )
-        self._pools: dict[Kind, tuple[Pooled, Count]] = {}
-        families.update_with(self._update_pools)
+        self._pools: dict[Kind, tuple[Pooled, Counter]] = {}
+        families.on_collect(self._update_pools)
 
-    def batches(self, tier: Kind, operation: str) -> Callable[[int], None]:
+    def batch_observer(self, tier: Kind, operation: str) -> Callable[[int], None]:
         """Return the function that counts the items of a bulk call."""
         return self._batches.labels(tier, operation).observe
 
-    def calls(self, tier: Kind, operation: str) -> Callable[[CallOutcome, float], None]:
+    def call_observer(self, tier: Kind, operation: str) -> Callable[[CallOutcome, float], None]:
         """Return the function that counts a call, given its outcome and duration in seconds."""
-        bound = partial(self._calls.labels, tier, operation)
-        observers: dict[CallOutcome, Callable[[float], None]] = {"ok": bound("ok").observe}
+        get_histogram = partial(self._calls.labels, tier, operation)
+        observers: dict[CallOutcome, Callable[[float], None]] = {"ok": get_histogram("ok").observe}
 
-        def ended(outcome: CallOutcome, seconds: float) -> None:
+        def on_call_end(outcome: CallOutcome, seconds: float) -> None:
             observe = observers.get(outcome)
             if observe is None:
-                observe = observers[outcome] = bound(outcome).observe
+                observe = observers[outcome] = get_histogram(outcome).observe
             observe(seconds)
 
-        return ended
+        return on_call_end
 
-    def breaker_entered(self, tier: Kind, state: BreakerState) -> None:
+    def count_breaker_transition(self, tier: Kind, state: BreakerState) -> None:
         """Count a state change of a circuit breaker."""
         self._transitions.labels(tier, state.value).inc()
 
-    def refused(self, tier: Kind) -> Callable[[], None]:
+    def refusal_counter(self, tier: Kind) -> Callable[[], None]:
         """Return the function that counts a call which a circuit breaker refused."""
         return self._refused.labels(tier).inc
 
-    def watch(self, tier: Tier[Any]) -> None:
+    def register(self, tier: Tier[Any]) -> None:
         """Show the state of a tier's circuit breaker, and the connections of its backend."""
         for state in BreakerState:
             self._transitions.labels(tier.kind, state.value)
         self._breakers.labels(tier.kind).set_function(lambda: tier.breaker.state is not BreakerState.CLOSED)
-        if Ability.POOL in tier.backend.abilities:
-            self._pools[tier.kind] = require(tier.backend, Ability.POOL), self._retries.labels(tier.kind)
+        if Capability.POOL in tier.backend.capabilities:
+            self._pools[tier.kind] = require(tier.backend, Capability.POOL), self._retries.labels(tier.kind)
 
     def _update_pools(self) -> None:
         self._connections.clear()
@@ -344,18 +344,18 @@ class TierMetrics:
 
 # --- workers ----------------------------------------------------------------------------------------------------------
 
-Retried = Literal["consume-writes", "consume-refreshes", "apply", "refresh", "late-refresh"]
+RetryOperation = Literal["consume-writes", "consume-refreshes", "apply", "refresh", "late-refresh"]
 """What a worker repeats until it works. "late-refresh": a refresh that the cache missed."""
 
 
 class WorkerMetrics:
     """Workers, and the queue as they see it."""
 
-    def __init__(self, families: Families) -> None:
+    def __init__(self, families: MetricFamilies) -> None:
         self._lag = families.histogram(
             "kvcore_lag_seconds",
             "Time from a write to its arrival in the store, for writes that a worker applied.",
-            _LAG_SECONDS,
+            _LAG_BUCKETS,
         ).labels()
         self._oldest: Version | None = None
         families.gauge(
@@ -366,22 +366,22 @@ class WorkerMetrics:
             "kvcore_redelivered_mutations_total",
             "Writes that the queue delivered again, after a worker stopped or lost its connection.",
         ).labels()
-        self.put_off = families.counter(
-            "kvcore_refreshes_put_off_total",
+        self.deferred_refreshes = families.counter(
+            "kvcore_refreshes_deferred_total",
             "Updates of the cache that were put on the queue because the cache was down. Until then it may have older values.",
         ).labels()
         self._retries = families.counter(
             "kvcore_worker_retries_total",
             "Retries of a worker: to consume from the queue, to apply to the store, to update the cache (refresh), or to deliver an"
             " update that the cache missed (late-refresh).",
-            what=get_args(Retried),
-        ).from_zero()
+            what=get_args(RetryOperation),
+        ).initialize_labels()
         channels = get_args(Channel)
         self._messages = families.gauge(
             "kvcore_queue_messages",
-            "Messages in the queue, each with one or more writes. waiting, or received by a worker (unsettled).",
+            "Messages in the queue, each with one or more writes. waiting, or received by a worker (unacked).",
             channel=channels,
-            state=("waiting", "unsettled"),
+            state=("waiting", "unacked"),
         )
         self._consumers = families.gauge(
             "kvcore_queue_consumers", "Workers that consume a channel. Without any, writes wait.", channel=channels
@@ -391,34 +391,34 @@ class WorkerMetrics:
         ).labels()
         self._dead_letters.set(math.nan)
 
-    def in_hand(self, oldest: Version | None) -> None:
+    def set_oldest_unacked(self, oldest: Version | None) -> None:
         """Set the oldest mutation that was received and not applied yet. None: there is none."""
         self._oldest = oldest
 
     def _oldest_s(self) -> float:
         return 0.0 if self._oldest is None else max(0.0, time.time() - version_ms(self._oldest) / 1000)
 
-    def applied(self, versions: Iterable[Version], now_ms: int) -> None:
+    def observe_lag(self, versions: Iterable[Version], now_ms: int) -> None:
         """Count the lag of mutations that the store has now."""
         observe = self._lag.observe
         for version in versions:
             observe(max(0, now_ms - version_ms(version)) / 1000)
 
-    def retries(self, what: Retried) -> Count:
+    def retries(self, operation: RetryOperation) -> Counter:
         """Return the counter of one kind of retry."""
-        return self._retries.labels(what)
+        return self._retries.labels(operation)
 
-    def saw(self, queue: QueueStats | None) -> None:
-        """Show the state of the queue. None: it does not answer."""
+    def set_queue_stats(self, stats: QueueStats | None) -> None:
+        """Show the state of the queue. None: it does not response."""
         self._messages.clear()
         self._consumers.clear()
         self._dead_letters.set(math.nan)
-        if queue is None:
+        if stats is None:
             return
-        for state, numbers in (("waiting", queue.waiting), ("unsettled", queue.unsettled or {})):
-            for channel, number in numbers.items():
-                self._messages.labels(channel, state).set(number)
-        for channel, number in queue.consumers.items():
-            self._consumers.labels(channel).set(number)
-        if queue.dead_letters is not None:
-            self._dead_letters.set(queue.dead_letters)
+        for state, counts in (("waiting", stats.waiting), ("unacked", stats.unacked or {})):
+            for channel, count in counts.items():
+                self._messages.labels(channel, state).set(count)
+        for channel, count in stats.consumers.items():
+            self._consumers.labels(channel).set(count)
+        if stats.dead_letters is not None:
+            self._dead_letters.set(stats.dead_letters)

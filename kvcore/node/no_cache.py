@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import ClassVar
 
-from kvcore.backends import Ability, CachePage, Install, Refresh, Reserve
+from kvcore.backends import CachePage, Capability, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.model import Entry, Version
 from kvcore.slots import TAKEN, Reservation
 
@@ -15,21 +15,21 @@ __all__ = ("NoCache",)
 class NoCache:
     """A cache that keeps nothing. Reads and stored writes skip it; with it, the rarer paths need no special case."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset()
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Find nothing."""
         return [None] * len(keys)
 
-    async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         """Grant no lease."""
-        return [TAKEN] * len(asked)
+        return [TAKEN] * len(requests)
 
-    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         """Take no entry, so that the node stores an accepted write before it responds."""
         return [False] * len(installs)
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
         """Find nothing stale."""
         return [False] * len(refreshes)
 

@@ -14,26 +14,26 @@ import msgspec
 
 from kvcore import __version__
 from kvcore.access import Authenticator
-from kvcore.auth.authentication import open_authenticator, refuse_exposure
-from kvcore.backends import Ability, Cache, Kind, Limits, Queue, Store
-from kvcore.config import Resolved
-from kvcore.config.plugins import Plugins
+from kvcore.auth.authentication import check_exposure, open_authenticator
+from kvcore.backends import Cache, Capability, Kind, Limits, Queue, Store
+from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Mutation
-from kvcore.node.administration import Administration
+from kvcore.node.admin import Administration
 from kvcore.node.background import BackgroundTasks
-from kvcore.node.batching import Batcher
+from kvcore.node.batcher import Batcher
 from kvcore.node.clock import HybridClock
 from kvcore.node.feed import Feed
 from kvcore.node.health import ping
 from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
-from kvcore.node.migrating import Migration
+from kvcore.node.migrations import Migration
 from kvcore.node.no_cache import NoCache
 from kvcore.node.service import KeyValueService
-from kvcore.node.tiers import BreakerState, Tier
+from kvcore.node.tier import BreakerState, Tier
 from kvcore.node.worker import Worker
+from kvcore.plugins import PluginRegistry
 from kvcore.secret import redact, redact_all
 from kvcore.tracing import Tracer
 from kvcore.wire.health import ComponentHealth, Health
@@ -50,7 +50,7 @@ _FIRST_MIGRATION_TIMEOUT_S: Final = 5.0
 Phase = Literal["starting", "ready", "draining"]
 
 
-class Parts(NamedTuple):
+class Components(NamedTuple):
     """What a node and a worker have in common."""
 
     tiers: dict[Kind, Tier[Any]]
@@ -70,41 +70,41 @@ class Instance:
     Without an `authenticator`, requests need no token. Without a `tracer`, there are no spans.
     """
 
-    def __init__(self, resolved: Resolved, tag: str, parts: Parts) -> None:
+    def __init__(self, resolved: ResolvedSettings, tag: str, components: Components) -> None:
         self.resolved = resolved
         self.settings = resolved.settings
         self.tag = tag
         self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self.invalidator, self._migration, _ = (
-            parts
+            components
         )
         self.phase: Phase = "starting"
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.
         self._health: Batcher[str, Health] = Batcher(
-            self._check, name="the health check", in_flight=1, batch=1, waiting=1000, joined=True
+            self._check_health, name="the health check", in_flight=1, batch=1, waiting=1000, coalesce=True
         )
 
     async def health(self) -> Health:
         """Ping every tier, and return the result."""
         return await self._health("health")
 
-    async def store_fault(self) -> str:
-        """Return what is wrong with a store that only this process uses, or an empty text.
+    async def store_error(self) -> str:
+        """Return what is wrong with a store that only this process uses, or an empty string.
 
         If a shared store fails, all nodes fail alike, and a load balancer has no better choice.
         """
-        if Ability.SHARED in self.tiers["store"].backend.abilities:
+        if Capability.SHARED in self.tiers["store"].backend.capabilities:
             return ""
         store = (await self.health()).components["store"]
         return store.detail if store.status == "down" else ""
 
     def can_work(self, up: Collection[Kind]) -> bool:
-        """Return True if the process is of use with these tiers."""
+        """Return True if the process can do its job with these tiers."""
         raise NotImplementedError
 
     @property
     def detail(self) -> str:
-        """What is wrong with the process itself, and what to do; or an empty text."""
+        """What is wrong with the process itself, and what to do; or an empty string."""
         return ""
 
     @property
@@ -112,18 +112,18 @@ class Instance:
         """The largest key and value."""
         return None
 
-    async def _check(self, asked: Sequence[str]) -> Sequence[Health]:
+    async def _check_health(self, requests: Sequence[str]) -> Sequence[Health]:
         pings = await asyncio.gather(*map(ping, self.tiers.values()))
         components: dict[str, ComponentHealth] = dict(zip(self.tiers, pings, strict=True))
-        up = {kind for kind, one in zip(self.tiers, pings, strict=True) if one.status == "up"}
+        up = {kind for kind, component in zip(self.tiers, pings, strict=True) if component.status == "up"}
         if "cache" in up:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
         store_problem = components["store"].detail if "store" in up else self._migration.problem
         detail = "; ".join(filter(None, (self.detail, store_problem, self.tasks.problem, self.invalidator.problem)))
         can_work = self.can_work(up) and not self.tasks.is_crash_looping
         is_healthy = not detail and all(
-            one.status == "up" and one.breaker == BreakerState.CLOSED and not one.warnings
-            for one in components.values()
+            component.status == "up" and component.breaker == BreakerState.CLOSED and not component.warnings
+            for component in components.values()
         )
         health = Health(
             status="healthy" if is_healthy else "degraded" if can_work else "unhealthy",
@@ -134,23 +134,23 @@ class Instance:
             limits=self.limits,
             detail=redact(detail),
         )
-        return [health] * len(asked)
+        return [health] * len(requests)
 
 
 class Node(Instance):
-    """A running node. It has no `feed` if its store does not have the ability CHANGES."""
+    """A running node. It has no `feed` if its store does not have the capability CHANGES."""
 
     def __init__(
         self,
-        resolved: Resolved,
-        parts: Parts,
+        resolved: ResolvedSettings,
+        components: Components,
         *,
         clock: HybridClock,
         service: KeyValueService,
         administration: Administration,
         feed: Feed | None,
     ) -> None:
-        super().__init__(resolved, clock.tag, parts)
+        super().__init__(resolved, clock.tag, components)
         self.clock = clock
         self.service = service
         self.administration = administration
@@ -164,7 +164,7 @@ class Node(Instance):
     @property
     def detail(self) -> str:
         """Says that the clock was set back, if it was."""
-        if not self.clock.refuses():
+        if not self.clock.is_set_back():
             return ""
         ahead_s = self.clock.ahead_ms() / 1000
         return f"the clock of this machine was set back by {ahead_s:.0f} s, so writes are refused: restart this node"
@@ -172,14 +172,14 @@ class Node(Instance):
     @property
     def limits(self) -> Limits:
         """The largest key and value."""
-        return self.service.bounds.limits
+        return self.service.validator.limits
 
 
 class WorkerInstance(Instance):
     """A worker that runs in its own process."""
 
-    def __init__(self, resolved: Resolved, tag: str, parts: Parts, worker: Worker) -> None:
-        super().__init__(resolved, tag, parts)
+    def __init__(self, resolved: ResolvedSettings, tag: str, components: Components, worker: Worker) -> None:
+        super().__init__(resolved, tag, components)
         self.worker = worker
 
     def can_work(self, up: Collection[Kind]) -> bool:
@@ -188,7 +188,9 @@ class WorkerInstance(Instance):
 
 
 @asynccontextmanager
-async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock | None = None) -> AsyncIterator[Node]:
+async def open_node(
+    resolved: ResolvedSettings, plugins: PluginRegistry, *, clock: HybridClock | None = None
+) -> AsyncIterator[Node]:
     """Open a node, yield it, and close it.
 
     Raises:
@@ -197,46 +199,46 @@ async def open_node(resolved: Resolved, plugins: Plugins, *, clock: HybridClock 
             without a token.
         UnavailableError: a backend cannot be opened now.
     """
-    refuse_exposure(resolved)
+    check_exposure(resolved)
     settings = resolved.settings
     if clock is None:
-        is_shared = Ability.SHARED in plugins.choose("store", settings.store.backend).abilities
+        is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
     async with AsyncExitStack() as stack:
-        parts = await _open_parts(stack, resolved, plugins, clock.tag)
-        tiers, metrics, running = parts.tiers, parts.metrics, parts.tasks.running
-        cache, queue, store = parts.cache, tiers.get("queue"), tiers["store"]
-        feed = Feed(settings, store, metrics) if Ability.CHANGES in store.backend.abilities else None
+        components = await _open_components(stack, resolved, plugins, clock.tag)
+        tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
+        cache, queue, store = components.cache, tiers.get("queue"), tiers["store"]
+        feed = Feed(settings, store, metrics) if Capability.CHANGES in store.backend.capabilities else None
         if feed is not None:
-            await stack.enter_async_context(running("change feed", feed.poll))
-            await stack.enter_async_context(running("change log", feed.trim))
-        applied = _observers(plugins, feed)
+            await stack.enter_async_context(run_task("change feed", feed.poll))
+            await stack.enter_async_context(run_task("change log", feed.trim))
+        on_applied = _build_on_applied(plugins, feed)
         service = KeyValueService(
             settings,
             clock=clock,
             cache=cache,
             queue=queue,
             store=store,
-            invalidator=parts.invalidator,
+            invalidator=components.invalidator,
             metrics=metrics,
-            applied=applied,
+            on_applied=on_applied,
         )
         stack.push_async_callback(service.aclose)
         if queue is not None and (settings.worker.in_node or "cache" in tiers):
-            worker = Worker(settings, cache=cache, queue=queue, store=store, metrics=metrics, applied=applied)
+            worker = Worker(settings, cache=cache, queue=queue, store=store, metrics=metrics, on_applied=on_applied)
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
-            await stack.enter_async_context(running("worker", consume))
+            await stack.enter_async_context(run_task("worker", consume))
         administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
-        if administration.cache_statistics and Ability.READ_COUNTS in cache.backend.abilities:
+        if administration.cache_statistics and Capability.READ_COUNTS in cache.backend.capabilities:
             stack.push_async_callback(administration.cache_statistics.send)
-            await stack.enter_async_context(running("cache statistics", administration.cache_statistics.run))
-        purge = partial(_purge, administration, settings.store.purge_interval_s)
-        await stack.enter_async_context(running("purge", purge))
-        yield Node(resolved, parts, clock=clock, service=service, administration=administration, feed=feed)
+            await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
+        purge = partial(_purge_periodically, administration, settings.store.purge_interval_s)
+        await stack.enter_async_context(run_task("purge", purge))
+        yield Node(resolved, components, clock=clock, service=service, administration=administration, feed=feed)
 
 
 @asynccontextmanager
-async def open_worker(resolved: Resolved, plugins: Plugins) -> AsyncIterator[WorkerInstance]:
+async def open_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> AsyncIterator[WorkerInstance]:
     """Open a worker, yield it without running it, and close it.
 
     Raises:
@@ -249,23 +251,25 @@ async def open_worker(resolved: Resolved, plugins: Plugins) -> AsyncIterator[Wor
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
     async with AsyncExitStack() as stack:
         tag = secrets.token_hex(4)
-        parts = await _open_parts(stack, resolved, plugins, tag)
-        tiers = parts.tiers
+        components = await _open_components(stack, resolved, plugins, tag)
+        tiers = components.tiers
         worker = Worker(
             settings,
-            cache=parts.cache,
+            cache=components.cache,
             queue=tiers["queue"],
             store=tiers["store"],
-            metrics=parts.metrics,
-            applied=_observers(plugins),
+            metrics=components.metrics,
+            on_applied=_build_on_applied(plugins),
         )
-        yield WorkerInstance(resolved, tag, parts, worker)
+        yield WorkerInstance(resolved, tag, components, worker)
 
 
-async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugins, tag: str) -> Parts:
+async def _open_components(
+    stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry, tag: str
+) -> Components:
     metrics = Metrics()
     authenticator = await stack.enter_async_context(
-        open_authenticator(resolved, plugins, failed=metrics.auth_file_errors.inc)
+        open_authenticator(resolved, plugins, on_error=metrics.auth_file_errors.inc)
     )
     exporter = resolved.settings.tracing.exporter
     tracer = None
@@ -278,24 +282,28 @@ async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugin
         await stack.enter_async_context(tasks.running("migration", run))
         with suppress(TimeoutError):
             await asyncio.wait_for(migration.attempted.wait(), _FIRST_MIGRATION_TIMEOUT_S)
-    chosen: dict[Kind, TierSettings] = {"store": settings.store, "cache": settings.cache, "queue": settings.queue}
-    opened: dict[Kind, Tier[Any]] = {}
-    for kind, tier in chosen.items():
+    tier_settings: dict[Kind, TierSettings] = {
+        "store": settings.store,
+        "cache": settings.cache,
+        "queue": settings.queue,
+    }
+    open_tiers: dict[Kind, Tier[Any]] = {}
+    for kind, tier in tier_settings.items():
         if kind not in resolved.backends:
             continue
         factory = plugins.choose(kind, tier.backend)
         backend: Cache | Queue | Store = await stack.enter_async_context(factory.open(resolved.backends[kind]))
-        opened[kind] = Tier(
+        open_tiers[kind] = Tier(
             kind,
             backend,
             tier,
-            ended=partial(metrics.tiers.calls, kind),
-            entered=partial(metrics.tiers.breaker_entered, kind),
-            refused=metrics.tiers.refused(kind),
+            call_observer=partial(metrics.tiers.call_observer, kind),
+            on_state_change=partial(metrics.tiers.count_breaker_transition, kind),
+            on_refused=metrics.tiers.refusal_counter(kind),
             tracer=tracer,
         )
-        metrics.tiers.watch(opened[kind])
-    tiers = {kind: opened[kind] for kind in ("cache", "queue", "store") if kind in opened}
+        metrics.tiers.register(open_tiers[kind])
+    tiers = {kind: open_tiers[kind] for kind in ("cache", "queue", "store") if kind in open_tiers}
     cache: Tier[Any] = tiers.get("cache") or Tier("cache", NoCache(), settings.cache)
     invalidator = Invalidator(settings.cache, cache, tiers["store"], metrics)
     if "cache" in tiers:
@@ -303,29 +311,29 @@ async def _open_parts(stack: AsyncExitStack, resolved: Resolved, plugins: Plugin
     with suppress(TimeoutError):
         async with asyncio.timeout(_FIRST_ROUND_TIMEOUT_S):
             await invalidator.started.wait()  # so that the first requests can use the cache
-    return Parts(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, cache)
+    return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, cache)
 
 
-def _observers(plugins: Plugins, feed: Feed | None = None) -> Callable[[Sequence[Mutation]], None]:
-    functions: list[Callable[[Sequence[Mutation]], None]] = plugins.given("kvcore_applied")
+def _build_on_applied(plugins: PluginRegistry, feed: Feed | None = None) -> Callable[[Sequence[Mutation]], None]:
+    callbacks: list[Callable[[Sequence[Mutation]], None]] = plugins.given("kvcore_applied")
 
-    def applied(mutations: Sequence[Mutation]) -> None:
+    def on_applied(mutations: Sequence[Mutation]) -> None:
         if feed is not None:
             feed.wake()
-        for function in functions:
+        for callback in callbacks:
             try:
-                function(mutations)
+                callback(mutations)
             except Exception:  # a bug in a plugin must not stop writes
                 logger.exception("a plugin failed in kvcore_applied")
 
-    return applied
+    return on_applied
 
 
-async def _purge(administration: Administration, interval_s: float) -> None:
-    """Purge the store at every interval, in small portions."""
+async def _purge_periodically(administration: Administration, interval_s: float) -> None:
+    """Purge the store at every interval, in small batches."""
     loop, is_failing = asyncio.get_running_loop(), False
     while True:
-        began_at, more = loop.time(), False
+        started_at, more = loop.time(), False
         try:
             more, is_failing = (await administration.purge()).more, False
         except UnavailableError as error:
@@ -333,5 +341,5 @@ async def _purge(administration: Administration, interval_s: float) -> None:
                 logger.warning("could not purge the store: %s", error)
             is_failing = True
         await asyncio.sleep(
-            max(0.01, loop.time() - began_at) if more else interval_s
+            max(0.01, loop.time() - started_at) if more else interval_s
         )  # leave half of the time to requests

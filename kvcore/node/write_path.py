@@ -12,16 +12,16 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
-from kvcore.backends import Cache, Install, Queue, Reserve, Store
+from kvcore.backends import Cache, InstallRequest, Queue, ReserveRequest, Store
 from kvcore.config.settings import NO_CACHE
 from kvcore.errors import DiskFullError, KvcoreError, OverloadedError, UnavailableError
-from kvcore.model import FENCED, Mutation, Outcome, Version
-from kvcore.node.applying import Lifetimes, WriteReport, answer_to, apply_all, refreshes
-from kvcore.node.batching import Batcher
+from kvcore.model import FENCED, ApplyResult, Mutation, Version
+from kvcore.node.apply import TtlPolicy, WriteReporter, apply_all, build_refreshes, result_for_writer
+from kvcore.node.batcher import Batcher
 from kvcore.node.invalidator import Invalidator
-from kvcore.node.isolating import isolated_apply, isolated_refresh
 from kvcore.node.metrics import Metrics
-from kvcore.node.tiers import Tier, complete, nothing_of
+from kvcore.node.poison import isolated_apply, isolated_refresh
+from kvcore.node.tier import Tier, check_result_count, with_none_results
 from kvcore.slots import TAKEN, Reservation
 
 __all__ = ("WritePath",)
@@ -30,7 +30,7 @@ _MIN_STORE_WAIT_S: Final = 0.5
 
 
 class WritePath:
-    """Sends mutations to the queue or the store. `report` gets the outcomes of those that go to the store."""
+    """Sends mutations to the queue or the store. `report` gets the results of those that go to the store."""
 
     def __init__(
         self,
@@ -39,34 +39,36 @@ class WritePath:
         store: Tier[Store],
         *,
         invalidator: Invalidator,
-        lifetimes: Lifetimes,
+        ttl_policy: TtlPolicy,
         metrics: Metrics,
-        report: WriteReport,
+        report: WriteReporter,
     ) -> None:
-        self._lifetimes = lifetimes
+        self._ttl_policy = ttl_policy
         self._metrics = metrics.writes
         self._invalidator = invalidator
         self._has_cache = cache.settings.backend != NO_CACHE
         self._report = report
         self._apply = isolated_apply(store)
         # Other nodes still read the cache while this node's circuit breaker is open, so writes always try to reach it.
-        self._refresh = isolated_refresh(cache, insists=True)
-        batches = metrics.tiers.batches
+        self._refresh = isolated_refresh(cache, bypass_breaker=True)
+        batch_observer = metrics.tiers.batch_observer
         self._reserve = cache.batcher(
-            cache.guarded("reserve", complete(cache.backend.reserve), insists=True),
-            weigh=lambda asked: len(asked.key),
-            observe=batches("cache", "reserve"),
+            cache.guarded("reserve", check_result_count(cache.backend.reserve), bypass_breaker=True),
+            item_size=lambda request: len(request.key),
+            observe=batch_observer("cache", "reserve"),
         )
         self._install = cache.batcher(
-            cache.guarded("install", complete(cache.backend.install)),
-            weigh=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
-            observe=batches("cache", "install"),
+            cache.guarded("install", check_result_count(cache.backend.install)),
+            item_size=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
+            observe=batch_observer("cache", "install"),
         )
-        self._store = store.batcher(self._apply_what_fits, weigh=_size_of, observe=batches("store", "apply"))
+        self._store = store.batcher(self._apply_batch, item_size=_get_size, observe=batch_observer("store", "apply"))
         self._batchers: list[Batcher[Any, Any]] = [self._reserve, self._install, self._store]
         if queue is not None:
             publish = queue.guarded("publish", partial(queue.backend.publish, "writes"))
-            self._publish = queue.batcher(nothing_of(publish), weigh=_size_of, observe=batches("queue", "publish"))
+            self._publish = queue.batcher(
+                with_none_results(publish), item_size=_get_size, observe=batch_observer("queue", "publish")
+            )
             self._batchers.append(self._publish)
 
     async def aclose(self) -> None:
@@ -78,72 +80,79 @@ class WritePath:
         """Announce writes to the cache, with a token for each. If the cache does not respond, no lease is granted."""
         if not self._has_cache:
             return [TAKEN] * len(keys)
-        lease_ms = self._lifetimes.lease_ms
-        asked = [
-            Reserve(key, token, reader=False, lifetime_ms=lease_ms) for key, token in zip(keys, tokens, strict=True)
+        lease_ms = self._ttl_policy.lease_ms
+        requests = [
+            ReserveRequest(key, token, reader=False, ttl_ms=lease_ms) for key, token in zip(keys, tokens, strict=True)
         ]
-        return [slot if isinstance(slot, Reservation) else TAKEN for slot in await self._reserve.many(asked)]
+        return [
+            reservation if isinstance(reservation, Reservation) else TAKEN
+            for reservation in await self._reserve.many(requests)
+        ]
 
-    async def store(self, writes: Sequence[Mutation], until_s: float) -> list[Outcome | KvcoreError]:
-        """Apply mutations to the store. Return an outcome or an error for each. `until_s` is a time of the event loop."""
-        return await self._store.many(writes, until_s)
+    async def store(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError]:
+        """Apply mutations to the store. Return a result or an error for each. `deadline_at` is a time of the event loop."""
+        return await self._store.many(writes, deadline_at)
 
-    async def accept(self, writes: Sequence[Mutation], until_s: float) -> list[Outcome | KvcoreError | None]:
+    async def accept(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError | None]:
         """Put plain mutations on the queue or, if it is down, `store` them. None: the queue has accepted the mutation."""
-        errors = await self._publish.many(writes, until_s)
-        results: list[Outcome | KvcoreError | None] = list(errors)
+        errors = await self._publish.many(writes, deadline_at)
+        results: list[ApplyResult | KvcoreError | None] = list(errors)
         queued = [write for write, error in zip(writes, errors, strict=True) if error is None]
-        self._metrics.ways["queue"].inc(len(queued))
-        if hidden := await self._show(queued, until_s):
-            results = [hidden.get(write.version, error) for write, error in zip(writes, errors, strict=True)]
-        if len(queued) == len(writes) or asyncio.get_running_loop().time() >= until_s:
+        self._metrics.by_destination["queue"].inc(len(queued))
+        if not_visible := await self._make_visible(queued, deadline_at):
+            results = [not_visible.get(write.version, error) for write, error in zip(writes, errors, strict=True)]
+        if len(queued) == len(writes) or asyncio.get_running_loop().time() >= deadline_at:
             return results
         failed = {
             position: error
             for position, error in enumerate(errors)
             if isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
         }
-        outcomes = await self.store([writes[position] for position in failed], until_s)
-        for (position, error), outcome in zip(failed.items(), outcomes, strict=True):
+        store_results = await self.store([writes[position] for position in failed], deadline_at)
+        for (position, error), result in zip(failed.items(), store_results, strict=True):
             may_be_queued = error.outcome == "unknown"
-            if isinstance(outcome, Outcome):
-                self._metrics.past_queue.inc()
-                results[position] = answer_to(writes[position], outcome, repeated=may_be_queued)
-            elif isinstance(outcome, UnavailableError):
-                results[position] = outcome.after(may_have_applied=may_be_queued)
+            if isinstance(result, ApplyResult):
+                self._metrics.queue_fallbacks.inc()
+                results[position] = result_for_writer(writes[position], result, repeated=may_be_queued)
+            elif isinstance(result, UnavailableError):
+                results[position] = result.after(may_have_applied=may_be_queued)
             else:
-                results[position] = outcome
+                results[position] = result
         return results
 
-    async def _show(self, writes: Sequence[Mutation], until_s: float) -> dict[Version, Outcome | KvcoreError]:
+    async def _make_visible(
+        self, writes: Sequence[Mutation], deadline_at: float
+    ) -> dict[Version, ApplyResult | KvcoreError]:
         """Make accepted writes visible to the next read: in the cache, or else in the store.
 
         Return the results of those that must not get 202, by version: a fence has stopped them, or the store is overloaded.
         """
-        lifetime_ms = self._lifetimes.pending_ms
+        ttl_ms = self._ttl_policy.pending_ms
         installed = await self._install.many(
-            [Install(write.key, write.entry, write.token, lifetime_ms(), accepted=True) for write in writes]
+            [InstallRequest(write.key, write.entry, write.token, ttl_ms(), accepted=True) for write in writes]
         )
         # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the write.
         now_s = asyncio.get_running_loop().time()
-        is_enough = self._invalidator.trusts_cache() and now_s < until_s
-        rest = [
-            (write, shown) for write, shown in zip(writes, installed, strict=True) if not (shown is True and is_enough)
+        cache_suffices = self._invalidator.trusts_cache() and now_s < deadline_at
+        remaining = [
+            (write, is_cached)
+            for write, is_cached in zip(writes, installed, strict=True)
+            if not (is_cached is True and cache_suffices)
         ]
-        if not rest:
+        if not remaining:
             return {}
-        self._metrics.uncached.inc(len(rest))
+        self._metrics.uncached.inc(len(remaining))
         # If the store is down, the queue still has them.
-        outcomes = await self.store([write for write, _ in rest], max(until_s, now_s + _MIN_STORE_WAIT_S))
-        hidden: dict[Version, Outcome | KvcoreError] = {}
-        for (write, shown), outcome in zip(rest, outcomes, strict=True):
-            if shown is False and isinstance(outcome, Outcome) and outcome.reason == FENCED:
-                hidden[write.version] = outcome
-            elif shown is not True and isinstance(outcome, OverloadedError):
-                hidden[write.version] = outcome.after(may_have_applied=True)
-        return hidden
+        results = await self.store([write for write, _ in remaining], max(deadline_at, now_s + _MIN_STORE_WAIT_S))
+        not_visible: dict[Version, ApplyResult | KvcoreError] = {}
+        for (write, is_cached), result in zip(remaining, results, strict=True):
+            if is_cached is False and isinstance(result, ApplyResult) and result.reason == FENCED:
+                not_visible[write.version] = result
+            elif is_cached is not True and isinstance(result, OverloadedError):
+                not_visible[write.version] = result.after(may_have_applied=True)
+        return not_visible
 
-    async def _apply_what_fits(self, writes: Sequence[Mutation]) -> Sequence[Outcome | KvcoreError]:
+    async def _apply_batch(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         """Apply a batch. On a full disk, its puts must not fail the deletes that would make room."""
         try:
             return await self._apply_and_refresh(writes)
@@ -151,25 +160,25 @@ class WritePath:
             deletes = [write for write in writes if write.entry.value is None]
             if error.outcome == "unknown" or len(deletes) in (0, len(writes)):
                 raise
-            outcomes = iter(await self._apply_and_refresh(deletes))
-            return [next(outcomes) if write.entry.value is None else copy.copy(error) for write in writes]
+            results = iter(await self._apply_and_refresh(deletes))
+            return [next(results) if write.entry.value is None else copy.copy(error) for write in writes]
 
-    async def _apply_and_refresh(self, writes: Sequence[Mutation]) -> Sequence[Outcome]:
+    async def _apply_and_refresh(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult]:
         try:
-            outcomes = await apply_all(self._apply, writes)
+            results = await apply_all(self._apply, writes)
         except UnavailableError as error:
             if error.outcome == "unknown" and self._has_cache:
                 self._invalidator.expect_late_write()
             raise
         try:
             if self._has_cache:
-                await self._refresh(refreshes(writes, outcomes, self._lifetimes))
+                await self._refresh(build_refreshes(writes, results, self._ttl_policy))
         except UnavailableError:
-            self._invalidator.suspect()
-        self._metrics.ways["store"].inc(len(writes))
-        self._report.add(writes, outcomes)
-        return outcomes
+            self._invalidator.distrust_cache()
+        self._metrics.by_destination["store"].inc(len(writes))
+        self._report.add(writes, results)
+        return results
 
 
-def _size_of(mutation: Mutation) -> int:
+def _get_size(mutation: Mutation) -> int:
     return mutation.size_bytes

@@ -1,18 +1,18 @@
 """Conformance suites: the tests that every backend and authenticator must pass.
 
-Inherit a suite and say how to open the backend. The suite tests each ability that the backend declares, and checks that
+Inherit a suite and say how to open the backend. The suite tests each capability that the backend declares, and checks that
 the others are absent or refused::
 
     from typing import ClassVar
 
     import pytest
-    from kvcore.backends import Factory, Store
+    from kvcore.backends import BackendFactory, Store
     from kvcore.testing import StoreConformance
     from my_plugin import FACTORY, MySettings
 
 
     class TestMyStore(StoreConformance):
-        factory: ClassVar[Factory[Store]] = FACTORY
+        factory: ClassVar[BackendFactory[Store]] = FACTORY
 
         @pytest.fixture
         def settings(self, tmp_path):
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from kvcore.testing.access import AuthenticatorConformance
     from kvcore.testing.cache import CacheConformance
     from kvcore.testing.queue import QueueConformance
-    from kvcore.testing.store import StoreConformance
+    from kvcore.testing.store.suite import StoreConformance
     from kvcore.testing.waiting import eventually
 
 __all__ = ("AuthenticatorConformance", "CacheConformance", "QueueConformance", "StoreConformance", "eventually")
@@ -40,7 +40,7 @@ _MODULES = {
     "AuthenticatorConformance": "access",
     "CacheConformance": "cache",
     "QueueConformance": "queue",
-    "StoreConformance": "store",
+    "StoreConformance": "store.suite",
     "eventually": "waiting",
 }
 
@@ -52,7 +52,6 @@ def __getattr__(name: str) -> object:
     import pytest  # noqa: PLC0415 - only the suites need pytest
 
     # Else a failing assertion in an installed package would say nothing but "AssertionError".
-    parts = ("changes", "expiry", "fences", "idempotency", "listing", "model", "opening")
-    suites = ("access", "backend", "cache", "cache_model", "queue", "store", *(f"store_{part}" for part in parts))
+    suites = ("access", "backend", "cache", "cache_model", "queue", "store")
     pytest.register_assert_rewrite(*(f"{__name__}.{module}" for module in suites))
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

@@ -14,14 +14,29 @@ from kvcore.access import Authenticator, Grant
 
 __all__ = ("AuthenticatorConformance",)
 
-_STRANGE = ("", " ", ".", "..", "...", "null", "Bearer", "\x00", "é", "\ud800", "a" * 8192, "a.b.c", "." * 8192, "{}")
+_MALFORMED_TOKENS = (
+    "",
+    " ",
+    ".",
+    "..",
+    "...",
+    "null",
+    "Bearer",
+    "\x00",
+    "é",
+    "\ud800",
+    "a" * 8192,
+    "a.b.c",
+    "." * 8192,
+    "{}",
+)
 
 
 class AuthenticatorConformance:
     """Opens the authenticator for each test.
 
-    A subclass gives `opened`, and the fixtures `good`, tokens that are known with what they allow, and `bad`, tokens that
-    are not, by what is wrong with them. Both are asked for before `opened` is called.
+    A subclass defines `open_authenticator` and two fixtures. `valid_tokens` maps tokens to their grants. `invalid_tokens` maps
+    descriptions to tokens that must be refused. Both fixtures run before `open_authenticator` is called.
     """
 
     pytestmark = pytest.mark.anyio
@@ -33,66 +48,72 @@ class AuthenticatorConformance:
         return "asyncio", {"use_uvloop": True}
 
     @abstractmethod
-    def opened(self) -> AbstractAsyncContextManager[Authenticator]:
+    def open_authenticator(self) -> AbstractAsyncContextManager[Authenticator]:
         """Open the authenticator."""
 
     @pytest.fixture
-    async def authenticator(self, good: Mapping[str, Grant], bad: Mapping[str, str]) -> AsyncIterator[Authenticator]:
+    async def authenticator(
+        self, valid_tokens: Mapping[str, Grant], invalid_tokens: Mapping[str, str]
+    ) -> AsyncIterator[Authenticator]:
         """Yield the open authenticator."""
-        async with self.opened() as authenticator:
+        async with self.open_authenticator() as authenticator:
             yield authenticator
 
     async def test_a_good_token_gets_its_grant_each_time(
-        self, authenticator: Authenticator, good: Mapping[str, Grant]
+        self, authenticator: Authenticator, valid_tokens: Mapping[str, Grant]
     ) -> None:
         """A token gets the same grant in repeated and concurrent calls."""
-        assert good
-        for token, grant in good.items():
+        assert valid_tokens
+        for token, grant in valid_tokens.items():
             assert await authenticator.authenticate(token) == grant
             assert await asyncio.gather(*(authenticator.authenticate(token) for _ in range(50))) == [grant] * 50
 
-    async def test_a_bad_token_is_refused(self, authenticator: Authenticator, bad: Mapping[str, str]) -> None:
+    async def test_a_bad_token_is_refused(
+        self, authenticator: Authenticator, invalid_tokens: Mapping[str, str]
+    ) -> None:
         """Each of them gets None, also when it is sent again."""
-        assert bad
+        assert invalid_tokens
         for _ in range(2):
-            assert {why: await authenticator.authenticate(token) for why, token in bad.items()} == dict.fromkeys(bad)
+            assert {
+                reason: await authenticator.authenticate(token) for reason, token in invalid_tokens.items()
+            } == dict.fromkeys(invalid_tokens)
 
     async def test_any_text_can_be_sent(self, authenticator: Authenticator) -> None:
-        """No token at all, and texts of every kind, get None and no exception."""
-        found = {text: await authenticator.authenticate(text) for text in _STRANGE}
-        assert found == dict.fromkeys(_STRANGE)
+        """No token at all, and strings of every kind, get None and no exception."""
+        grants = {text: await authenticator.authenticate(text) for text in _MALFORMED_TOKENS}
+        assert grants == dict.fromkeys(_MALFORMED_TOKENS)
 
     async def test_a_token_that_is_almost_right_is_refused(
-        self, authenticator: Authenticator, good: Mapping[str, Grant]
+        self, authenticator: Authenticator, valid_tokens: Mapping[str, Grant]
     ) -> None:
         """A token with one changed, missing or extra character is refused, even after the valid one was accepted."""
-        for token in good:
+        for token in valid_tokens:
             await authenticator.authenticate(token)
-            changed = [_changed(token, place) for place in range(len(token))]
-            for almost in (*changed, token[:-1], token[1:], token + "=", token + "A", " " + token, token + "\n"):
-                assert await authenticator.authenticate(almost) is None
+            variants = [_change_character(token, index) for index in range(len(token))]
+            for variant in (*variants, token[:-1], token[1:], token + "=", token + "A", " " + token, token + "\n"):
+                assert await authenticator.authenticate(variant) is None
 
-    async def test_nothing_tells_a_token(
+    async def test_no_token_leaks(
         self,
         authenticator: Authenticator,
-        good: Mapping[str, Grant],
-        bad: Mapping[str, str],
+        valid_tokens: Mapping[str, Grant],
+        invalid_tokens: Mapping[str, str],
         caplog: pytest.LogCaptureFixture,
     ) -> None:
         """Logs and grants contain no token, and no long part of one."""
         caplog.set_level(logging.DEBUG)
-        told = [repr(await authenticator.authenticate(token)) for token in (*good, *bad.values())]
-        written = caplog.text + "".join(told) + repr(authenticator)
-        for token in good:
-            assert not any(token[place : place + 12] in written for place in range(len(token) - 11))
+        grants = [repr(await authenticator.authenticate(token)) for token in (*valid_tokens, *invalid_tokens.values())]
+        output = caplog.text + "".join(grants) + repr(authenticator)
+        for token in valid_tokens:
+            assert not any(token[index : index + 12] in output for index in range(len(token) - 11))
 
-    async def test_opens_again_after_closing(self, good: Mapping[str, Grant]) -> None:
+    async def test_opens_again_after_closing(self, valid_tokens: Mapping[str, Grant]) -> None:
         """Tokens still work after reopening."""
         for _ in range(2):
-            async with self.opened() as authenticator:
-                for token, grant in good.items():
+            async with self.open_authenticator() as authenticator:
+                for token, grant in valid_tokens.items():
                     assert await authenticator.authenticate(token) == grant
 
 
-def _changed(token: str, place: int) -> str:
-    return token[:place] + ("B" if token[place] != "B" else "C") + token[place + 1 :]
+def _change_character(token: str, index: int) -> str:
+    return token[:index] + ("B" if token[index] != "B" else "C") + token[index + 1 :]

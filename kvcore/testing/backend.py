@@ -11,19 +11,19 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import Ability, Factory, Pooled, PoolStats, require
+from kvcore.backends import BackendFactory, Capability, Pooled, PoolStats, require
 from kvcore.errors import SettingsError, UnavailableError, UnsupportedError
 
 __all__ = ("BackendConformance",)
 
 
 class BackendConformance:
-    """Opens the backend for each test. A result that takes longer than `patience_s` counts as lost."""
+    """Opens the backend for each test. A result that takes longer than `timeout_s` counts as lost."""
 
     pytestmark = pytest.mark.anyio
 
-    factory: ClassVar[Factory[Any]]
-    patience_s: ClassVar[float] = 10.0
+    factory: ClassVar[BackendFactory[Any]]
+    timeout_s: ClassVar[float] = 10.0
 
     @pytest.fixture(scope="session")
     @staticmethod
@@ -42,14 +42,14 @@ class BackendConformance:
         return f"test-{secrets.token_hex(6)}/"
 
     @asynccontextmanager
-    async def opened_twice(self, settings: msgspec.Struct) -> AsyncIterator[tuple[Any, Any]]:
+    async def open_twice(self, settings: msgspec.Struct) -> AsyncIterator[tuple[Any, Any]]:
         """Open two instances at once. The second is None if a backend that is not shared refuses to open twice."""
         async with self.factory.open(settings) as first, AsyncExitStack() as stack:
             try:
                 second = await stack.enter_async_context(self.factory.open(settings))
-            except (SettingsError, UnavailableError) as refusal:
-                if Ability.SHARED in self.factory.abilities:
-                    pytest.fail(f"declared SHARED, yet refused to open twice: {refusal}")
+            except (SettingsError, UnavailableError) as error:
+                if Capability.SHARED in self.factory.capabilities:
+                    pytest.fail(f"declared SHARED, yet refused to open twice: {error}")
                 second = None
             yield first, second
 
@@ -62,25 +62,27 @@ class BackendConformance:
     def test_every_setting_is_described(self) -> None:
         """Each setting has a description, which the documentation and `kvctl` show."""
         schema = msgspec.json.schema(self.factory.settings, schema_hook=lambda _: {"type": "string"})
-        (definition,) = [one for one in schema["$defs"].values() if one["title"] == self.factory.settings.__name__]
+        (definition,) = [
+            candidate for candidate in schema["$defs"].values() if candidate["title"] == self.factory.settings.__name__
+        ]
         missing = [name for name, field in definition["properties"].items() if not field.get("description")]
         assert missing == []
 
-    async def test_the_open_backend_has_the_abilities_of_its_factory(self, settings: msgspec.Struct) -> None:
+    async def test_the_open_backend_has_the_capabilities_of_its_factory(self, settings: msgspec.Struct) -> None:
         """What a backend can do is known before it is opened."""
         async with self.factory.open(settings) as backend:
-            assert isinstance(backend.abilities, frozenset)
-            assert backend.abilities == self.factory.abilities
-            assert backend.abilities <= set(Ability)
+            assert isinstance(backend.capabilities, frozenset)
+            assert backend.capabilities == self.factory.capabilities
+            assert backend.capabilities <= set(Capability)
 
-    async def test_tells_of_its_connections_if_declared(self, settings: msgspec.Struct) -> None:
-        """A backend reports its connections at any time, if it declares the ability."""
+    async def test_reports_pool_stats_if_declared(self, settings: msgspec.Struct) -> None:
+        """A backend reports its connections at any time, if it declares the capability."""
         async with self.factory.open(settings) as backend:
-            if Ability.POOL not in self.factory.abilities:
+            if Capability.POOL not in self.factory.capabilities:
                 with pytest.raises(UnsupportedError):
-                    require(backend, Ability.POOL)
+                    require(backend, Capability.POOL)
                 return
-            pooled = require(backend, Ability.POOL)
+            pooled = require(backend, Capability.POOL)
             await backend.ping()
             for stats in [pooled.pool(), *await _pool_stats_during(pooled, (backend.ping() for _ in range(100)))]:
                 assert isinstance(stats, PoolStats)
@@ -90,7 +92,7 @@ class BackendConformance:
                 assert stats.retries >= 0
         assert pooled.pool().open == 0
 
-    async def test_answers_a_ping(self, settings: msgspec.Struct) -> None:
+    async def test_ping_returns_the_server_name(self, settings: msgspec.Struct) -> None:
         """A ping returns the name of the server."""
         async with self.factory.open(settings) as backend:
             served_by = await backend.ping()
@@ -103,7 +105,7 @@ class BackendConformance:
             async with self.factory.open(settings) as backend:
                 await backend.ping()
 
-    async def test_closes_under_an_exception_and_lets_it_pass(self, settings: msgspec.Struct) -> None:
+    async def test_closes_on_an_exception_and_propagates_it(self, settings: msgspec.Struct) -> None:
         """An exception of the caller propagates unchanged when the backend closes."""
         with pytest.raises(ZeroDivisionError, match="of the user"):
             async with self.factory.open(settings):
@@ -121,7 +123,7 @@ class BackendConformance:
                 await asyncio.Event().wait()
 
         task = asyncio.create_task(node())
-        async with asyncio.timeout(self.patience_s):
+        async with asyncio.timeout(self.timeout_s):
             await opened.wait()
             task.cancel()
             await asyncio.wait([task])
@@ -132,10 +134,10 @@ class BackendConformance:
 
 async def _pool_stats_during(pooled: Pooled, calls: Iterable[Coroutine[Any, Any, Any]]) -> list[PoolStats]:
     """Make concurrent calls, and return the pool statistics during and after them."""
-    calling = asyncio.gather(*calls)
-    seen = []
-    while not calling.done():
-        seen.append(pooled.pool())
+    future = asyncio.gather(*calls)
+    samples = []
+    while not future.done():
+        samples.append(pooled.pool())
         await asyncio.sleep(0)
-    await calling
-    return [*seen, pooled.pool()]
+    await future
+    return [*samples, pooled.pool()]

@@ -10,12 +10,21 @@ from typing import ClassVar, Final
 import msgspec
 import pytest
 
-from kvcore.backends import Ability, Cache, CacheStats, Factory, Install, Refresh, Reserve, require
+from kvcore.backends import (
+    BackendFactory,
+    Cache,
+    CacheStats,
+    Capability,
+    InstallRequest,
+    RefreshRequest,
+    ReserveRequest,
+    require,
+)
 from kvcore.model import ZERO, Entry, Version, successor
 from kvcore.slots import Lease, Reservation, Slot
 from kvcore.testing.backend import BackendConformance
-from kvcore.testing.cache_model import LONG_MS, Request, below, histories, perform, transition
-from kvcore.testing.samples import MEDIA_TYPES, VALUES, odd_keys, version
+from kvcore.testing.cache_model import LONG_MS, Request, histories, perform, transition, with_prefix
+from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually, for_all, read_all
 
 __all__ = ("CacheConformance",)
@@ -37,22 +46,22 @@ SLOTS: Final[dict[str, Slot]] = {
 
 FIVE: Final = Entry(version(5), b"five")
 REQUESTS: Final[dict[str, Request]] = {
-    "reserve-as-writer": Reserve("", "mine", False, LONG_MS),
-    "reserve-as-reader": Reserve("", "mine", True, LONG_MS),
-    "install": Install("", FIVE, "mine", LONG_MS),
-    "install-a-tombstone": Install("", Entry(version(5)), "mine", LONG_MS),
-    "install-never-written": Install("", Entry(ZERO), "mine", LONG_MS),
-    "refresh-with-the-entry": Refresh("", version(5), FIVE, LONG_MS),
-    "refresh-without-an-entry": Refresh("", version(5), None, LONG_MS),
-    "refresh-own-lease": Refresh("", version(5), FIVE, LONG_MS, "mine"),
-    "refresh-own-lease-without-an-entry": Refresh("", version(5), None, LONG_MS, "mine"),
+    "reserve-as-writer": ReserveRequest("", "mine", False, LONG_MS),
+    "reserve-as-reader": ReserveRequest("", "mine", True, LONG_MS),
+    "install": InstallRequest("", FIVE, "mine", LONG_MS),
+    "install-a-tombstone": InstallRequest("", Entry(version(5)), "mine", LONG_MS),
+    "install-never-written": InstallRequest("", Entry(ZERO), "mine", LONG_MS),
+    "refresh-with-the-entry": RefreshRequest("", version(5), FIVE, LONG_MS),
+    "refresh-without-an-entry": RefreshRequest("", version(5), None, LONG_MS),
+    "refresh-own-lease": RefreshRequest("", version(5), FIVE, LONG_MS, "mine"),
+    "refresh-own-lease-without-an-entry": RefreshRequest("", version(5), None, LONG_MS, "mine"),
 }
 
 
 class CacheConformance(BackendConformance):
     """Tests for every cache. It must have room for a few MB, and evict nothing during a test."""
 
-    factory: ClassVar[Factory[Cache]]
+    factory: ClassVar[BackendFactory[Cache]]
 
     @pytest.fixture
     async def cache(self, settings: msgspec.Struct) -> AsyncIterator[Cache]:
@@ -64,30 +73,30 @@ class CacheConformance(BackendConformance):
 
     @pytest.mark.parametrize("request_name", REQUESTS)
     @pytest.mark.parametrize("slot_name", SLOTS)
-    async def test_does_to_a_slot_what_the_pure_functions_say(
+    async def test_slot_transitions_match_the_model(
         self, cache: Cache, prefix: str, slot_name: str, request_name: str
     ) -> None:
         """Every operation finds and leaves every kind of slot as `kvcore.slots` has it."""
-        before, request = SLOTS[slot_name], below(prefix, REQUESTS[request_name])
-        await _bring_about(cache, prefix, before)
-        after, answer = transition(before, request)
-        assert list(await perform(cache, [request])) == [answer]
-        assert await _look(cache, prefix) == after
+        before, request = SLOTS[slot_name], with_prefix(prefix, REQUESTS[request_name])
+        await _set_slot(cache, prefix, before)
+        after, result = transition(before, request)
+        assert list(await perform(cache, [request])) == [result]
+        assert await _inspect_slot(cache, prefix) == after
 
     async def test_agrees_with_the_pure_functions_on_any_history(self, cache: Cache, prefix: str) -> None:
         """Any sequence of operations gives the same results and slots as the model."""
-        numbers = itertools.count()
+        counter = itertools.count()
 
         async def check(history: list[list[Request]]) -> None:
-            own = f"{prefix}{next(numbers)}/"
-            model: dict[str, Slot] = {f"{own}{key}": None for key in "abc"}
+            namespace = f"{prefix}{next(counter)}/"
+            model: dict[str, Slot] = {f"{namespace}{key}": None for key in "abc"}
             for call in history:
-                requests = [below(own, request) for request in call]
-                answers = []
+                requests = [with_prefix(namespace, request) for request in call]
+                results = []
                 for request in requests:
-                    model[request.key], answer = transition(model[request.key], request)
-                    answers.append(answer)
-                assert list(await perform(cache, requests)) == answers
+                    model[request.key], result = transition(model[request.key], request)
+                    results.append(result)
+                assert list(await perform(cache, requests)) == results
                 assert list(await cache.read(list(model))) == [
                     slot if isinstance(slot, Entry) else None for slot in model.values()
                 ]
@@ -96,41 +105,43 @@ class CacheConformance(BackendConformance):
 
     # --- the shape of calls ---
 
-    async def test_answers_empty_calls(self, cache: Cache) -> None:
+    async def test_accepts_empty_calls(self, cache: Cache) -> None:
         """An empty call returns an empty result."""
         assert list(await cache.read([])) == []
         assert list(await cache.reserve([])) == []
         assert list(await cache.install([])) == []
         assert list(await cache.refresh([])) == []
 
-    async def test_answers_in_the_order_of_the_question(self, cache: Cache, prefix: str) -> None:
+    async def test_returns_results_in_request_order(self, cache: Cache, prefix: str) -> None:
         """Results are in the order of the request, including misses and repeated keys."""
         entries = {f"{prefix}{n}": Entry(version(n + 1), b"%d" % n) for n in range(0, 1000, 2)}
         await _fill(cache, entries)
         keys = [f"{prefix}{n}" for n in (*range(999, -1, -1), 4, 4, 5)]
         assert await read_all(cache.read, keys) == [entries.get(key) for key in keys]
 
-    async def test_does_what_is_asked_of_a_repeated_key_in_the_order_given(self, cache: Cache, prefix: str) -> None:
+    async def test_handles_a_repeated_key_in_order(self, cache: Cache, prefix: str) -> None:
         """Within one call too the first to ask for a lease gets it, and the newest entry stays."""
         key = f"{prefix}key"
-        asked = [Reserve(key, "first", True, LONG_MS), Reserve(key, "second", True, LONG_MS)]
-        assert [answer.granted for answer in await cache.reserve(asked)] == [True, False]
-        two, one = Entry(version(2), b"two"), Entry(version(1), b"one")
-        await cache.install([Install(key, two, "first", LONG_MS), Install(key, one, "first", LONG_MS)])
-        assert list(await cache.read([key, key])) == [two, two]
+        requests = [ReserveRequest(key, "first", True, LONG_MS), ReserveRequest(key, "second", True, LONG_MS)]
+        assert [result.granted for result in await cache.reserve(requests)] == [True, False]
+        newer, older = Entry(version(2), b"two"), Entry(version(1), b"one")
+        await cache.install(
+            [InstallRequest(key, newer, "first", LONG_MS), InstallRequest(key, older, "first", LONG_MS)]
+        )
+        assert list(await cache.read([key, key])) == [newer, newer]
 
-    # --- what is kept ---
+    # --- round trips ---
 
     async def test_keeps_keys_of_every_kind_apart(self, cache: Cache, prefix: str) -> None:
         """Keys are equal only if all their characters are, whatever these mean to the server, up to the longest key."""
-        entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(odd_keys(prefix))}
+        entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(edge_case_keys(prefix))}
         await _fill(cache, entries)
-        found = dict(zip(entries, await read_all(cache.read, list(entries)), strict=True))
-        wrong = {key[:80]: entry for key, entry in found.items() if entry != entries[key]}
-        assert wrong == {}
+        actual = dict(zip(entries, await read_all(cache.read, list(entries)), strict=True))
+        mismatches = {key[:80]: entry for key, entry in actual.items() if entry != entries[key]}
+        assert mismatches == {}
 
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
-    async def test_returns_any_bytes_as_they_came(self, cache: Cache, prefix: str, value: bytes) -> None:
+    async def test_returns_any_bytes_unchanged(self, cache: Cache, prefix: str, value: bytes) -> None:
         """A value is bytes; an empty one is a value, and no tombstone."""
         await _fill(cache, {prefix: Entry(version(1), value)})
         assert list(await cache.read([prefix])) == [Entry(version(1), value)]
@@ -139,8 +150,8 @@ class CacheConformance(BackendConformance):
         """An entry that is too large may be left out, even in place of an older one; it is never cut, and nothing older stays."""
         large = Entry(version(2), bytes(range(256)) * 8192)
         await _fill(cache, {prefix: Entry(version(1), b"small")})
-        (shown,) = await cache.install([Install(prefix, large, "", LONG_MS)])
-        assert list(await cache.read([prefix])) == [large if shown else None]
+        (is_visible,) = await cache.install([InstallRequest(prefix, large, "", LONG_MS)])
+        assert list(await cache.read([prefix])) == [large if is_visible else None]
 
     @pytest.mark.parametrize("media_type", MEDIA_TYPES, ids=lambda media_type: media_type[:20])
     async def test_returns_the_media_type(self, cache: Cache, prefix: str, media_type: str) -> None:
@@ -167,44 +178,44 @@ class CacheConformance(BackendConformance):
         await _fill(cache, {prefix: entries[0]})
         for number, entry in enumerate(entries[1:]):
             if number < 2:
-                await cache.refresh([Refresh(prefix, entry.version, entry, LONG_MS)])
+                await cache.refresh([RefreshRequest(prefix, entry.version, entry, LONG_MS)])
             else:
-                await cache.install([Install(prefix, entry, "", LONG_MS)])
+                await cache.install([InstallRequest(prefix, entry, "", LONG_MS)])
             assert list(await cache.read([prefix])) == [entry]
 
     async def test_compares_versions_in_all_their_digits(self, cache: Cache, prefix: str) -> None:
         """Versions that differ in the last of 96 bits are told apart."""
         low, high = version(2**96 - 2), version(2**96 - 1)
         await _fill(cache, {prefix: Entry(high, b"high")})
-        await cache.install([Install(prefix, Entry(low, b"low"), "", LONG_MS)])
-        await cache.refresh([Refresh(prefix, low, Entry(low, b"low"), LONG_MS)])
+        await cache.install([InstallRequest(prefix, Entry(low, b"low"), "", LONG_MS)])
+        await cache.refresh([RefreshRequest(prefix, low, Entry(low, b"low"), LONG_MS)])
         assert list(await cache.read([prefix])) == [Entry(high, b"high")]
 
     async def test_compares_conditional_versions_in_all_their_digits(self, cache: Cache, prefix: str) -> None:
         """Versions that differ in the last of 48 digits are told apart, and returned whole."""
         low, middle, high = (Entry(successor(version(1), version(n)), b"value") for n in (2, 3, 4))
         await _fill(cache, {prefix: low})
-        await cache.install([Install(prefix, middle, "", LONG_MS), Install(prefix, low, "", LONG_MS)])
-        assert list(await cache.reserve([Reserve(prefix, "mine", False, LONG_MS)])) == [
+        await cache.install([InstallRequest(prefix, middle, "", LONG_MS), InstallRequest(prefix, low, "", LONG_MS)])
+        assert list(await cache.reserve([ReserveRequest(prefix, "mine", False, LONG_MS)])) == [
             Reservation(False, middle.version)
         ]
-        refreshes = [Refresh(prefix, entry.version, None, LONG_MS) for entry in (low, middle, high)]
+        refreshes = [RefreshRequest(prefix, entry.version, None, LONG_MS) for entry in (low, middle, high)]
         assert list(await cache.refresh(refreshes)) == [False, False, True]
 
     # --- scanning ---
 
     async def test_scans_entries_but_not_leases(self, cache: Cache, prefix: str) -> None:
-        """A scan finds the version of every kind of entry, and neither leases nor slots whose lifetime has ended."""
+        """A scan finds the version of every kind of entry, and neither leases nor slots whose TTL has ended."""
         for name, slot in SLOTS.items():
-            await _bring_about(cache, prefix + name, slot)
-        await self._let_pass(cache, prefix)
+            await _set_slot(cache, prefix + name, slot)
+        await self._wait_for_short_ttl(cache, prefix)
         expected = {prefix + name: slot.version for name, slot in SLOTS.items() if isinstance(slot, Entry)}
         assert await _scan(cache, prefix) == expected
         assert (await _scan(cache, "")).items() >= expected.items()
 
     async def test_scans_a_prefix_literally(self, cache: Cache, prefix: str) -> None:
         """No character of a prefix has a special meaning, and a prefix may be as long as a key."""
-        keys = odd_keys(prefix)
+        keys = edge_case_keys(prefix)
         await _fill(cache, dict.fromkeys(keys, FIVE))
         for start in keys:
             assert set(await _scan(cache, start)) == {key for key in keys if key.startswith(start)}
@@ -215,7 +226,7 @@ class CacheConformance(BackendConformance):
         await _fill(cache, dict.fromkeys(keys, FIVE))
         page = await cache.scan(prefix, None)
         await read_all(cache.read, keys[::-7])
-        await cache.refresh([Refresh(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
+        await cache.refresh([RefreshRequest(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
         await _fill(cache, {f"{prefix}new {n}": FIVE for n in range(100)})
         rest = {} if page.cursor is None else await _scan(cache, prefix, page.cursor)
         assert set(keys) - set(page.versions) - set(rest) == set()
@@ -226,18 +237,18 @@ class CacheConformance(BackendConformance):
     async def test_a_fence_stops_older_accepted_entries(self, cache: Cache, prefix: str) -> None:
         """Newer ones and fills from the store pass, and a lower fence changes nothing."""
         cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
-        await cache.reserve([Reserve(key, "token", False, LONG_MS) for key in cases])
+        await cache.reserve([ReserveRequest(key, "token", False, LONG_MS) for key in cases])
         for number in (5, 3):
             await cache.fence(version(number))
         installs = [
-            Install(key, Entry(version(number), b""), "token", LONG_MS, accepted)
+            InstallRequest(key, Entry(version(number), b""), "token", LONG_MS, accepted)
             for key, (number, accepted) in cases.items()
         ]
         assert list(await cache.install(installs)) == [False, True, True]
         assert [entry is not None for entry in await cache.read(list(cases))] == [False, True, True]
 
     async def test_replaces_only_the_expected_checkpoint(self, cache: Cache, prefix: str) -> None:
-        """Exactly one of many concurrent callers replaces a checkpoint, and an empty text does not match a saved one."""
+        """Exactly one of many concurrent callers replaces a checkpoint, and an empty string does not match a saved one."""
         previous = await cache.checkpoint()
         candidates = [f"{prefix}{n}".ljust(1023, ".") for n in range(20)]
         saved = await asyncio.gather(*(cache.save_checkpoint(previous, candidate) for candidate in candidates))
@@ -256,110 +267,108 @@ class CacheConformance(BackendConformance):
 
     async def test_shares_the_checkpoint_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes have the same checkpoint exactly if they have the same slots."""
-        async with self.opened_twice(settings) as (first, second):
+        async with self.open_twice(settings) as (first, second):
             assert await first.save_checkpoint(await first.checkpoint(), prefix)
             if second is not None:
-                assert await second.checkpoint() == (prefix if Ability.SHARED in self.factory.abilities else "")
+                assert await second.checkpoint() == (prefix if Capability.SHARED in self.factory.capabilities else "")
 
-    # --- lifetimes ---
+    # --- TTLs ---
 
-    async def test_forgets_an_entry_after_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """An entry is gone after its lifetime, and a later install has no effect."""
-        await _fill(cache, {prefix: Entry(version(1), b"value")}, lifetime_ms=SHORT_MS)
-        await self._gone(cache, prefix)
-        await cache.install([Install(prefix, Entry(version(2), b"late"), "seed", LONG_MS)])
+    async def test_forgets_an_entry_after_its_ttl(self, cache: Cache, prefix: str) -> None:
+        """An entry is gone after its TTL, and a later install has no effect."""
+        await _fill(cache, {prefix: Entry(version(1), b"value")}, ttl_ms=SHORT_MS)
+        await self._wait_until_absent(cache, prefix)
+        await cache.install([InstallRequest(prefix, Entry(version(2), b"late"), "seed", LONG_MS)])
         assert list(await cache.read([prefix])) == [None]
 
-    async def test_forgets_a_lease_after_its_lifetime(self, cache: Cache, prefix: str) -> None:
+    async def test_forgets_a_lease_after_its_ttl(self, cache: Cache, prefix: str) -> None:
         """After an unused lease expires, the next reader gets a new one."""
-        await cache.reserve([Reserve(prefix, "lost", False, SHORT_MS)])
+        await cache.reserve([ReserveRequest(prefix, "lost", False, SHORT_MS)])
 
         async def granted() -> bool:
-            return (await cache.reserve([Reserve(prefix, "next", True, LONG_MS)]))[0].granted
+            return (await cache.reserve([ReserveRequest(prefix, "next", True, LONG_MS)]))[0].granted
 
-        await eventually(granted, within_s=self.patience_s, what="the end of a lease")
-        await cache.install([Install(prefix, Entry(version(1), b"late"), "lost", LONG_MS)])
+        await eventually(granted, timeout_s=self.timeout_s, what="the end of a lease")
+        await cache.install([InstallRequest(prefix, Entry(version(1), b"late"), "lost", LONG_MS)])
         assert list(await cache.read([prefix])) == [None]
 
     @pytest.mark.parametrize("request_name", ["reserve-as-writer", "install", "refresh-without-an-entry"])
-    async def test_a_lifetime_is_not_prolonged_where_nothing_changes(
+    async def test_a_ttl_is_not_prolonged_where_nothing_changes(
         self, cache: Cache, prefix: str, request_name: str
     ) -> None:
-        """An operation that leaves a slot as it was leaves its lifetime too, though a longer one came with it."""
-        await _fill(cache, {prefix: FIVE}, lifetime_ms=SHORT_MS)
-        await perform(cache, [below(prefix, REQUESTS[request_name])])
-        await self._gone(cache, prefix)
+        """An operation that leaves a slot as it was leaves its TTL too, though a longer one came with it."""
+        await _fill(cache, {prefix: FIVE}, ttl_ms=SHORT_MS)
+        await perform(cache, [with_prefix(prefix, REQUESTS[request_name])])
+        await self._wait_until_absent(cache, prefix)
 
     @pytest.mark.parametrize("request_name", ["reserve-as-writer", "install", "refresh-without-an-entry"])
-    async def test_a_lifetime_is_not_cut_where_nothing_changes(
-        self, cache: Cache, prefix: str, request_name: str
-    ) -> None:
-        """An operation that leaves a slot as it was leaves its lifetime too, though a shorter one came with it."""
+    async def test_a_ttl_is_not_cut_where_nothing_changes(self, cache: Cache, prefix: str, request_name: str) -> None:
+        """An operation that leaves a slot as it was leaves its TTL too, though a shorter one came with it."""
         await _fill(cache, {prefix: FIVE})
-        short = msgspec.structs.replace(below(prefix, REQUESTS[request_name]), lifetime_ms=1)
+        short = msgspec.structs.replace(with_prefix(prefix, REQUESTS[request_name]), ttl_ms=1)
         await perform(cache, [short])
-        await self._let_pass(cache, prefix)
+        await self._wait_for_short_ttl(cache, prefix)
         assert list(await cache.read([prefix])) == [FIVE]
 
-    async def test_a_readers_own_lease_keeps_its_lifetime(self, cache: Cache, prefix: str) -> None:
+    async def test_a_readers_own_lease_keeps_its_ttl(self, cache: Cache, prefix: str) -> None:
         """A reader who asks again for a lease that it has does not change how long it lives."""
-        await cache.reserve([Reserve(prefix, "mine", True, LONG_MS)])
-        await cache.reserve([Reserve(prefix, "mine", True, 1)])
-        await self._let_pass(cache, prefix)
-        assert await _look(cache, prefix) == Lease("mine")
+        await cache.reserve([ReserveRequest(prefix, "mine", True, LONG_MS)])
+        await cache.reserve([ReserveRequest(prefix, "mine", True, 1)])
+        await self._wait_for_short_ttl(cache, prefix)
+        assert await _inspect_slot(cache, prefix) == Lease("mine")
 
-    async def test_a_refresh_of_the_same_version_sets_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """Once an accepted entry is stored, it gets the lifetime of a stored entry."""
+    async def test_a_refresh_of_the_same_version_sets_its_ttl(self, cache: Cache, prefix: str) -> None:
+        """Once an accepted entry is stored, it gets the TTL of a stored entry."""
         await _fill(cache, {prefix: FIVE})
-        await cache.refresh([Refresh(prefix, FIVE.version, FIVE, SHORT_MS)])
-        await self._gone(cache, prefix)
+        await cache.refresh([RefreshRequest(prefix, FIVE.version, FIVE, SHORT_MS)])
+        await self._wait_until_absent(cache, prefix)
 
-    async def test_a_new_entry_sets_its_lifetime(self, cache: Cache, prefix: str) -> None:
-        """A new entry has its own lifetime, not the remainder of the previous one."""
-        await _fill(cache, {prefix: FIVE}, lifetime_ms=SHORT_MS)
-        await cache.refresh([Refresh(prefix, version(6), Entry(version(6), b"six"), LONG_MS)])
-        await self._let_pass(cache, prefix)
-        found = list(await cache.read([prefix]))
+    async def test_a_new_entry_sets_its_ttl(self, cache: Cache, prefix: str) -> None:
+        """A new entry has its own TTL, not the remainder of the previous one."""
+        await _fill(cache, {prefix: FIVE}, ttl_ms=SHORT_MS)
+        await cache.refresh([RefreshRequest(prefix, version(6), Entry(version(6), b"six"), LONG_MS)])
+        await self._wait_for_short_ttl(cache, prefix)
+        actual = list(await cache.read([prefix]))
         # On a machine that stood still for long the first entry may have ended before it was replaced: then there is
         # none.
-        assert found != [FIVE]
+        assert actual != [FIVE]
 
-    # --- many at once ---
+    # --- concurrency ---
 
     async def test_grants_a_lease_to_one_of_many_readers(self, cache: Cache, prefix: str) -> None:
         """Of any number of readers who ask at once exactly one gets the lease."""
         for round_ in range(5):
             key = f"{prefix}{round_}"
-            asked = (cache.reserve([Reserve(key, f"token {n}", True, LONG_MS)]) for n in range(100))
-            granted = [answer.granted for (answer,) in await asyncio.gather(*asked)]
+            requests = (cache.reserve([ReserveRequest(key, f"token {n}", True, LONG_MS)]) for n in range(100))
+            granted = [result.granted for (result,) in await asyncio.gather(*requests)]
             assert granted.count(True) == 1
 
     async def test_the_newest_of_many_writers_stays(self, cache: Cache, prefix: str) -> None:
         """Of entries that are installed at once, in any order, the one with the highest version stays."""
         await _fill(cache, {prefix: Entry(version(1), b"first")})
         order = [(7 * n) % 101 + 2 for n in range(101)]
-        fills = (cache.install([Install(prefix, Entry(version(n), b"%d" % n), "", LONG_MS)]) for n in order)
+        fills = (cache.install([InstallRequest(prefix, Entry(version(n), b"%d" % n), "", LONG_MS)]) for n in order)
         await asyncio.gather(*fills)
         assert list(await cache.read([prefix])) == [Entry(version(102), b"102")]
 
-    async def test_overlapping_calls_get_their_own_answers(self, cache: Cache, prefix: str) -> None:
+    async def test_overlapping_calls_get_their_own_results(self, cache: Cache, prefix: str) -> None:
         """Concurrent callers each get their own result."""
-        await asyncio.gather(*(_use(cache, f"{prefix}{n}", n) for n in range(200)))
+        await asyncio.gather(*(_exercise(cache, f"{prefix}{n}", n) for n in range(200)))
 
     async def test_stays_usable_when_calls_are_cancelled(self, cache: Cache, prefix: str) -> None:
         """Calls after a cancelled call get their own results."""
         for round_ in range(5):
-            await cancel_midway(_use(cache, f"{prefix}cancelled {round_} {n}", n) for n in range(50))
-            await asyncio.gather(*(_use(cache, f"{prefix}{round_} {n}", n) for n in range(50)))
+            await cancel_midway(_exercise(cache, f"{prefix}cancelled {round_} {n}", n) for n in range(50))
+            await asyncio.gather(*(_exercise(cache, f"{prefix}{round_} {n}", n) for n in range(50)))
 
-    # --- the rest ---
+    # --- other methods ---
 
     async def test_clear_forgets_entries_and_leases(self, cache: Cache, prefix: str) -> None:
         """Clearing removes all slots and invalidates their leases."""
         await _fill(cache, {f"{prefix}entry": FIVE})
-        await cache.reserve([Reserve(f"{prefix}lease", "mine", False, LONG_MS)])
+        await cache.reserve([ReserveRequest(f"{prefix}lease", "mine", False, LONG_MS)])
         await cache.clear()
-        await cache.install([Install(f"{prefix}{name}", FIVE, "mine", LONG_MS) for name in ("entry", "lease")])
+        await cache.install([InstallRequest(f"{prefix}{name}", FIVE, "mine", LONG_MS) for name in ("entry", "lease")])
         assert list(await cache.read([f"{prefix}entry", f"{prefix}lease"])) == [None, None]
 
     async def test_counts_keys_hits_and_misses(self, cache: Cache, prefix: str) -> None:
@@ -367,8 +376,8 @@ class CacheConformance(BackendConformance):
         before = await cache.stats()
         await _fill(cache, {f"{prefix}{n}": FIVE for n in range(5)})
         await cache.read([f"{prefix}{n}" for n in range(9)])
-        if Ability.READ_COUNTS in cache.abilities:
-            await require(cache, Ability.READ_COUNTS).count_reads(5, 4)
+        if Capability.READ_COUNTS in cache.capabilities:
+            await require(cache, Capability.READ_COUNTS).count_reads(5, 4)
         after = await cache.stats()
         assert isinstance(after, CacheStats)
         assert after.keys_count >= 5
@@ -377,89 +386,91 @@ class CacheConformance(BackendConformance):
         assert after.misses - before.misses >= 4
         assert after.evictions >= before.evictions
 
-    # --- abilities ---
+    # --- capabilities ---
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
-        """A durable cache has its entries after reopening; one in this process alone has forgotten them."""
+        """A durable cache has its entries after reopening; an in-process one has lost them."""
         async with self.factory.open(settings) as cache:
             await _fill(cache, {prefix: FIVE})
         async with self.factory.open(settings) as cache:
-            (found,) = await cache.read([prefix])
-        if Ability.DURABLE in self.factory.abilities:
-            assert found == FIVE
-        elif Ability.SHARED not in self.factory.abilities:
-            assert found is None
+            (actual,) = await cache.read([prefix])
+        if Capability.DURABLE in self.factory.capabilities:
+            assert actual == FIVE
+        elif Capability.SHARED not in self.factory.capabilities:
+            assert actual is None
         else:
-            assert found in (FIVE, None)
+            assert actual in (FIVE, None)
 
     async def test_shares_slots_between_nodes_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes that share a cache see and respect each other's slots; those that do not share see none of them."""
-        async with self.opened_twice(settings) as (first, second):
+        async with self.open_twice(settings) as (first, second):
             await _fill(first, {f"{prefix}entry": FIVE})
-            await first.reserve([Reserve(f"{prefix}lease", "theirs", True, LONG_MS)])
-            if Ability.SHARED in self.factory.abilities:
+            await first.reserve([ReserveRequest(f"{prefix}lease", "theirs", True, LONG_MS)])
+            if Capability.SHARED in self.factory.capabilities:
                 assert list(await second.read([f"{prefix}entry"])) == [FIVE]
-                assert await _look(second, f"{prefix}lease") == Lease("theirs")
+                assert await _inspect_slot(second, f"{prefix}lease") == Lease("theirs")
             elif second is not None:
                 assert list(await second.read([f"{prefix}entry"])) == [None]
-                assert await _look(second, f"{prefix}lease") is None
+                assert await _inspect_slot(second, f"{prefix}lease") is None
 
-    # --- steps ---
+    # --- helpers ---
 
-    async def _gone(self, cache: Cache, key: str) -> None:
+    async def _wait_until_absent(self, cache: Cache, key: str) -> None:
         async def absent() -> bool:
             return list(await cache.read([key])) == [None]
 
-        await eventually(absent, within_s=self.patience_s, what="the end of a slot's lifetime")
+        await eventually(absent, timeout_s=self.timeout_s, what="the end of a slot's TTL")
 
-    async def _let_pass(self, cache: Cache, prefix: str) -> None:
-        """Wait until a slot made now with a short lifetime has ended."""
+    async def _wait_for_short_ttl(self, cache: Cache, prefix: str) -> None:
+        """Wait until a slot made now with a short TTL has ended."""
         marker = f"{prefix}marker"
-        await _fill(cache, {marker: FIVE}, lifetime_ms=SHORT_MS)
-        await self._gone(cache, marker)
+        await _fill(cache, {marker: FIVE}, ttl_ms=SHORT_MS)
+        await self._wait_until_absent(cache, marker)
 
 
-async def _fill(cache: Cache, entries: Mapping[str, Entry], *, lifetime_ms: int = LONG_MS) -> None:
+async def _fill(cache: Cache, entries: Mapping[str, Entry], *, ttl_ms: int = LONG_MS) -> None:
     """Install entries into absent slots, by leases."""
-    await cache.reserve([Reserve(key, "seed", False, LONG_MS) for key in entries])
-    await cache.install([Install(key, entry, "seed", lifetime_ms) for key, entry in entries.items()])
+    await cache.reserve([ReserveRequest(key, "seed", False, LONG_MS) for key in entries])
+    await cache.install([InstallRequest(key, entry, "seed", ttl_ms) for key, entry in entries.items()])
 
 
 async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[str, Version]:
     """Return all pages from a cursor on."""
-    found: dict[str, Version] = {}
+    versions: dict[str, Version] = {}
     while True:
         page = await cache.scan(prefix, cursor)
-        found.update(page.versions)
+        versions.update(page.versions)
         if (cursor := page.cursor) is None:
-            return found
+            return versions
 
 
-async def _bring_about(cache: Cache, key: str, slot: Slot) -> None:
+async def _set_slot(cache: Cache, key: str, slot: Slot) -> None:
     if isinstance(slot, Lease):
-        await cache.reserve([Reserve(key, slot.token, False, LONG_MS)])
+        await cache.reserve([ReserveRequest(key, slot.token, False, LONG_MS)])
     elif slot is not None:
         await _fill(cache, {key: slot})
 
 
-async def _look(cache: Cache, key: str) -> Slot:
+async def _inspect_slot(cache: Cache, key: str) -> Slot:
     """Identify a slot by its behaviour. This turns an absent slot into a lease."""
     (entry,) = await cache.read([key])
     if entry is not None:
         return entry
     for token, slot in (("nobody's", None), ("mine", Lease("mine")), ("theirs", Lease("theirs"))):
-        (answer,) = await cache.reserve([Reserve(key, token, True, LONG_MS)])
-        if answer.granted:
+        (result,) = await cache.reserve([ReserveRequest(key, token, True, LONG_MS)])
+        if result.granted:
             return slot
     raise AssertionError("the slot is neither absent, nor an entry, nor a lease of this test")
 
 
-async def _use(cache: Cache, key: str, number: int) -> None:
+async def _exercise(cache: Cache, key: str, number: int) -> None:
     """Run each operation on an unused key, and check the results."""
     token, entry = f"token {number}", Entry(version(number + 1), b"%d" % number)
-    assert list(await cache.reserve([Reserve(key, token, True, LONG_MS)])) == [Reservation(granted=True)]
-    await cache.install([Install(key, entry, token, LONG_MS)])
+    assert list(await cache.reserve([ReserveRequest(key, token, True, LONG_MS)])) == [Reservation(granted=True)]
+    await cache.install([InstallRequest(key, entry, token, LONG_MS)])
     assert list(await cache.read([key])) == [entry]
-    assert list(await cache.reserve([Reserve(key, "another", False, LONG_MS)])) == [Reservation(False, entry.version)]
-    await cache.refresh([Refresh(key, version(number + 2), None, LONG_MS)])
+    assert list(await cache.reserve([ReserveRequest(key, "another", False, LONG_MS)])) == [
+        Reservation(False, entry.version)
+    ]
+    await cache.refresh([RefreshRequest(key, version(number + 2), None, LONG_MS)])
     assert list(await cache.read([key])) == [None]

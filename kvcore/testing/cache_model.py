@@ -8,38 +8,38 @@ import msgspec
 from hypothesis import strategies as st
 
 from kvcore import slots
-from kvcore.backends import Cache, Install, Refresh, Reserve
+from kvcore.backends import Cache, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.model import Entry, successor
 from kvcore.slots import Reservation, Slot
 from kvcore.testing.samples import version
 
-__all__ = ("LONG_MS", "Request", "below", "histories", "perform", "transition")
+__all__ = ("LONG_MS", "Request", "histories", "perform", "transition", "with_prefix")
 
 LONG_MS = 600_000
-"""A lifetime that no test outlives."""
+"""A TTL that no test outlives."""
 
-Request = Reserve | Install | Refresh
+Request = ReserveRequest | InstallRequest | RefreshRequest
 KEYS = ("a", "b", "c")
 TOKENS = ("red", "green")
 
 
 def transition(slot: Slot, request: Request) -> tuple[Slot, Reservation | bool]:
-    """Return the slot after a request, and the answer to it."""
+    """Return the slot after a request, and the result."""
     match request:
-        case Reserve(token=token, reader=reader):
+        case ReserveRequest(token=token, reader=reader):
             return slots.reserve(slot, token, reader=reader)
-        case Install(entry=entry, token=token):
+        case InstallRequest(entry=entry, token=token):
             after = slots.install(slot, entry, token)
-            return after, slots.shows(after, entry.version)
-        case Refresh(version=stored, entry=fresh, token=token):
+            return after, slots.has_at_least(after, entry.version)
+        case RefreshRequest(version=stored, entry=fresh, token=token):
             return slots.refresh(slot, stored, fresh, token), slots.is_stale(slot, stored)
 
 
 async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reservation | bool]:
-    """Send requests that are all of one sort in one call, and return the answers."""
-    reserves = [request for request in requests if isinstance(request, Reserve)]
-    installs = [request for request in requests if isinstance(request, Install)]
-    refreshes = [request for request in requests if isinstance(request, Refresh)]
+    """Send requests that are all of one sort in one call, and return the results."""
+    reserves = [request for request in requests if isinstance(request, ReserveRequest)]
+    installs = [request for request in requests if isinstance(request, InstallRequest)]
+    refreshes = [request for request in requests if isinstance(request, RefreshRequest)]
     if reserves:
         return await cache.reserve(reserves)
     if installs:
@@ -47,7 +47,7 @@ async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reserva
     return await cache.refresh(refreshes)
 
 
-def below(prefix: str, request: Request) -> Request:
+def with_prefix(prefix: str, request: Request) -> Request:
     """Return the same request for a key below a prefix."""
     return msgspec.structs.replace(request, key=prefix + request.key)
 
@@ -58,11 +58,11 @@ def histories() -> st.SearchStrategy[list[list[Request]]]:
     plain = st.integers(0, 3).map(version)
     versions = plain | st.builds(successor, plain, st.integers(4, 5).map(version))
     entries = st.builds(Entry, versions, st.sampled_from((None, b"", b"x")))
-    reserves = st.builds(Reserve, keys, tokens, st.booleans(), long)
-    installs = st.builds(Install, keys, entries, tokens, long)
-    fresh = st.builds(lambda key, entry, token: Refresh(key, entry.version, entry, LONG_MS, token),
+    reserves = st.builds(ReserveRequest, keys, tokens, st.booleans(), long)
+    installs = st.builds(InstallRequest, keys, entries, tokens, long)
+    fresh = st.builds(lambda key, entry, token: RefreshRequest(key, entry.version, entry, LONG_MS, token),
                       keys, entries, st.sampled_from(("", *TOKENS)))  # fmt: skip
-    stale = st.builds(Refresh, keys, versions, st.none(), long, st.sampled_from(("", *TOKENS)))
+    stale = st.builds(RefreshRequest, keys, versions, st.none(), long, st.sampled_from(("", *TOKENS)))
     calls = st.one_of(
         *(st.lists(requests, min_size=1, max_size=4) for requests in (reserves, installs, fresh | stale)),
     )

@@ -12,21 +12,21 @@ import msgspec
 import pytest
 
 from kvcore.backends import (
-    Ability,
+    BackendFactory,
+    Capability,
     Channel,
     DeadLetter,
     DeadLetters,
     Delivery,
-    Factory,
     Message,
     Queue,
     QueueStats,
     require,
 )
 from kvcore.errors import UnavailableError, UnsupportedError
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, successor
+from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing.backend import BackendConformance
-from kvcore.testing.samples import MEDIA_TYPES, VALUES, odd_keys, version
+from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually
 
 __all__ = ("QueueConformance",)
@@ -38,7 +38,7 @@ CHANNELS: tuple[Channel, ...] = get_args(Channel)
 class QueueConformance(BackendConformance):
     """Tests for every queue. It must be empty, and used only by the test."""
 
-    factory: ClassVar[Factory[Queue]]
+    factory: ClassVar[BackendFactory[Queue]]
 
     @pytest.fixture
     async def queue(self, settings: msgspec.Struct) -> AsyncIterator[Queue]:
@@ -54,8 +54,8 @@ class QueueConformance(BackendConformance):
         await self._assert_empty(queue)
 
     async def test_delivers_mutations_as_they_were_published(self, queue: Queue, prefix: str) -> None:
-        """Keys of every kind, any bytes, tombstones, conditions, media types, expiries and request ids arrive unchanged, once."""
-        mutations = list(_odd_mutations(prefix))
+        """Keys of every kind, any bytes, tombstones, conditions, media types, expiries and idempotency digests arrive unchanged, once."""
+        mutations = list(_edge_case_mutations(prefix))
         await queue.publish("writes", mutations)
         received = await self._drain(queue, len(mutations))
         assert all(not message.redelivered for message in received)
@@ -85,7 +85,7 @@ class QueueConformance(BackendConformance):
                 delivery = await self._next(deliveries)
                 assert 1 <= len(delivery.messages) <= 7
                 seen += delivery.messages
-                await delivery.settle(_applied(delivery))
+                await delivery.settle(_applied_results(delivery))
         assert {message.mutation.key for message in seen} == {f"{prefix}{n}" for n in range(1, 101)}
 
     async def test_keeps_the_channels_apart(self, queue: Queue, prefix: str) -> None:
@@ -101,11 +101,11 @@ class QueueConformance(BackendConformance):
         """A consumer of an empty queue waits, and is woken by the next message."""
         async with queue.consume("writes", 10) as deliveries:
             waiting = asyncio.ensure_future(self._next(deliveries))
-            await self._until(queue, "consumers", 1)
+            await self._wait_for_stat(queue, "consumers", 1)
             assert not waiting.done()
             await queue.publish("writes", [_mutation(prefix, 1)])
             delivery = await waiting
-            await delivery.settle(_applied(delivery))
+            await delivery.settle(_applied_results(delivery))
         assert [message.mutation.key for message in delivery.messages] == [prefix]
 
     async def test_many_publish_at_once(self, queue: Queue, prefix: str) -> None:
@@ -118,32 +118,32 @@ class QueueConformance(BackendConformance):
 
     # --- settling ---
 
-    @pytest.mark.parametrize("verdict", Verdict)
-    async def test_what_is_settled_does_not_come_again(self, queue: Queue, prefix: str, verdict: Verdict) -> None:
+    @pytest.mark.parametrize("status", ApplyStatus)
+    async def test_settled_messages_are_not_redelivered(self, queue: Queue, prefix: str, status: ApplyStatus) -> None:
         """A settled message is gone from the channel, whatever became of it."""
         await queue.publish("writes", [_mutation(f"{prefix}settled", 1)])
         async with queue.consume("writes", 10) as deliveries:
             delivery = await self._next(deliveries)
-            await delivery.settle([Outcome(verdict, reason="for a test")])
+            await delivery.settle([ApplyResult(status, reason="for a test")])
         await self._assert_empty(queue)
 
-    async def test_what_is_not_settled_is_given_back_on_leaving(self, queue: Queue, prefix: str) -> None:
-        """When a consumer leaves, only its unsettled messages are delivered again, marked as redelivered."""
+    async def test_unacked_messages_are_redelivered_on_leaving(self, queue: Queue, prefix: str) -> None:
+        """When a consumer leaves, only its unacked messages are delivered again, marked as redelivered."""
         mutations = [_mutation(f"{prefix}{n}", n) for n in range(1, 7)]
-        for mutation in mutations:  # each for itself: what was published in one call may be given back as a whole
+        for mutation in mutations:  # separately: the mutations of one call may be redelivered as a whole
             await queue.publish("writes", [mutation])
         async with queue.consume("writes", 2) as deliveries:
             settled = await self._next(deliveries)
-            await settled.settle(_applied(settled))
-            in_hand = await self._next(deliveries)
-        done = {message.mutation.key for message in settled.messages}
-        received = await self._drain(queue, len(mutations) - len(done))
-        assert {message.mutation.key for message in received} == {mutation.key for mutation in mutations} - done
-        again = {message.mutation.key for message in received if message.redelivered}
-        assert again >= {message.mutation.key for message in in_hand.messages}
+            await settled.settle(_applied_results(settled))
+            unacked = await self._next(deliveries)
+        acked_keys = {message.mutation.key for message in settled.messages}
+        received = await self._drain(queue, len(mutations) - len(acked_keys))
+        assert {message.mutation.key for message in received} == {mutation.key for mutation in mutations} - acked_keys
+        redelivered_keys = {message.mutation.key for message in received if message.redelivered}
+        assert redelivered_keys >= {message.mutation.key for message in unacked.messages}
         await self._assert_empty(queue)
 
-    async def test_what_is_not_settled_is_given_back_when_the_consumer_fails(self, queue: Queue, prefix: str) -> None:
+    async def test_unacked_messages_are_redelivered_when_the_consumer_fails(self, queue: Queue, prefix: str) -> None:
         """A consumer that ends by an exception loses nothing, and the exception passes."""
         await queue.publish("writes", [_mutation(prefix, 1)])
 
@@ -157,21 +157,21 @@ class QueueConformance(BackendConformance):
         (message,) = await self._drain(queue, 1)
         assert message.redelivered
 
-    async def test_a_consumer_who_waits_gets_what_another_gives_back(self, queue: Queue, prefix: str) -> None:
-        """When a consumer leaves, its unsettled message goes to a waiting consumer."""
-        async with queue.consume("writes", 1) as patient:
+    async def test_a_waiting_consumer_gets_requeued_messages(self, queue: Queue, prefix: str) -> None:
+        """When a consumer leaves, its unacked message goes to a waiting consumer."""
+        async with queue.consume("writes", 1) as remaining:
             async with queue.consume("writes", 1) as leaving:
                 # The first consumer does not ask for messages yet, so the second one gets one, however they are shared
                 # out.
                 for n in range(1, 9):
                     await queue.publish("writes", [_mutation(f"{prefix}{n}", n)])
-                in_hand = await self._next(leaving)
+                unacked = await self._next(leaving)
             received: dict[str, bool] = {}
             while len(received) < 8:
-                delivery = await self._next(patient)
+                delivery = await self._next(remaining)
                 received |= {message.mutation.key: message.redelivered for message in delivery.messages}
-                await delivery.settle(_applied(delivery))
-        assert all(received[message.mutation.key] for message in in_hand.messages)
+                await delivery.settle(_applied_results(delivery))
+        assert all(received[message.mutation.key] for message in unacked.messages)
 
     async def test_consumers_compete(self, queue: Queue, prefix: str) -> None:
         """Several consumers share the messages: each goes to one of them, and all are handled."""
@@ -182,14 +182,14 @@ class QueueConformance(BackendConformance):
             async with queue.consume("writes", 5) as deliveries:
                 async for delivery in deliveries:
                     seen.update(message.mutation.key for message in delivery.messages)
-                    await delivery.settle(_applied(delivery))
+                    await delivery.settle(_applied_results(delivery))
                     if seen.total() >= count:
                         finished.set()
 
         consumers = [asyncio.create_task(consumer()) for _ in range(4)]
         try:
             await queue.publish("writes", [_mutation(f"{prefix}{n}", n + 1) for n in range(count)])
-            await self._soon(finished.wait())
+            await self._with_timeout(finished.wait())
         finally:
             for task in consumers:
                 task.cancel()
@@ -206,8 +206,8 @@ class QueueConformance(BackendConformance):
             while probes:
                 delivery = await self._next(deliveries)
                 assert not any(probe.done() for probe in probes.values())
-                await delivery.settle([Outcome(Verdict.CONFLICT)])
-                await self._soon(probes.pop(delivery.messages[0].mutation.key))
+                await delivery.settle([ApplyResult(ApplyStatus.CONFLICT)])
+                await self._with_timeout(probes.pop(delivery.messages[0].mutation.key))
 
     async def test_a_probe_waits_for_the_next_worker(self, queue: Queue, prefix: str) -> None:
         """If the first worker leaves, a probe returns when the next one has settled it."""
@@ -216,35 +216,35 @@ class QueueConformance(BackendConformance):
             await self._next(deliveries)
         assert not probe.done()
         await self._drain(queue, 1)
-        await self._soon(probe)
+        await self._with_timeout(probe)
 
     async def test_a_cancelled_probe_can_be_settled(self, queue: Queue, prefix: str) -> None:
         """A caller that stops waiting disturbs neither the worker nor the next probe."""
         probe = asyncio.ensure_future(queue.probe(_mutation(f"{prefix}left", 1)))
         async with queue.consume("writes", 10) as deliveries:
             delivery = await self._next(deliveries)
-            await _forget(probe)
-            await delivery.settle(_applied(delivery))
+            await _cancel(probe)
+            await delivery.settle(_applied_results(delivery))
         async with self._worker(queue, {}) as seen:
-            await self._soon(queue.probe(_mutation(f"{prefix}next", 2)))
+            await self._with_timeout(queue.probe(_mutation(f"{prefix}next", 2)))
         assert seen == [f"{prefix}next"]
 
     # --- cancellation ---
 
     async def test_stays_usable_when_publishers_are_cancelled(self, queue: Queue, prefix: str) -> None:
-        """A cancelled publish may have happened or not; those that were confirmed arrive, and answers do not cross."""
+        """A cancelled publish may have happened or not; those that were confirmed arrive, and results do not cross."""
         await cancel_midway(queue.publish("writes", [_mutation(f"{prefix}perhaps {n}", 1)]) for n in range(50))
         await cancel_midway(queue.probe(_mutation(f"{prefix}perhaps {n}", 1)) for n in range(50))
         confirmed = [_mutation(f"{prefix}{n}", n + 1) for n in range(50)]
         await asyncio.gather(*(queue.publish("writes", [mutation]) for mutation in confirmed))
         async with self._worker(queue, {}) as seen:
-            await self._soon(queue.probe(_mutation(f"{prefix}last", 98)))
+            await self._with_timeout(queue.probe(_mutation(f"{prefix}last", 98)))
             assert f"{prefix}last" in seen
 
             async def all_seen() -> bool:
                 return {mutation.key for mutation in confirmed} <= set(seen)
 
-            await eventually(all_seen, within_s=self.patience_s, what="the arrival of all confirmed messages")
+            await eventually(all_seen, timeout_s=self.timeout_s, what="the arrival of all confirmed messages")
 
     async def test_a_cancelled_consumer_loses_nothing(self, queue: Queue, prefix: str) -> None:
         """Messages that were on their way to consumers that are cancelled go to the next one."""
@@ -255,152 +255,156 @@ class QueueConformance(BackendConformance):
                 await self._next(deliveries)
                 await asyncio.Event().wait()
 
-        for portion in range(0, 60, 20):
+        for start in range(0, 60, 20):
             consumers = [asyncio.create_task(consumer()) for _ in range(4)]
-            await queue.publish("writes", mutations[portion : portion + 20])
+            await queue.publish("writes", mutations[start : start + 20])
             for task in consumers:
-                await _forget(task)
+                await _cancel(task)
         received = await self._drain(queue, 60)
         assert {message.mutation.key for message in received} == {mutation.key for mutation in mutations}
         await self._assert_empty(queue)
 
-    # --- numbers ---
+    # --- statistics ---
 
     async def test_counts_messages_and_consumers(self, queue: Queue, prefix: str) -> None:
-        """The statistics eventually count the waiting messages, unsettled messages and consumers of each channel."""
+        """The statistics eventually count the waiting messages, unacked messages and consumers of each channel."""
         assert isinstance(await queue.stats(), QueueStats)
         for n in range(1, 4):
             await queue.publish("refreshes", [_mutation(f"{prefix}{n}", n)])
-        await self._until(queue, "waiting", 3, channel="refreshes")
+        await self._wait_for_stat(queue, "waiting", 3, channel="refreshes")
         async with queue.consume("refreshes", 3) as deliveries:
             delivery = await self._next(deliveries)
-            await self._until(queue, "consumers", 1, channel="refreshes")
-            await self._until(queue, "unsettled", len(delivery.messages), channel="refreshes", at_least=True)
-            await delivery.settle(_applied(delivery))
-        await self._until(queue, "consumers", 0, channel="refreshes")
+            await self._wait_for_stat(queue, "consumers", 1, channel="refreshes")
+            await self._wait_for_stat(queue, "unacked", len(delivery.messages), channel="refreshes", at_least=True)
+            await delivery.settle(_applied_results(delivery))
+        await self._wait_for_stat(queue, "consumers", 0, channel="refreshes")
         await self._drain(queue, 3 - len(delivery.messages), channel="refreshes")
-        for what in ("waiting", "unsettled"):
-            await self._until(queue, what, 0, channel="refreshes")
-            await self._until(queue, what, 0)
+        for stat in ("waiting", "unacked"):
+            await self._wait_for_stat(queue, stat, 0, channel="refreshes")
+            await self._wait_for_stat(queue, stat, 0)
 
     # --- dead letters ---
 
-    async def test_keeps_what_was_rejected_if_declared(self, queue: Queue, prefix: str) -> None:
+    async def test_dead_letters_rejected_mutations_if_declared(self, queue: Queue, prefix: str) -> None:
         """Only rejected mutations become dead letters. They are listed with their reason before their probes return."""
-        rejected = [mutation for mutation in _odd_mutations(prefix) if len(mutation.key) < 1000][:40]
-        outcomes = {
-            mutation.key: Outcome(Verdict.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
+        rejected = [mutation for mutation in _edge_case_mutations(prefix) if len(mutation.key) < 1000][:40]
+        results = {
+            mutation.key: ApplyResult(ApplyStatus.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
         }
-        fine = _mutation(f"{prefix}fine", 1)
-        async with self._worker(queue, outcomes):
-            await self._soon(asyncio.gather(*map(queue.probe, rejected)))
-            if (letters := await self._letters(queue)) is not None:
+        valid = _mutation(f"{prefix}fine", 1)
+        async with self._worker(queue, results):
+            await self._with_timeout(asyncio.gather(*map(queue.probe, rejected)))
+            if (letters := await self._list_dead_letters(queue)) is not None:
                 assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
                 assert {letter.mutation.key: letter.reason for letter in letters} == {
-                    key: outcome.reason for key, outcome in outcomes.items()
+                    key: result.reason for key, result in results.items()
                 }
                 assert len({letter.id for letter in letters}) == len(rejected)
-            await self._soon(queue.probe(fine))
-            if (letters := await self._letters(queue)) is not None:
-                assert fine.key not in {letter.mutation.key for letter in letters}
+            await self._with_timeout(queue.probe(valid))
+            if (letters := await self._list_dead_letters(queue)) is not None:
+                assert valid.key not in {letter.mutation.key for letter in letters}
         await self._assert_empty(queue)
 
     async def test_lists_dead_letters_oldest_first_if_declared(self, queue: Queue, prefix: str) -> None:
         """With dead letters: a listing begins with the oldest and has at most as many as asked for; they are counted."""
-        dead = await self._dead_letters(queue)
-        if dead is None:
+        dead_letter_queue = await self._dead_letters(queue)
+        if dead_letter_queue is None:
             return
         await self._reject(queue, *(f"{prefix}{n}" for n in range(5)))
 
-        async def counted() -> bool:
+        async def has_count() -> bool:
             return (await queue.stats()).dead_letters == 5
 
-        await eventually(counted, within_s=self.patience_s, what="the count of 5 dead letters")
-        assert [letter.mutation.key for letter in await dead.dead_letters(3)] == [f"{prefix}{n}" for n in range(3)]
-        assert [letter.mutation.key for letter in await dead.dead_letters(99)] == [f"{prefix}{n}" for n in range(5)]
+        await eventually(has_count, timeout_s=self.timeout_s, what="the count of 5 dead letters")
+        assert [letter.mutation.key for letter in await dead_letter_queue.dead_letters(3)] == [
+            f"{prefix}{n}" for n in range(3)
+        ]
+        assert [letter.mutation.key for letter in await dead_letter_queue.dead_letters(99)] == [
+            f"{prefix}{n}" for n in range(5)
+        ]
 
     async def test_replays_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
         """Replayed dead letters move back to the channel "writes", as restored mutations. Unknown ids are ignored."""
-        dead = await self._dead_letters(queue)
-        if dead is None:
+        dead_letter_queue = await self._dead_letters(queue)
+        if dead_letter_queue is None:
             return
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
-        letters = await dead.dead_letters(10)
-        assert await dead.replay([letters[0].id, letters[2].id, "no-such-letter"]) == 2
+        letters = await dead_letter_queue.dead_letters(10)
+        assert await dead_letter_queue.replay([letters[0].id, letters[2].id, "no-such-letter"]) == 2
         received = await self._drain(queue, 2)
         assert _sorted(message.mutation for message in received) == _sorted(
             msgspec.structs.replace(letters[n].mutation, restored=True) for n in (0, 2)
         )
-        assert [letter.id for letter in await dead.dead_letters(10)] == [letters[1].id]
-        assert await dead.replay([letters[0].id]) == 0
-        assert await dead.replay([]) == 0
+        assert [letter.id for letter in await dead_letter_queue.dead_letters(10)] == [letters[1].id]
+        assert await dead_letter_queue.replay([letters[0].id]) == 0
+        assert await dead_letter_queue.replay([]) == 0
         await self._assert_empty(queue)
 
     async def test_discards_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
         """Discarded dead letters are deleted permanently. Unknown ids are ignored."""
-        dead = await self._dead_letters(queue)
-        if dead is None:
+        dead_letter_queue = await self._dead_letters(queue)
+        if dead_letter_queue is None:
             return
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
-        letters = await dead.dead_letters(10)
-        assert await dead.discard([letters[1].id, "no-such-letter", letters[1].id]) == 1
-        assert [letter.id for letter in await dead.dead_letters(10)] == [letters[0].id, letters[2].id]
-        assert await dead.discard([]) == 0
+        letters = await dead_letter_queue.dead_letters(10)
+        assert await dead_letter_queue.discard([letters[1].id, "no-such-letter", letters[1].id]) == 1
+        assert [letter.id for letter in await dead_letter_queue.dead_letters(10)] == [letters[0].id, letters[2].id]
+        assert await dead_letter_queue.discard([]) == 0
         await self._assert_empty(queue)
 
-    # --- abilities ---
+    # --- capabilities ---
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
-        """A durable queue has its confirmed messages after reopening; one in this process alone has forgotten them."""
+        """A durable queue has its confirmed messages after reopening; an in-process one has lost them."""
         async with self.factory.open(settings) as queue:
-            await queue.publish("writes", [_mutation(f"{prefix}waiting", 1), _mutation(f"{prefix}in hand", 2)])
+            await queue.publish("writes", [_mutation(f"{prefix}waiting", 1), _mutation(f"{prefix}unacked", 2)])
             async with queue.consume("writes", 1) as deliveries:
                 await self._next(deliveries)
         async with self.factory.open(settings) as queue:
-            if Ability.DURABLE in self.factory.abilities:
+            if Capability.DURABLE in self.factory.capabilities:
                 received = await self._drain(queue, 2)
-                assert {message.mutation.key for message in received} == {f"{prefix}waiting", f"{prefix}in hand"}
-            elif Ability.SHARED not in self.factory.abilities:
+                assert {message.mutation.key for message in received} == {f"{prefix}waiting", f"{prefix}unacked"}
+            elif Capability.SHARED not in self.factory.capabilities:
                 await self._assert_empty(queue)
 
     async def test_shares_messages_between_nodes_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes that share a queue publish, probe and work for each other; those that do not share see nothing of it."""
-        async with self.opened_twice(settings) as (first, second):
+        async with self.open_twice(settings) as (first, second):
             await first.publish("writes", [_mutation(f"{prefix}published", 1)])
-            if Ability.SHARED in self.factory.abilities:
+            if Capability.SHARED in self.factory.capabilities:
                 (message,) = await self._drain(second, 1)
                 assert message.mutation.key == f"{prefix}published"
                 async with self._worker(second, {}) as seen:
-                    await self._soon(first.probe(_mutation(f"{prefix}probe", 2)))
+                    await self._with_timeout(first.probe(_mutation(f"{prefix}probe", 2)))
                 assert seen == [f"{prefix}probe"]
             elif second is not None:
                 await self._assert_empty(second)
 
-    async def test_ends_the_waiting_of_everyone_when_it_is_closed(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_closing_fails_waiting_calls(self, settings: msgspec.Struct, prefix: str) -> None:
         """Closing the queue fails waiting calls with the outcome "unknown"."""
         async with self.factory.open(settings) as queue:
             probe = asyncio.ensure_future(queue.probe(_mutation(prefix, 1)))
-            await self._until(queue, "waiting", 1)
+            await self._wait_for_stat(queue, "waiting", 1)
         with pytest.raises(UnavailableError) as caught:
-            await self._soon(probe)
+            await self._with_timeout(probe)
         assert caught.value.outcome == "unknown"
 
-    # --- steps ---
+    # --- helpers ---
 
-    async def _soon(self, awaitable: Awaitable[T]) -> T:
+    async def _with_timeout(self, awaitable: Awaitable[T]) -> T:
         try:
-            async with asyncio.timeout(self.patience_s):
+            async with asyncio.timeout(self.timeout_s):
                 return await awaitable
         except TimeoutError:
-            raise AssertionError(f"no answer within {self.patience_s:g} s: it was lost") from None
+            raise AssertionError(f"no reply within {self.timeout_s:g} s: it was lost") from None
 
     async def _next(self, deliveries: AsyncIterator[Delivery]) -> Delivery:
         try:
             # Not `wait_for`, which swallows a cancellation at times (Python 3.11).
-            async with asyncio.timeout(self.patience_s):
+            async with asyncio.timeout(self.timeout_s):
                 return await anext(deliveries)
         except TimeoutError:
-            raise AssertionError(f"no delivery within {self.patience_s:g} s: a message was lost") from None
+            raise AssertionError(f"no delivery within {self.timeout_s:g} s: a message was lost") from None
 
     async def _drain(self, queue: Queue, count: int, *, channel: Channel = "writes") -> list[Message]:
         """Consume and settle until `count` messages have come."""
@@ -409,7 +413,7 @@ class QueueConformance(BackendConformance):
             while len(received) < count:
                 delivery = await self._next(deliveries)
                 received += delivery.messages
-                await delivery.settle(_applied(delivery))
+                await delivery.settle(_applied_results(delivery))
         assert len(received) == count, "more messages came than were published"
         return received
 
@@ -421,20 +425,20 @@ class QueueConformance(BackendConformance):
             (message,) = await self._drain(queue, 1, channel=channel)
             assert message.mutation == marker, "a message came that should not be there any more"
 
-    async def _until(
-        self, queue: Queue, what: str, count: int, *, channel: Channel = "writes", at_least: bool = False
+    async def _wait_for_stat(
+        self, queue: Queue, stat: str, count: int, *, channel: Channel = "writes", at_least: bool = False
     ) -> None:
-        async def counted() -> bool:
-            numbers: dict[Channel, int] | None = getattr(await queue.stats(), what)
-            if numbers is None:
-                return what == "unsettled"  # the only one that need not be known
-            return numbers[channel] >= count if at_least else numbers[channel] == count
+        async def has_count() -> bool:
+            counts: dict[Channel, int] | None = getattr(await queue.stats(), stat)
+            if counts is None:
+                return stat == "unacked"  # the only one that need not be known
+            return counts[channel] >= count if at_least else counts[channel] == count
 
-        await eventually(counted, within_s=self.patience_s, what=f"{what} of {count} on {channel}")
+        await eventually(has_count, timeout_s=self.timeout_s, what=f"{stat} of {count} on {channel}")
 
     @asynccontextmanager
-    async def _worker(self, queue: Queue, outcomes: dict[str, Outcome]) -> AsyncIterator[list[str]]:
-        """Settle all writes with the outcomes given by key (else: applied); yields the list of keys seen."""
+    async def _worker(self, queue: Queue, results: dict[str, ApplyResult]) -> AsyncIterator[list[str]]:
+        """Settle all writes with the results given by key (else: applied); yields the list of keys seen."""
         seen: list[str] = []
 
         async def work() -> None:
@@ -442,58 +446,58 @@ class QueueConformance(BackendConformance):
                 async for delivery in deliveries:
                     keys = [message.mutation.key for message in delivery.messages]
                     seen.extend(keys)
-                    await delivery.settle([outcomes.get(key, Outcome(Verdict.APPLIED)) for key in keys])
+                    await delivery.settle([results.get(key, ApplyResult(ApplyStatus.APPLIED)) for key in keys])
 
         task = asyncio.create_task(work())
         try:
             yield seen
         finally:
-            await _forget(task)
+            await _cancel(task)
 
     async def _dead_letters(self, queue: Queue) -> DeadLetters | None:
         """Return the dead letters; None where they are not declared, after asserting that they are refused."""
-        if Ability.DEAD_LETTERS in self.factory.abilities:
-            letters: DeadLetters = require(queue, Ability.DEAD_LETTERS)
+        if Capability.DEAD_LETTERS in self.factory.capabilities:
+            letters: DeadLetters = require(queue, Capability.DEAD_LETTERS)
             return letters
         with pytest.raises(UnsupportedError):
-            require(queue, Ability.DEAD_LETTERS)
+            require(queue, Capability.DEAD_LETTERS)
         return None
 
-    async def _letters(self, queue: Queue) -> Sequence[DeadLetter] | None:
-        dead = await self._dead_letters(queue)
-        return None if dead is None else await dead.dead_letters(1000)
+    async def _list_dead_letters(self, queue: Queue) -> Sequence[DeadLetter] | None:
+        dead_letter_queue = await self._dead_letters(queue)
+        return None if dead_letter_queue is None else await dead_letter_queue.dead_letters(1000)
 
     async def _reject(self, queue: Queue, *keys: str) -> None:
         """Create dead letters, in order."""
-        outcome = Outcome(Verdict.REJECTED, reason="for a test")
-        async with self._worker(queue, dict.fromkeys(keys, outcome)):
+        result = ApplyResult(ApplyStatus.REJECTED, reason="for a test")
+        async with self._worker(queue, dict.fromkeys(keys, result)):
             for n, key in enumerate(keys):
-                await self._soon(queue.probe(_mutation(key, n + 1)))
+                await self._with_timeout(queue.probe(_mutation(key, n + 1)))
 
 
 def _mutation(key: str, number: int) -> Mutation:
     return Mutation(key, Entry(version(number), b"value %d" % number))
 
 
-def _odd_mutations(prefix: str) -> Iterable[Mutation]:
-    for n, key in enumerate(odd_keys(prefix)):
+def _edge_case_mutations(prefix: str) -> Iterable[Mutation]:
+    for n, key in enumerate(edge_case_keys(prefix)):
         media_type, expected = MEDIA_TYPES[n % len(MEDIA_TYPES)], (None, ZERO, PRESENT, version(7))[n % 4]
         value = None if n % 11 == 0 else VALUES[n % len(VALUES)]
-        request_id = bytes((n + i) % 256 for i in range(32)) if expected is not None else b""
-        written = version(n + 1) if expected is None else successor(version(7), version(n + 8))
-        entry = Entry(written, value, media_type, n * 2**40 or None)
+        idempotency_digest = bytes((n + i) % 256 for i in range(32)) if expected is not None else b""
+        new_version = version(n + 1) if expected is None else successor(version(7), version(n + 8))
+        entry = Entry(new_version, value, media_type, n * 2**40 or None)
         traceparent = f"00-{n + 1:032x}-{n + 1:016x}-01" if n % 3 else ""
-        yield Mutation(key, entry, expected, request_id, traceparent, restored=n % 5 == 0)
+        yield Mutation(key, entry, expected, idempotency_digest, traceparent, restored=n % 5 == 0)
 
 
 def _sorted(mutations: Iterable[Mutation]) -> list[Mutation]:
     return sorted(mutations, key=lambda mutation: (mutation.version, mutation.key))
 
 
-def _applied(delivery: Delivery) -> list[Outcome]:
-    return [Outcome(Verdict.APPLIED, message.mutation.version, True) for message in delivery.messages]
+def _applied_results(delivery: Delivery) -> list[ApplyResult]:
+    return [ApplyResult(ApplyStatus.APPLIED, message.mutation.version, True) for message in delivery.messages]
 
 
-async def _forget(task: asyncio.Future[Any]) -> None:
+async def _cancel(task: asyncio.Future[Any]) -> None:
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)

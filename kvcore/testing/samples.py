@@ -7,9 +7,9 @@ from typing import Final
 from kvcore.backends import MAX_KEY_BYTES
 from kvcore.model import JSON, Version
 
-__all__ = ("MEDIA_TYPES", "VALUES", "key_of_bytes", "odd_keys", "version")
+__all__ = ("MEDIA_TYPES", "VALUES", "edge_case_keys", "make_key_of_size", "version")
 
-ODD: Final = (
+_KEY_SUFFIXES: Final = (
     *("", "a", "A", "á", "a\u0301", "ß", "SS", "ss", "i", "I", "İ", "ı"),  # case and normal forms make no keys equal
     *(" ", "  ", "a ", " a", "\t", "\n", "\r\n", "\x01", "\x1f", "\x7f", "\x85", "\u2028", "\ufeff", "\u200d"),
     *("%", "%%", "_", "__", "*", "?", "[a]", "[^a]", "\\", "\\\\", "\\%", "\\_", "\\0", "\\n", "^", "$", ".", ".*"),
@@ -54,18 +54,21 @@ VALUES: Final = (
 MEDIA_TYPES: Final = (JSON, "", "text/plain; charset=utf-8", 'x/y; q="\\"\'%"', "application/" + "v" * 200)
 
 
-def key_of_bytes(prefix: str, size_bytes: int) -> str:
+def make_key_of_size(prefix: str, size_bytes: int) -> str:
     """Return a key that begins with `prefix` and has exactly this size in UTF-8, most of it in characters of four bytes."""
-    room = size_bytes - len(prefix.encode())
-    return prefix + "k" * (room % 4) + "\U0001f511" * (room // 4)
+    remaining = size_bytes - len(prefix.encode())
+    return prefix + "k" * (remaining % 4) + "\U0001f511" * (remaining // 4)
 
 
-def odd_keys(prefix: str, longest_bytes: int = MAX_KEY_BYTES) -> list[str]:
+def edge_case_keys(prefix: str, max_bytes: int = MAX_KEY_BYTES) -> list[str]:
     """Return keys of every kind below a prefix, all different, up to the longest that there may be."""
-    room = longest_bytes - len(prefix.encode())
-    return [prefix + odd for odd in ODD] + [prefix + "k" * room, key_of_bytes(prefix, longest_bytes)]
+    remaining = max_bytes - len(prefix.encode())
+    return [prefix + suffix for suffix in _KEY_SUFFIXES] + [
+        prefix + "k" * remaining,
+        make_key_of_size(prefix, max_bytes),
+    ]
 
 
 def version(number: int) -> Version:
-    """Return a version by its place in the order of versions."""
+    """Return a version that sorts by `number`."""
     return Version(f"{number:024x}")

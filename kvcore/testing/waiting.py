@@ -20,37 +20,37 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-async def eventually(probe: Callable[[], Awaitable[T]], *, within_s: float = 60.0, what: str = "the condition") -> T:
-    """Await `probe` again and again until it returns something true, and return that.
+async def eventually(probe: Callable[[], Awaitable[T]], *, timeout_s: float = 60.0, what: str = "the condition") -> T:
+    """Await `probe` repeatedly until it returns a true value, and return that.
 
     Raises:
-        AssertionError: it did not within `within_s` seconds; the message has `what`, and what the last probe returned.
+        AssertionError: it did not within `timeout_s` seconds; the message has `what`, and what the last probe returned.
     """
     loop = asyncio.get_running_loop()
-    ends_s = loop.time() + within_s
-    while not (found := await probe()):
-        if loop.time() > ends_s:
-            raise AssertionError(f"{what} did not come true within {within_s:g} s; the last probe returned {found!r}")
+    deadline_at = loop.time() + timeout_s
+    while not (result := await probe()):
+        if loop.time() > deadline_at:
+            raise AssertionError(f"{what} did not come true within {timeout_s:g} s; the last probe returned {result!r}")
         await asyncio.sleep(0.005)
-    return found
+    return result
 
 
 async def read_all(read: Callable[[Sequence[str]], Awaitable[Sequence[T]]], keys: Sequence[str]) -> list[T]:
-    """Read keys with `Cache.read` or `Store.get`, which may answer for the first ones only, until all are answered."""
-    found: list[T] = []
-    while len(found) < len(keys):
-        some = await read(keys[len(found) :])
-        assert 0 < len(some) <= len(keys) - len(found)
-        found += some
-    return found
+    """Read keys with `Cache.read` or `Store.get`, which may return results for the first ones only, until all are read."""
+    results: list[T] = []
+    while len(results) < len(keys):
+        chunk = await read(keys[len(results) :])
+        assert 0 < len(chunk) <= len(keys) - len(results)
+        results += chunk
+    return results
 
 
 async def cancel_midway(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
-    """Start all calls at once and cancel each after another number of turns of the event loop."""
+    """Start all calls at once and cancel each after a different number of iterations of the event loop."""
     tasks = [asyncio.ensure_future(call) for call in calls]
-    for turn, task in enumerate(tasks):
+    for index, task in enumerate(tasks):
         task.cancel()
-        if turn % 3 == 0:
+        if index % 3 == 0:
             await asyncio.sleep(0)
     await asyncio.gather(*tasks, return_exceptions=True)
 
@@ -65,11 +65,11 @@ async def for_all(strategy: SearchStrategy[T], check: Callable[[T], Awaitable[No
 
     @settings(max_examples=examples, deadline=None, suppress_health_check=[HealthCheck.too_slow])
     @given(strategy)
-    def drawn(example: T) -> None:
-        asyncio.run_coroutine_threadsafe(_awaited(check, example), loop).result()
+    def run_example(example: T) -> None:
+        asyncio.run_coroutine_threadsafe(_run_check(check, example), loop).result()
 
-    await asyncio.to_thread(drawn)
+    await asyncio.to_thread(run_example)
 
 
-async def _awaited(check: Callable[[T], Awaitable[None]], example: T) -> None:
+async def _run_check(check: Callable[[T], Awaitable[None]], example: T) -> None:
     await check(example)

@@ -19,9 +19,9 @@ from kvcore.client import Value
 from kvcore.errors import RequestError
 from kvcore.model import JSON
 
-__all__ = ("BYTES", "Item", "item_of", "line_of")
+__all__ = ("OCTET_STREAM", "Item", "encode_line", "parse_item")
 
-BYTES: Final = "application/octet-stream"
+OCTET_STREAM: Final = "application/octet-stream"
 
 
 class Item(msgspec.Struct, frozen=True, gc=False):
@@ -38,7 +38,7 @@ class Item(msgspec.Struct, frozen=True, gc=False):
     dropped: str = ""
 
 
-class Line(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
+class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
     """A line of an export."""
 
     key: str
@@ -65,16 +65,16 @@ class ConsulEntry(msgspec.Struct, frozen=True):
     flags: int
 
 
-_ETCD: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
-_CONSUL: Final = frozenset(("key", "flags", "value"))
+_ETCD_MEMBERS: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
+_CONSUL_MEMBERS: Final = frozenset(("key", "flags", "value"))
 _encode: Final = msgspec.json.Encoder().encode
-_decode: Final = msgspec.json.Decoder(Line).decode
+_decode: Final = msgspec.json.Decoder(ExportLine).decode
 
 
-def line_of(key: str, value: Value) -> bytes:
+def encode_line(key: str, value: Value) -> bytes:
     """Return a key and its value as a line of an export."""
     is_inline = value.media_type == JSON and _fits_in_a_line(value.data)
-    line = Line(
+    line = ExportLine(
         key=key,
         value=Raw(value.data) if is_inline else UNSET,
         value_base64=UNSET if is_inline else value.data,
@@ -85,7 +85,7 @@ def line_of(key: str, value: Value) -> bytes:
     return _encode(line) + b"\n"
 
 
-def item_of(entry: str, media_type: str = BYTES) -> Item:
+def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
     """Return the key in an entry. `media_type` is that of values from etcd and Consul, which do not have one.
 
     Raises:
@@ -94,9 +94,9 @@ def item_of(entry: str, media_type: str = BYTES) -> Item:
     try:
         data = entry.encode()
         try:
-            return _item_of_line(_decode(data))
+            return _line_to_item(_decode(data))
         except msgspec.ValidationError:
-            item = _foreign_item(json.loads(data), media_type)
+            item = _parse_etcd_or_consul(json.loads(data), media_type)
             if item is None:
                 raise
             return item
@@ -106,7 +106,7 @@ def item_of(entry: str, media_type: str = BYTES) -> Item:
         raise RequestError(str(error)) from None
 
 
-def _item_of_line(line: Line) -> Item:
+def _line_to_item(line: ExportLine) -> Item:
     if isinstance(line.value, Raw):
         if line.value_base64 is not UNSET or (line.media_type or JSON) != JSON:
             raise RequestError(f"value is always {JSON}; give a value of another type as value_base64 only")
@@ -114,21 +114,21 @@ def _item_of_line(line: Line) -> Item:
         if b"\n" in value:  # added by a program such as jq: an export has each value on one line
             value = msgspec.json.format(value, indent=-1)
     elif isinstance(line.value_base64, bytes):
-        value, media_type = line.value_base64, line.media_type or BYTES
+        value, media_type = line.value_base64, line.media_type or OCTET_STREAM
     else:
         raise RequestError("value or value_base64 is missing")
     return Item(line.key, value, media_type, line.version or None, line.expires_at)
 
 
-def _foreign_item(entry: Any, media_type: str) -> Item | None:
+def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
     """Return the key in an entry of etcd or Consul, or None if it is neither."""
     if not isinstance(entry, dict):
         return None
     members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
-    if members.keys() >= _ETCD:
+    if members.keys() >= _ETCD_MEMBERS:
         etcd = msgspec.convert(members, EtcdEntry)
         return Item(etcd.key.decode(), etcd.value, media_type, dropped="leases" if int(etcd.lease) else "")
-    if members.keys() >= _CONSUL:
+    if members.keys() >= _CONSUL_MEMBERS:
         consul = msgspec.convert(members, ConsulEntry)
         return Item(consul.key, consul.value or b"", media_type, dropped="flags" if consul.flags else "")
     return None

@@ -16,7 +16,7 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-__all__ = ("replace_file", "sync", "writing", "zstd")
+__all__ = ("fsync_path", "replace_file", "translate_write_errors", "zstd")
 
 
 def replace_file(path: Path, data: bytes) -> None:
@@ -27,25 +27,25 @@ def replace_file(path: Path, data: bytes) -> None:
     Raises:
         SettingsError: the file cannot be written.
     """
-    with writing(path):
+    with translate_write_errors(path):
         descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-        new = Path(name)
+        temp_path = Path(name)
         try:
             with os.fdopen(descriptor, "wb") as file:
                 if path.exists():
-                    before = path.stat()
-                    os.fchown(descriptor, before.st_uid, before.st_gid)
-                    os.fchmod(descriptor, before.st_mode & 0o777)
+                    old_stat = path.stat()
+                    os.fchown(descriptor, old_stat.st_uid, old_stat.st_gid)
+                    os.fchmod(descriptor, old_stat.st_mode & 0o777)
                 file.write(data)
-            sync(new)
-            new.replace(path)
+            fsync_path(temp_path)
+            temp_path.replace(path)
         except BaseException:  # also Ctrl-C; raised again
-            new.unlink(missing_ok=True)
+            temp_path.unlink(missing_ok=True)
             raise
-        sync(path.parent)
+        fsync_path(path.parent)
 
 
-def sync(path: Path) -> None:
+def fsync_path(path: Path) -> None:
     """Wait until a file, or the list of files in a folder, is on the disk."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
@@ -55,7 +55,7 @@ def sync(path: Path) -> None:
 
 
 @contextmanager
-def writing(path: Path) -> Iterator[None]:
+def translate_write_errors(path: Path) -> Iterator[None]:
     """Raise SettingsError, with the path, if the code inside cannot write the file."""
     try:
         yield

@@ -10,7 +10,15 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from kvcore.model import JSON, NEVER, VERSION_PATTERN, ZERO
 from kvcore.wire.batch import BatchKey
-from kvcore.wire.kv import EXAMPLE_VERSION, GIVEN_VERSION, EmbeddedValue, KeyVersion, MediaType, Moment, Value
+from kvcore.wire.kv import (
+    EXAMPLE_VERSION,
+    ISSUED_VERSION_PATTERN,
+    EmbeddedValue,
+    KeyVersion,
+    MediaType,
+    Timestamp,
+    Value,
+)
 from kvcore.wire.problems import EncodedProblem
 
 __all__ = (
@@ -18,14 +26,12 @@ __all__ = (
     "Backend",
     "BrokenPlugin",
     "Channel",
-    "ChosenLetters",
     "Cleared",
     "DeadLetter",
     "DeadLetterPath",
+    "DeadLetterSelection",
     "DeadLettersQuery",
     "Discarded",
-    "KeptEntries",
-    "KeptEntry",
     "Lag",
     "Nothing",
     "Plugin",
@@ -33,13 +39,15 @@ __all__ = (
     "Purged",
     "QueueStats",
     "Replayed",
+    "RestoreEntry",
+    "RestoreRequest",
     "RestoreResult",
     "RestoreResults",
     "Setting",
 )
 
 MAX_DEAD_LETTERS: Final = 1000
-"""The largest number of dead letters in one request or answer."""
+"""The maximum number of dead letters in one request or response."""
 
 
 class Nothing(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -62,7 +70,7 @@ class Backend(msgspec.Struct, frozen=True):
 
     kind: str
     name: str
-    abilities: list[str]
+    capabilities: list[str]
 
 
 class Plugin(msgspec.Struct, frozen=True):
@@ -109,7 +117,7 @@ class Channel(msgspec.Struct, frozen=True):
     """Messages that wait, messages that are delivered but not acknowledged, and the number of consumers. Null: unknown."""
 
     waiting: int | None = None
-    unsettled: int | None = None
+    unacked: int | None = None
     consumers: int | None = None
 
 
@@ -129,7 +137,7 @@ class Lag(msgspec.Struct, frozen=True):
 class DeadLettersQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """How many dead letters to list."""
 
-    limit: Annotated[int, Meta(ge=1, le=MAX_DEAD_LETTERS, description="The largest number of dead letters.")] = 100
+    limit: Annotated[int, Meta(ge=1, le=MAX_DEAD_LETTERS, description="The maximum number of dead letters.")] = 100
 
 
 class DeadLetterPath(msgspec.Struct, frozen=True):
@@ -149,7 +157,7 @@ class DeadLetter(EmbeddedValue, frozen=True):
     """A write or delete that the store rejected, and why.
 
     `version` is the version that the key would have. `condition` is the header that the write depended on. Only a put has
-    a media type, and its value is only in the answer for a single dead letter.
+    a media type, and its value is only in the response for a single dead letter.
     """
 
     id: str
@@ -159,16 +167,16 @@ class DeadLetter(EmbeddedValue, frozen=True):
     reason: str
     size_bytes: int = field(name="size")
     media_type: str | None = None
-    expires_at: Moment | None = None
+    expires_at: Timestamp | None = None
     condition: str | None = None
 
     @property
     def value(self) -> Value | None:
         """The value, or None for a delete and in a list."""
-        return self.value_as(self.media_type or JSON, self.version, self.expires_at)
+        return self.to_value(self.media_type or JSON, self.version, self.expires_at)
 
 
-class ChosenLetters(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class DeadLetterSelection(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The ids of dead letters. Ids that do not exist are ignored."""
 
     ids: Annotated[list[str], Meta(min_length=1, max_length=MAX_DEAD_LETTERS, examples=[["3f0c2f6d/0"]])]
@@ -189,7 +197,7 @@ class Discarded(msgspec.Struct, frozen=True):
 # --- restoring --------------------------------------------------------------------------------------------------------
 
 
-class KeptEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
+class RestoreEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
     """A key with its value (either `value` or `value_base64`), its version and when it expires."""
 
     key: BatchKey
@@ -198,21 +206,21 @@ class KeptEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
         Meta(
             description="The version that the key had.",
             pattern=rf"^(?!{ZERO}|{NEVER}){VERSION_PATTERN}\Z",
-            extra_json_schema={"pattern": f"^{GIVEN_VERSION}$"},
+            extra_json_schema={"pattern": f"^{ISSUED_VERSION_PATTERN}$"},
             examples=[EXAMPLE_VERSION],
         ),
     ]
     media_type: MediaType = None
     expires_at: Annotated[
-        Moment | None, Meta(description="When the key expires, to the millisecond. Default: it does not expire.")
+        Timestamp | None, Meta(description="When the key expires, to the millisecond. Default: it does not expire.")
     ] = None
 
 
-class KeptEntries(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class RestoreRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The body of `POST /admin/restore`."""
 
     entries: Annotated[
-        list[KeptEntry], Meta(min_length=1, examples=[[{"key": "foo", "value": "bar", "version": EXAMPLE_VERSION}]])
+        list[RestoreEntry], Meta(min_length=1, examples=[[{"key": "foo", "value": "bar", "version": EXAMPLE_VERSION}]])
     ]
 
 

@@ -8,7 +8,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from kvcore.wire.kv import GIVEN_VERSION, EmbeddedValue, KeyVersion, MediaType, Moment, Ttl
+from kvcore.wire.kv import ISSUED_VERSION_PATTERN, EmbeddedValue, KeyVersion, MediaType, Timestamp, Ttl
 from kvcore.wire.problems import EncodedProblem
 
 __all__ = (
@@ -27,7 +27,7 @@ BatchKey = Annotated[
 ]
 """It has no pattern: an invalid key fails alone, not the whole request."""
 IfMatch = Annotated[
-    Annotated[str, Meta(extra_json_schema={"pattern": rf"^(\*|{GIVEN_VERSION})$"})] | None,
+    Annotated[str, Meta(extra_json_schema={"pattern": rf"^(\*|{ISSUED_VERSION_PATTERN})$"})] | None,
     Meta(description="A version: write only if the key has it. `*`: write only if the key exists."),
 ]
 IdempotencyKey = Annotated[
@@ -102,7 +102,7 @@ class BatchResult(EmbeddedValue, frozen=True):
     version: KeyVersion | UnsetType = UNSET
     detail: Literal["stored", "queued"] | UnsetType = UNSET
     media_type: str | UnsetType = UNSET
-    expires_at: Moment | UnsetType | None = UNSET
+    expires_at: Timestamp | UnsetType | None = UNSET
     problem: EncodedProblem = UNSET
 
 

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import Meta, field
 
 from kvcore.wire.keys import Prefix
-from kvcore.wire.kv import EmbeddedValue, KeyVersion, Moment, Value
+from kvcore.wire.kv import EmbeddedValue, KeyVersion, Timestamp, Value
 
 __all__ = ("BEGINNING", "MAX_CHANGES", "NOW", "Change", "ChangePage", "ChangesQuery", "Heartbeat", "StreamHeaders")
 
@@ -29,7 +29,7 @@ class ChangesQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     ] = NOW
     values: Annotated[bool, Meta(description="Whether to return the values too.")] = False
     wait: Annotated[int, Meta(ge=0, le=60, description="How long to wait for a change, in seconds.")] = 0
-    limit: Annotated[int, Meta(ge=1, le=MAX_CHANGES, description="The largest number of changes on this page.")] = (
+    limit: Annotated[int, Meta(ge=1, le=MAX_CHANGES, description="The maximum number of changes on this page.")] = (
         MAX_CHANGES
     )
 
@@ -50,13 +50,13 @@ class Change(EmbeddedValue, frozen=True):
     deleted: bool
     size_bytes: int | None = field(name="size")
     media_type: str | None
-    expires_at: Moment | None
+    expires_at: Timestamp | None
     cursor: Annotated[str, Meta(description="Send this as `after` to continue after this change.")]
 
     @property
     def value(self) -> Value | None:
         """The value, or None if the key was deleted or the request did not ask for values."""
-        return self.value_as(self.media_type or "", self.version, self.expires_at)
+        return self.to_value(self.media_type or "", self.version, self.expires_at)
 
 
 class ChangePage(msgspec.Struct, frozen=True):

@@ -33,7 +33,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of a node or worker, and of its cache, queue and store, by name.
 
     `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do its work.
-    `unhealthy`: it cannot; a node still answers reads from its cache. `detail` says what is wrong with the process itself.
+    `unhealthy`: it cannot; a node still serves reads from its cache. `detail` says what is wrong with the process itself.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]
@@ -46,7 +46,7 @@ class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Alive(msgspec.Struct, frozen=True):
-    """The process answers requests."""
+    """The process responds to requests."""
 
     status: Literal["alive"] = "alive"
 

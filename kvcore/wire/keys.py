@@ -8,14 +8,14 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta, field
 
-from kvcore.wire.kv import EmbeddedValue, KeyVersion, Moment, Value, WriteQuery
+from kvcore.wire.kv import EmbeddedValue, KeyVersion, Timestamp, Value, WriteQuery
 
 __all__ = ("DeletePageQuery", "DeletedCount", "DeletedPage", "KeyPage", "ListQuery", "ListedKey", "Prefix")
 
 Prefix = Annotated[
     str, Meta(description="The beginning of the keys. Empty: all keys.", extra_json_schema={"pattern": r"^[^\x00]*$"})
 ]
-Limit = Annotated[int, Meta(ge=1, le=1000, description="The largest number of keys on this page.")]
+Limit = Annotated[int, Meta(ge=1, le=1000, description="The maximum number of keys on this page.")]
 Cursor = Annotated[
     str | None,
     Meta(description="The `cursor` of the page before, with the same `prefix`.", extra_json_schema={"minLength": 8}),
@@ -46,18 +46,18 @@ class ListedKey(EmbeddedValue, frozen=True):
     version: KeyVersion
     size_bytes: int = field(name="size")
     media_type: str
-    expires_at: Moment | None = None
+    expires_at: Timestamp | None = None
 
     @property
     def value(self) -> Value | None:
         """The value, or None if the request did not ask for values."""
-        return self.value_as(self.media_type, self.version, self.expires_at)
+        return self.to_value(self.media_type, self.version, self.expires_at)
 
 
 class KeyPage(msgspec.Struct, frozen=True):
     """A page of a listing. `cursor` is null on the last page."""
 
-    lines: Sequence[ListedKey] = field(name="data")
+    items: Sequence[ListedKey] = field(name="data")
     cursor: str | None
 
 

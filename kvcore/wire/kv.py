@@ -1,4 +1,4 @@
-"""Reading and writing one key: `/kv` and `/kv/{key}`. Also the parts that other requests and answers share."""
+"""Reading and writing one key: `/kv` and `/kv/{key}`. Also the parts that other requests and responses share."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 
 __all__ = (
     "EXAMPLE_VERSION",
-    "GIVEN_VERSION",
+    "ISSUED_VERSION_PATTERN",
     "Data",
     "EmbeddedValue",
     "Key",
@@ -21,7 +21,6 @@ __all__ = (
     "KeyVersion",
     "KeyWriteQuery",
     "MediaType",
-    "Moment",
     "NoQuery",
     "PutBody",
     "PutData",
@@ -29,14 +28,15 @@ __all__ = (
     "ReadConditions",
     "ReadHeaders",
     "ReadQuery",
+    "Timestamp",
     "Ttl",
     "Value",
-    "ValueAnswer",
+    "ValueResponse",
     "WriteConditions",
     "WriteQuery",
-    "WrittenAnswer",
+    "WriteResponse",
     "WrittenVersion",
-    "embedded",
+    "embed_value",
 )
 
 T = TypeVar("T")
@@ -44,7 +44,7 @@ T = TypeVar("T")
 # --- members ----------------------------------------------------------------------------------------------------------
 
 EXAMPLE_VERSION: Final = "019ab3f2c4d80000a1b2c3d4"
-GIVEN_VERSION: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}([0-9a-f]{24})?"
+ISSUED_VERSION_PATTERN: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}([0-9a-f]{24})?"
 """The pattern of the versions that nodes create. They begin with a time, and 00 would be before 2005."""
 
 Key = Annotated[
@@ -58,7 +58,7 @@ Key = Annotated[
 KeyVersion = Annotated[
     str,
     Meta(
-        description="Opaque text. A newer version of a key sorts after an older one of the same key.",
+        description="An opaque string. A newer version of a key sorts after an older one of the same key.",
         examples=[EXAMPLE_VERSION],
     ),
 ]
@@ -67,12 +67,12 @@ Ttl = Annotated[
     Meta(description="The number of seconds until the key expires. Default: it does not expire."),
 ]
 MediaType = Annotated[str | None, Meta(description="The media type of the bytes. Default: `application/octet-stream`.")]
-Moment = Annotated[datetime, Meta(tz=True)]
+Timestamp = Annotated[datetime, Meta(tz=True)]
 """A time in the format of RFC 3339."""
 
 
 class Data(msgspec.Struct, Generic[T], frozen=True):
-    """The envelope of an answer."""
+    """The envelope of a response."""
 
     data: T
 
@@ -113,7 +113,7 @@ class EmbeddedValue(msgspec.Struct, frozen=True, kw_only=True):
     json_value: Annotated[
         Raw | UnsetType, Meta(description="Any JSON value, including `null`. It is stored byte for byte.")
     ] = field(name="value", default=UNSET)
-    other_value: Annotated[
+    binary_value: Annotated[
         bytes | UnsetType,
         Meta(
             description="Any bytes, in base64.",
@@ -121,17 +121,17 @@ class EmbeddedValue(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = field(name="value_base64", default=UNSET)
 
-    def value_as(self, media_type: str, version: str, expires_at: datetime | None) -> Value | None:
+    def to_value(self, media_type: str, version: str, expires_at: datetime | None) -> Value | None:
         """Return the value, or None if the document does not have it."""
-        data = bytes(self.json_value) if isinstance(self.json_value, Raw) else self.other_value
+        data = bytes(self.json_value) if isinstance(self.json_value, Raw) else self.binary_value
         if isinstance(data, UnsetType):
             return None
         return Value(data=data, media_type=media_type, version=version, expires_at=expires_at)
 
 
-def embedded(value: bytes, *, as_json: bool) -> dict[str, Any]:
+def embed_value(value: bytes, *, as_json: bool) -> dict[str, Any]:
     """Return the members of an `EmbeddedValue` that hold a value."""
-    return {"json_value": Raw(value)} if as_json else {"other_value": value}
+    return {"json_value": Raw(value)} if as_json else {"binary_value": value}
 
 
 # --- requests ---------------------------------------------------------------------------------------------------------
@@ -147,7 +147,7 @@ class WriteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
     ack: Annotated[
         Ack | None,
         Meta(
-            description="When to answer: `accepted` as soon as a durable queue has the write, `stored` when the store has it."
+            description="When to respond: `accepted` as soon as a durable queue has the write, `stored` when the store has it."
             " Default: `accepted` if the queue is durable, otherwise `stored`. Conditional writes are always `stored`."
         ),
     ] = None
@@ -195,7 +195,7 @@ class WriteConditions(msgspec.Struct, frozen=True):
     """The headers of a conditional write."""
 
     if_match: Annotated[
-        Annotated[str, Meta(pattern=rf'^(\*|"{GIVEN_VERSION}")$')] | None,
+        Annotated[str, Meta(pattern=rf'^(\*|"{ISSUED_VERSION_PATTERN}")$')] | None,
         Meta(description="An ETag: write only if the key has this version. `*`: write only if the key exists."),
     ] = field(name="If-Match", default=None)
     if_none_match: Annotated[
@@ -205,7 +205,7 @@ class WriteConditions(msgspec.Struct, frozen=True):
     idempotency_key: Annotated[
         Annotated[str, Meta(pattern="^[!#-~]{1,255}$")] | None,
         Meta(
-            description="Makes a conditional write safe to repeat: the same request with the same key gets the first answer"
+            description="Makes a conditional write safe to repeat: the same request with the same key gets the first response"
             " again. 1 to 255 visible ASCII characters."
         ),
     ] = field(name="Idempotency-Key", default=None)
@@ -225,7 +225,7 @@ class ReadConditions(msgspec.Struct, frozen=True):
 
     if_none_match: Annotated[
         Annotated[str, Meta(pattern=r'^(\*|([ \t,]*(W/)?"[!#-~\x80-\xff]*")+[ \t,]*)?$')] | None,
-        Meta(description="One or more ETags. The answer is 304 if the key still has one of these versions."),
+        Meta(description="One or more ETags. The response is 304 if the key still has one of these versions."),
     ] = field(name="If-None-Match", default=None)
     cache_control: CacheControl = field(name="Cache-Control", default=None)
 
@@ -246,7 +246,7 @@ class PutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     data: PutData
 
 
-# --- answers ----------------------------------------------------------------------------------------------------------
+# --- responses ----------------------------------------------------------------------------------------------------------
 
 
 class WrittenVersion(msgspec.Struct, frozen=True):
@@ -256,8 +256,8 @@ class WrittenVersion(msgspec.Struct, frozen=True):
     version: KeyVersion
 
 
-class WrittenAnswer(msgspec.Struct, frozen=True):
-    """The answer to a write: `stored` if the store has it, `queued` if a durable queue has it."""
+class WriteResponse(msgspec.Struct, frozen=True):
+    """The response to a write: `stored` if the store has it, `queued` if a durable queue has it."""
 
     data: WrittenVersion
     detail: Literal["stored", "queued"]
@@ -269,7 +269,7 @@ class ValueData(msgspec.Struct, frozen=True):
     value: Raw
 
 
-class ValueAnswer(msgspec.Struct, frozen=True):
-    """The answer to `GET /kv`."""
+class ValueResponse(msgspec.Struct, frozen=True):
+    """The response to `GET /kv`."""
 
     data: ValueData

@@ -1,4 +1,4 @@
-"""The types of problems that a node answers with (RFC 9457), and the matching errors."""
+"""The types of problems that a node responds with (RFC 9457), and the matching errors."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from kvcore.errors import (
-    AnswerTooLargeError,
     ClockSkewError,
     ConditionFailedError,
     CursorExpiredError,
-    Fate,
+    FailureOutcome,
     ForbiddenError,
     InvalidKeyError,
     KeyTooLongError,
@@ -21,6 +20,7 @@ from kvcore.errors import (
     RateLimitedError,
     RejectedError,
     RequestError,
+    ResponseTooLargeError,
     UnauthenticatedError,
     UnavailableError,
     UnsupportedError,
@@ -28,7 +28,7 @@ from kvcore.errors import (
     VersionNotReachedError,
 )
 
-__all__ = ("PROBLEMS", "EncodedProblem", "Problem", "ProblemName", "ProblemType", "error_of", "name_of")
+__all__ = ("PROBLEMS", "EncodedProblem", "Problem", "ProblemName", "ProblemType", "build_error", "get_problem_name")
 
 
 class ProblemType(msgspec.Struct, frozen=True):
@@ -139,11 +139,11 @@ _TYPES: Final = (
         ValueTooLargeError,
     ),
     ProblemType(
-        "answer-too-large",
+        "response-too-large",
         413,
-        "Answer too large",
+        "Response too large",
         "The values that a batch reads have more than `limits.page_bytes` bytes together. Read this key in another request.",
-        AnswerTooLargeError,
+        ResponseTooLargeError,
     ),
     ProblemType(
         "key-too-long", 414, "Key too long", "The key has more than `limit_bytes` bytes in UTF-8.", KeyTooLongError
@@ -242,7 +242,7 @@ ProblemName = Literal[
     "overloaded",
     "draining",
 ]
-"""The problems that the node answers with by name. The others follow from an error."""
+"""The problems that the node responds with by name. The others follow from an error."""
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
@@ -252,33 +252,33 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     title: str
     status: int
     detail: str
-    outcome: Fate | UnsetType = UNSET
+    outcome: FailureOutcome | UnsetType = UNSET
     limit_bytes: int | UnsetType = UNSET
     version: str | UnsetType = UNSET
 
 
 EncodedProblem = Annotated[Raw | UnsetType, Meta(extra_json_schema={"$ref": "#/components/schemas/Problem"})]
-"""A `Problem` inside another answer, already encoded. Decode it with `msgspec.json.decode(…, type=Problem)`."""
+"""A `Problem` inside another response, already encoded. Decode it with `msgspec.json.decode(…, type=Problem)`."""
 
 
-def name_of(error: KvcoreError) -> str:
+def get_problem_name(error: KvcoreError) -> str:
     """Return the name of the problem for an error."""
-    return next((_BY_ERROR[kind] for kind in type(error).__mro__ if kind in _BY_ERROR), "internal")
+    return next((_BY_ERROR[error_class] for error_class in type(error).__mro__ if error_class in _BY_ERROR), "internal")
 
 
-def error_of(problem: Problem, *, version: str | None = None, retry_after_s: float = 1.0) -> KvcoreError:
+def build_error(problem: Problem, *, version: str | None = None, retry_after_s: float = 1.0) -> KvcoreError:
     """Return the error that a client raises for a problem.
 
     `version` is used if the problem does not have one. A type that this client does not know becomes a `RequestError` if
     the status is below 500, and an `UnavailableError` otherwise.
     """
-    known = _BY_URI.get(problem.type)
-    kind = (known and known.error) or (UnavailableError if problem.status >= 500 else RequestError)
-    members: dict[str, Any] = {}
-    if issubclass(kind, UnavailableError):
-        members = {"outcome": problem.outcome or "unknown", "retry_after_s": retry_after_s}
-    elif issubclass(kind, ConditionFailedError):
-        members = {"version": problem.version or version}
-    elif issubclass(kind, KeyTooLongError | ValueTooLargeError):
-        members = {"limit_bytes": problem.limit_bytes or 0}
-    return kind(problem.detail, **members)
+    problem_type = _BY_URI.get(problem.type)
+    error_class = (problem_type and problem_type.error) or (UnavailableError if problem.status >= 500 else RequestError)
+    attributes: dict[str, Any] = {}
+    if issubclass(error_class, UnavailableError):
+        attributes = {"outcome": problem.outcome or "unknown", "retry_after_s": retry_after_s}
+    elif issubclass(error_class, ConditionFailedError):
+        attributes = {"version": problem.version or version}
+    elif issubclass(error_class, KeyTooLongError | ValueTooLargeError):
+        attributes = {"limit_bytes": problem.limit_bytes or 0}
+    return error_class(problem.detail, **attributes)

@@ -4,7 +4,7 @@ import { mkdir, readFile, writeFile } from "node:fs/promises";
 import { join } from "node:path";
 import { build } from "esbuild";
 
-const folder = process.argv[2] ?? "../../kvcore/http/pages/static/codemirror";
+const folder = process.argv[2] ?? "../../kvcore/http/static/codemirror";
 
 const { metafile } = await build({
   entryPoints: ["codemirror.js"],

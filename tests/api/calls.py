@@ -1,4 +1,4 @@
-"""Requests that many tests send, and what they read from the answers."""
+"""Requests that many tests send, and what they read from the responses."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ class Endpoint(Protocol):
 
 
 def is_nginx(endpoint: Endpoint) -> bool:
-    """Tell whether requests go through NGINX, which refuses some malformed requests itself."""
+    """Return whether requests go through NGINX, which refuses some malformed requests itself."""
     return isinstance(endpoint, NginxProxy)
 
 
-def client_of(endpoint: Endpoint) -> httpx.Client:
+def make_client(endpoint: Endpoint) -> httpx.Client:
     """Return an HTTP client. It loads no certificates, which would take longer than most tests."""
     return httpx.Client(base_url=endpoint.url, timeout=60, verify=ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT))
 
@@ -55,10 +55,10 @@ def send(client: httpx.Client, method: str, target: str, **options: Any) -> http
     return client.request(method, "/", extensions={"target": target.encode()}, **options)
 
 
-def problem_of(answer: httpx.Response) -> tuple[int, str]:
+def parse_problem(response: httpx.Response) -> tuple[int, str]:
     """Return the status and the problem type of a refusal."""
-    assert answer.headers["content-type"] == "application/problem+json", answer.text
-    return answer.status_code, answer.json()["type"].removeprefix("/problems/")
+    assert response.headers["content-type"] == "application/problem+json", response.text
+    return response.status_code, response.json()["type"].removeprefix("/problems/")
 
 
 def metric(client: httpx.Client, name: str) -> float:
@@ -84,5 +84,5 @@ def exchange(endpoint: Endpoint, *parts: bytes) -> bytes:
 
 
 def statuses(received: bytes) -> list[int]:
-    """Return the status of each answer."""
+    """Return the status of each response."""
     return [int(status) for status in re.findall(rb"HTTP/1\.1 (\d{3}) ", received)]

@@ -11,29 +11,29 @@ import pytest
 from deploy.servers import Database, Service
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.pgbouncer import PgBouncer
-from tests.api.calls import Endpoint, client_of
-from tests.fixtures import required
-from tests.picky_node import PickyNode, picky_node
-from tests.topology import SETTINGS, Topology, proxy_of
+from tests.api.calls import Endpoint, make_client
+from tests.support.fixtures import required
+from tests.support.poison_node import PoisonNode, poison_node
+from tests.support.topology import SETTINGS, Topology, build_proxy
 
 
 @pytest.fixture(scope="session")
 def embedded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    """Give a node on the embedded profile."""
+    """Provide a node on the embedded profile."""
     with running_node({"store.sqlite.path": str(tmp_path_factory.mktemp("node") / "kvcore.db")}) as node:
         yield node
 
 
 @pytest.fixture(scope="session")
-def queued(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PickyNode]:
-    """Give a node with a queue, whose store can be told to refuse writes."""
-    with picky_node(tmp_path_factory.mktemp("queued")) as node:
+def queue_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoisonNode]:
+    """Provide a node with a queue, whose store can be told to refuse writes."""
+    with poison_node(tmp_path_factory.mktemp("queued")) as node:
         yield node
 
 
 @pytest.fixture
 def production(topology: Topology) -> tuple[Endpoint, Endpoint]:
-    """Give NGINX and one of the nodes behind it."""
+    """Provide NGINX and one of the nodes behind it."""
     return topology.proxy, topology.service.nodes[0]
 
 
@@ -45,21 +45,21 @@ def _two_nodes(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
     )
     with (
         Service(SETTINGS, nodes=2, flags=lambda _: ("--store", url)) as service,
-        required(lambda: proxy_of(service)) as proxy,
+        required(lambda: build_proxy(service)) as proxy,
     ):
         yield proxy, service.nodes[0]
 
 
 @pytest.fixture(scope="session")
-def database_alone(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
-    """Give nodes without a cache and a queue."""
+def database_only(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
+    """Provide nodes without a cache and a queue."""
     with _two_nodes(database) as endpoints:
         yield endpoints
 
 
 @pytest.fixture(scope="session")
 def pgbouncer(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
-    """Give such nodes behind PgBouncer in transaction mode."""
+    """Provide such nodes behind PgBouncer in transaction mode."""
     if database.kind != "postgresql":
         pytest.skip("needs PostgreSQL")
     with required(lambda: PgBouncer(database)) as pooler, _two_nodes(pooler) as endpoints:
@@ -69,28 +69,28 @@ def pgbouncer(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
 @pytest.fixture(
     params=[
         "embedded",
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ("production", "database_alone", "pgbouncer")),
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("production", "database_only", "pgbouncer")),
     ]
 )
 def node(request: pytest.FixtureRequest) -> Endpoint:
-    """Give the embedded node, and in the long run each topology: its NGINX, or a node if the test is about one process."""
-    if request.param in ("database_alone", "pgbouncer") and request.node.get_closest_marker("needs_cache"):
+    """Provide the embedded node, and in the long run each topology: its NGINX, or a node if the test is about one process."""
+    if request.param in ("database_only", "pgbouncer") and request.node.get_closest_marker("needs_cache"):
         pytest.skip("these nodes have no cache")
-    running: Endpoint | tuple[Endpoint, Endpoint] = request.getfixturevalue(request.param)
-    if isinstance(running, tuple):
-        proxy, process = running
+    endpoints: Endpoint | tuple[Endpoint, Endpoint] = request.getfixturevalue(request.param)
+    if isinstance(endpoints, tuple):
+        proxy, process = endpoints
         return process if request.node.get_closest_marker("one_process") else proxy
-    return running
+    return endpoints
 
 
 @pytest.fixture
 def client(node: Endpoint) -> Iterator[httpx.Client]:
-    """Give an HTTP client of the node."""
-    with client_of(node) as client:
+    """Provide an HTTP client of the node."""
+    with make_client(node) as client:
         yield client
 
 
 @pytest.fixture
 def key(request: pytest.FixtureRequest) -> str:
-    """Give a key that no other test uses."""
+    """Provide a key that no other test uses."""
     return f"test/{request.node.name}"

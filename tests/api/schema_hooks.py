@@ -11,7 +11,7 @@ import schemathesis
 from schemathesis.core.failures import Failure, ServerError
 from schemathesis.openapi.checks import RejectedPositiveData
 
-REFUSED_FOR_A_REASON = {
+EXPECTED_REJECTIONS = {
     # These depend on what a key holds, not on the request.
     406: ("the value has the media type",),
     412: ("the condition does not hold",),
@@ -53,4 +53,4 @@ def filter_failure(
         return True
     if "0" in (case.headers.get("If-Match"), case.headers.get("If-None-Match")):
         return False  # schemathesis takes this for valid, although the patterns exclude it
-    return not response.json()["detail"].startswith(REFUSED_FOR_A_REASON.get(response.status_code, ()))
+    return not response.json()["detail"].startswith(EXPECTED_REJECTIONS.get(response.status_code, ()))

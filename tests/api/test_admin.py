@@ -7,47 +7,47 @@ from typing import Any
 import httpx
 import pytest
 
-from tests.api.calls import STORED, Endpoint, client_of, delete, get, metric, problem_of, put
-from tests.picky_node import PickyNode
+from tests.api.calls import STORED, Endpoint, delete, get, make_client, metric, parse_problem, put
+from tests.support.poison_node import PoisonNode
 
-OLD = "0190" + "0" * 19 + "a"
+OLD_VERSION = "0190" + "0" * 19 + "a"
 """A version of the year 2024."""
 
 
-def entry(key: str, **members: Any) -> dict[str, Any]:
+def make_entry(key: str, **members: Any) -> dict[str, Any]:
     """Return an entry to restore."""
-    return {"key": key, "value": 1, "version": OLD} | members
+    return {"key": key, "value": 1, "version": OLD_VERSION} | members
 
 
 def restore(client: httpx.Client, *entries: dict[str, Any]) -> list[str]:
-    """Restore entries and return what became of each."""
-    answer = client.post("/admin/restore", json={"entries": entries})
-    assert answer.status_code == 200, answer.text
-    return [result["detail"] for result in answer.json()["data"]]
+    """Restore entries and return the status of each."""
+    response = client.post("/admin/restore", json={"entries": entries})
+    assert response.status_code == 200, response.text
+    return [result["detail"] for result in response.json()["data"]]
 
 
-def test_a_restored_entry_is_as_it_was(client: httpx.Client, key: str) -> None:
+def test_a_restored_entry_is_unchanged(client: httpx.Client, key: str) -> None:
     """Version, bytes, media type and expiry are restored, also if the cache knew that the key was missing."""
     assert [get(client, key).status_code for _ in range(2)] == [404, 404]
     expires_at = "2099-12-31T23:59:59.123000Z"
     image = {"value_base64": "AP8=", "media_type": "image/png", "expires_at": expires_at}
-    assert restore(client, {"key": key, "version": OLD} | image) == ["restored"]
-    answer = client.get(f"/kv/{key}")
-    assert (answer.content, answer.headers["etag"]) == (b"\x00\xff", f'"{OLD}"')
-    assert (answer.headers["content-type"], answer.headers["expires-at"]) == ("image/png", expires_at)
-    written = put(client, key, 2, {"If-Match": f'"{OLD}"'})
-    assert (written.status_code, written.json()["data"]["version"] > OLD) == (200, True)
+    assert restore(client, {"key": key, "version": OLD_VERSION} | image) == ["restored"]
+    response = client.get(f"/kv/{key}")
+    assert (response.content, response.headers["etag"]) == (b"\x00\xff", f'"{OLD_VERSION}"')
+    assert (response.headers["content-type"], response.headers["expires-at"]) == ("image/png", expires_at)
+    put_response = put(client, key, 2, {"If-Match": f'"{OLD_VERSION}"'})
+    assert (put_response.status_code, put_response.json()["data"]["version"] > OLD_VERSION) == (200, True)
 
 
 def test_a_listing_can_be_restored_as_it_is(client: httpx.Client, key: str) -> None:
-    """The lines of a listing with values are valid entries, and restoring them changes nothing."""
+    """The items of a listing with values are valid entries, and restoring them changes nothing."""
     put(client, f"{key}/json", [1], ttl=1000)
     client.put(f"/kv/{key}/raw", content=b"\xff", params=STORED)
     listing = {"prefix": f"{key}/", "values": "true"}
-    lines = client.get("/keys", params=listing).json()["data"]
-    entries = [{name: value for name, value in line.items() if name != "size"} for line in lines]
+    items = client.get("/keys", params=listing).json()["data"]
+    entries = [{name: value for name, value in item.items() if name != "size"} for item in items]
     assert restore(client, *entries) == ["restored"] * 2
-    assert client.get("/keys", params=listing).json()["data"] == lines
+    assert client.get("/keys", params=listing).json()["data"] == items
 
 
 def test_a_restore_undoes_nothing_that_is_newer(client: httpx.Client, key: str) -> None:
@@ -56,36 +56,36 @@ def test_a_restore_undoes_nothing_that_is_newer(client: httpx.Client, key: str) 
     delete(client, f"{key}/2")
     while client.post("/admin/purge", json={}).json()["data"]["more"]:
         pass
-    assert restore(client, entry(f"{key}/1"), entry(f"{key}/2")) == ["newer"] * 2
+    assert restore(client, make_entry(f"{key}/1"), make_entry(f"{key}/2")) == ["newer"] * 2
     assert get(client, f"{key}/1").json() == {"data": {"value": "new"}}
     assert get(client, f"{key}/2").status_code == 404
 
 
 def test_the_largest_restore(client: httpx.Client, key: str) -> None:
     """A thousand entries are restored at once; one more, or a larger body, is refused as a whole."""
-    entries = [entry(f"{key}/{number}") for number in range(1000)]
+    entries = [make_entry(f"{key}/{number}") for number in range(1000)]
     assert set(restore(client, *entries)) == {"restored"}
     assert len(client.get("/keys", params={"prefix": f"{key}/", "limit": 1000}).json()["data"]) == 1000
-    too_many = client.post("/admin/restore", json={"entries": [*entries, entry(key)]})
+    too_many = client.post("/admin/restore", json={"entries": [*entries, make_entry(key)]})
     assert (too_many.status_code, get(client, key).status_code) == (413, 404)
-    too_large = client.post("/admin/restore", json={"entries": [entry(key, value="x" * (8 << 20))]})
-    assert problem_of(too_large) == (413, "body-too-large")
+    too_large = client.post("/admin/restore", json={"entries": [make_entry(key, value="x" * (8 << 20))]})
+    assert parse_problem(too_large) == (413, "body-too-large")
 
 
 @pytest.mark.needs_cache
 def test_a_cleared_cache_is_filled_again(client: httpx.Client, key: str) -> None:
-    """A hit becomes a miss with the same answer."""
+    """A hit becomes a miss with the same response."""
     put(client, key, 1)
     assert [get(client, key).headers["cache-status"] for _ in range(2)][1] == "kvcore; hit"
     assert client.post("/admin/cache/clear", json={}).status_code == 200
-    again = get(client, key)
-    assert (again.headers["cache-status"], again.json()) == ("kvcore; fwd=miss", {"data": {"value": 1}})
+    response = get(client, key)
+    assert (response.headers["cache-status"], response.json()) == ("kvcore; fwd=miss", {"data": {"value": 1}})
 
 
 @pytest.mark.one_process
 def test_settings_and_plugins_are_shown(node: Endpoint, client: httpx.Client) -> None:
     """Each setting has its value and source, and each plugin its backends."""
-    settings = {one["setting"]: one for one in client.get("/admin/config").json()["data"]}
+    settings = {item["setting"]: item for item in client.get("/admin/config").json()["data"]}
     assert settings["profile"]["value"] == client.get("/health").json()["profile"]
     assert settings["http.port"]["value"] in (0, node.port)
     assert "flag" in settings["http.port"]["source"]
@@ -94,10 +94,10 @@ def test_settings_and_plugins_are_shown(node: Endpoint, client: httpx.Client) ->
     assert ({"memory", "sqlite"} <= backends, plugins["broken"]) == (True, [])
 
 
-def test_the_queue_shows_its_depth_and_lag(queued: PickyNode, embedded: Endpoint) -> None:
-    """Measuring the lag writes no key and counts as no write; a node without a queue answers 501."""
+def test_the_queue_shows_its_depth_and_lag(queue_node: PoisonNode, embedded: Endpoint) -> None:
+    """Measuring the lag writes no key and counts as no write; a node without a queue returns 501."""
     mutations = 'kvcore_mutations_total{result="applied"}'
-    with client_of(queued.process) as client:
+    with make_client(queue_node.process) as client:
         put(client, "counted", 1)
         before = metric(client, mutations)
         assert client.get("/admin/queue/lag").json()["data"]["lag_s"] > 0
@@ -106,5 +106,7 @@ def test_the_queue_shows_its_depth_and_lag(queued: PickyNode, embedded: Endpoint
         queue = client.get("/admin/queue").json()["data"]
         assert queue["dead_letters"] == 0
         assert {channel["consumers"] for channel in queue["channels"].values()} == {1}
-    with client_of(embedded) as client:
-        assert {problem_of(client.get(path)) for path in ("/admin/queue", "/admin/queue/lag")} == {(501, "unsupported")}
+    with make_client(embedded) as client:
+        assert {parse_problem(client.get(path)) for path in ("/admin/queue", "/admin/queue/lag")} == {
+            (501, "unsupported")
+        }

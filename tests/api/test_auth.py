@@ -12,8 +12,8 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from kvcore.auth.tokens import digest_of, new_token
-from tests.api.calls import JSON, client_of, metric, problem_of, send
+from kvcore.auth.tokens import hash_token, new_token
+from tests.api.calls import JSON, make_client, metric, parse_problem, send
 
 TOKENS = {
     "reader": (["read"], [""]),
@@ -26,39 +26,42 @@ TOKENS = {
 """Scopes and prefixes of each token."""
 
 
-class Guarded(NamedTuple):
-    """A node that asks for tokens, the file that lists them, and their texts by name."""
+class AuthNode(NamedTuple):
+    """A node that asks for tokens, the file that lists them, and the tokens by name."""
 
     node: NodeProcess
     client: httpx.Client
     file: Path
     tokens: dict[str, str]
 
-    def ask(self, token: str | None, method: str, target: str, content: str = "") -> httpx.Response:
+    def request(self, token: str | None, method: str, target: str, content: str = "") -> httpx.Response:
         """Send a request with a token."""
         headers = JSON | ({} if token is None else {"Authorization": f"Bearer {token}"})
         return send(self.client, method, target, content=content or None, headers=headers)
 
 
-def entry(name: str, token: str, scopes: list[str], prefixes: list[str]) -> str:
-    """Return the lines that make a token known."""
-    digest = digest_of(token).hex()
+def format_token_entry(name: str, token: str, scopes: list[str], prefixes: list[str]) -> str:
+    """Return the entry of a token in the token file."""
+    digest = hash_token(token).hex()
     return f'[[tokens]]\nname = "{name}"\nsha256 = "{digest}"\nscopes = {scopes}\nprefixes = {prefixes}\n'
 
 
 @pytest.fixture(scope="module")
-def guarded(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Guarded]:
-    """Give a node with all of the tokens, one of which has expired, and with two keys."""
+def auth_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AuthNode]:
+    """Provide a node with all of the tokens, one of which has expired, and with two keys."""
     file = tmp_path_factory.mktemp("auth") / "tokens.toml"
     tokens = {name: new_token() for name in [*TOKENS, "expired"]}
-    lines = [entry(name, tokens[name], *allowed) for name, allowed in TOKENS.items()]
-    lines += [entry("expired", tokens["expired"], ["read", "write", "admin"], [""]), "expires = 2020-01-01T00:00:00Z\n"]
+    lines = [format_token_entry(name, tokens[name], *allowed) for name, allowed in TOKENS.items()]
+    lines += [
+        format_token_entry("expired", tokens["expired"], ["read", "write", "admin"], [""]),
+        "expires = 2020-01-01T00:00:00Z\n",
+    ]
     file.write_text("".join(lines))
-    with running_node({"profile": "memory", "auth.file": str(file)}) as node, client_of(node) as client:
-        found = Guarded(node, client, file, tokens)
+    with running_node({"profile": "memory", "auth.file": str(file)}) as node, make_client(node) as client:
+        fixture = AuthNode(node, client, file, tokens)
         for key in ("a/1", "b/1"):
-            found.ask(tokens["writer"], "PUT", f"/kv/{key}", "1").raise_for_status()
-        yield found
+            fixture.request(tokens["writer"], "PUT", f"/kv/{key}", "1").raise_for_status()
+        yield fixture
 
 
 READ, WRITE = {"reader"}, {"writer"}
@@ -95,31 +98,34 @@ READ_A, WRITE_A = {"reader", "a-reader", "a-both"}, {"writer", "a-both"}
     ],
 )
 def test_a_token_allows_what_its_scopes_and_prefixes_say(
-    guarded: Guarded, method: str, target: str, content: str, status: int, allowed: set[str]
+    auth_node: AuthNode, method: str, target: str, content: str, status: int, allowed: set[str]
 ) -> None:
     """Other known tokens are refused with 403, and expired ones with 401, whether the key exists or not."""
-    answered = {name: guarded.ask(token, method, target, content) for name, token in guarded.tokens.items()}
-    refused = {name: 401 if name == "expired" else 403 for name in guarded.tokens}
-    assert {name: answer.status_code for name, answer in answered.items()} == refused | dict.fromkeys(allowed, status)
+    responses = {name: auth_node.request(token, method, target, content) for name, token in auth_node.tokens.items()}
+    error_statuses = {name: 401 if name == "expired" else 403 for name in auth_node.tokens}
+    assert {name: response.status_code for name, response in responses.items()} == error_statuses | dict.fromkeys(
+        allowed, status
+    )
 
 
-def test_every_operation_is_protected(guarded: Guarded) -> None:
+def test_every_operation_is_protected(auth_node: AuthNode) -> None:
     """Every described operation needs a token unless it is open on purpose, and administration needs `admin` for all keys."""
-    is_open = {"/health", "/health/live", "/health/ready", "/metrics"}
-    for path, item in guarded.client.get("/docs/openapi.json").json()["paths"].items():
+    public_paths = {"/health", "/health/live", "/health/ready", "/metrics"}
+    for path, item in auth_node.client.get("/docs/openapi.json").json()["paths"].items():
         for method, operation in item.items():
             target = path.format(key="a", id="x")
-            unknown = guarded.ask(new_token(), method.upper(), target)
-            assert (unknown.status_code == 401) is (path not in is_open), (method, path)
+            response = auth_node.request(new_token(), method.upper(), target)
+            assert (response.status_code == 401) is (path not in public_paths), (method, path)
             if operation["tags"] == ["administration"]:
                 statuses = {
-                    name: guarded.ask(guarded.tokens[name], method.upper(), target).status_code for name in TOKENS
+                    name: auth_node.request(auth_node.tokens[name], method.upper(), target).status_code
+                    for name in TOKENS
                 }
                 assert statuses.pop("admin") not in (401, 403), (method, path)
                 assert set(statuses.values()) == {403}, (method, path)
 
 
-def test_each_operation_of_a_batch_is_checked(guarded: Guarded) -> None:
+def test_each_operation_of_a_batch_is_checked(auth_node: AuthNode) -> None:
     """An operation that is not allowed is refused by itself, and tells nothing about its key."""
     operations = [
         {"op": "get", "key": "a/1"},
@@ -133,79 +139,79 @@ def test_each_operation_of_a_batch_is_checked(guarded: Guarded) -> None:
         "a-both": [200, 200, 403, 403, 403],
         "writer": [403, 200, 403, 403, 200],
     }.items():
-        answer = guarded.ask(guarded.tokens[name], "POST", "/batch", json.dumps({"operations": operations}))
-        results = answer.json()["data"]
+        response = auth_node.request(auth_node.tokens[name], "POST", "/batch", json.dumps({"operations": operations}))
+        results = response.json()["data"]
         assert [result["status"] for result in results] == expected, name
         assert all(set(result) == {"status", "key", "problem"} for result in results if result["status"] == 403)
 
 
-def test_all_refusals_are_alike(guarded: Guarded) -> None:
+def test_all_refusals_are_alike(auth_node: AuthNode) -> None:
     """A refusal has the same bytes for every path, existing or not, and for everything that can be wrong with a token."""
-    told: dict[int, set[str]] = {401: set(), 403: set()}
+    bodies_by_status: dict[int, set[str]] = {401: set(), 403: set()}
     targets = ["/kv?key=a/1", "/kv?key=b/missing", "/kv/b/1", "/keys", "/admin/config", "/admin/nothing", "/nothing"]
-    tokens = [None, ".", new_token(), guarded.tokens["expired"], guarded.tokens["reader"][:-1]]
+    tokens = [None, ".", new_token(), auth_node.tokens["expired"], auth_node.tokens["reader"][:-1]]
     for target in targets:
-        for token in [*tokens, guarded.tokens["a-admin"]]:
-            answer = guarded.ask(token, "GET", target)
-            fields = [pair for pair in answer.headers.multi_items() if pair[0] not in ("date", "x-request-id")]
-            told[answer.status_code].add(f"{fields} {answer.text}")
-    assert [len(refusals) for refusals in told.values()] == [1, 1]
-    basic = guarded.client.get("/kv?key=a/1", headers={"Authorization": "Basic a2V5OnZhbHVl"})
-    assert problem_of(basic) == (401, "unauthenticated")
+        for token in [*tokens, auth_node.tokens["a-admin"]]:
+            response = auth_node.request(token, "GET", target)
+            headers = [pair for pair in response.headers.multi_items() if pair[0] not in ("date", "x-request-id")]
+            bodies_by_status[response.status_code].add(f"{headers} {response.text}")
+    assert [len(refusals) for refusals in bodies_by_status.values()] == [1, 1]
+    basic = auth_node.client.get("/kv?key=a/1", headers={"Authorization": "Basic a2V5OnZhbHVl"})
+    assert parse_problem(basic) == (401, "unauthenticated")
     assert basic.headers["www-authenticate"].startswith("Bearer ")
 
 
-def test_a_body_that_is_not_allowed_is_not_read(guarded: Guarded) -> None:
+def test_a_body_that_is_not_allowed_is_not_read(auth_node: AuthNode) -> None:
     """A write without the scope is refused before its body is looked at."""
-    assert guarded.ask(guarded.tokens["reader"], "PUT", "/kv/a/1", "x" * 2_000_000).status_code == 403
+    assert auth_node.request(auth_node.tokens["reader"], "PUT", "/kv/a/1", "x" * 2_000_000).status_code == 403
 
 
-def test_tokens_change_without_a_restart(guarded: Guarded) -> None:
+def test_tokens_change_without_a_restart(auth_node: AuthNode) -> None:
     """An added token is accepted and a removed one refused soon; a broken file changes nothing and is counted."""
-    guest, before = new_token(), guarded.file.read_text()
+    guest, before = new_token(), auth_node.file.read_text()
 
-    def is_answered(status: int) -> bool:
-        return guarded.ask(guest, "GET", "/kv?key=a/1").status_code == status
+    def has_status(status: int) -> bool:
+        return auth_node.request(guest, "GET", "/kv?key=a/1").status_code == status
 
-    def errors() -> float:
-        assert is_answered(200)  # the file is read again when a token is checked
-        return metric(guarded.client, "kvcore_auth_file_errors_total")
+    def count_errors() -> float:
+        assert has_status(200)  # the file is read again when a token is checked
+        return metric(auth_node.client, "kvcore_auth_file_errors_total")
 
     try:
-        assert is_answered(401)
-        guarded.file.write_text(before + entry("guest", guest, ["read"], ["a/"]))
-        wait_until(lambda: is_answered(200), within_s=60, what="the new token is known")
-        counted = errors()
-        guarded.file.write_text("[[tokens]")
-        wait_until(lambda: errors() > counted, within_s=60, what="the broken file is counted")
-        guarded.file.write_text(before)
-        wait_until(lambda: is_answered(401), within_s=60, what="the removed token is refused")
+        assert has_status(401)
+        auth_node.file.write_text(before + format_token_entry("guest", guest, ["read"], ["a/"]))
+        wait_until(lambda: has_status(200), timeout_s=60, what="the new token is known")
+        errors_before = count_errors()
+        auth_node.file.write_text("[[tokens]")
+        wait_until(lambda: count_errors() > errors_before, timeout_s=60, what="the broken file is counted")
+        auth_node.file.write_text(before)
+        wait_until(lambda: has_status(401), timeout_s=60, what="the removed token is refused")
     finally:
-        guarded.file.write_text(before)
+        auth_node.file.write_text(before)
 
 
-def test_no_token_is_shown(guarded: Guarded) -> None:
-    """No answer and no log line shows a token or its digest, whatever was wrong with the request or the file."""
-    written = []
-    for token in [guarded.tokens["reader"], guarded.tokens["expired"], new_token()]:
+def test_no_token_is_shown(auth_node: AuthNode) -> None:
+    """No response and no log line shows a token or its digest, whatever was wrong with the request or the file."""
+    outputs = []
+    for token in [auth_node.tokens["reader"], auth_node.tokens["expired"], new_token()]:
         misplaced = [{"Authorization": f"{scheme}{token}"} for scheme in ("Bearer ", "Basic ", "Bearer Bearer ", "")]
         for headers in [*misplaced, {"Cookie": f"token={token}"}]:
             for path in ("/kv?key=a/1", "/kv?nonsense=1", "/admin/config", "/nothing", "/health", "/metrics"):
-                answer = guarded.client.get(path, headers=headers)
-                written.append(f"{answer.headers} {answer.text}")
-    written.append(guarded.ask(guarded.tokens["admin"], "GET", "/admin/config").text)
-    before, told = guarded.file.read_text(), len(guarded.node.lines)
-    digest, token = digest_of(guarded.tokens["reader"]).hex(), guarded.tokens["reader"]
+                response = auth_node.client.get(path, headers=headers)
+                outputs.append(f"{response.headers} {response.text}")
+    outputs.append(auth_node.request(auth_node.tokens["admin"], "GET", "/admin/config").text)
+    before, line_count = auth_node.file.read_text(), len(auth_node.node.lines)
+    digest, token = hash_token(auth_node.tokens["reader"]).hex(), auth_node.tokens["reader"]
     try:
-        guarded.file.write_text(before.replace(digest, token))  # a likely mistake
+        auth_node.file.write_text(before.replace(digest, token))  # a likely mistake
 
-        def has_complained() -> bool:
-            written.append(guarded.ask(token, "GET", "/keys").text)
-            return len(guarded.node.lines) > told
+        def has_logged_error() -> bool:
+            outputs.append(auth_node.request(token, "GET", "/keys").text)
+            return len(auth_node.node.lines) > line_count
 
-        wait_until(has_complained, within_s=60, what="the node complains about the file")
+        wait_until(has_logged_error, timeout_s=60, what="the node complains about the file")
     finally:
-        guarded.file.write_text(before)
-    text = "\n".join([*written, *guarded.node.lines])
-    secrets = [*guarded.tokens.values(), *(digest_of(token).hex() for token in guarded.tokens.values())]
+        auth_node.file.write_text(before)
+    text = "\n".join([*outputs, *auth_node.node.lines])
+    secrets = [*auth_node.tokens.values(), *(hash_token(token).hex() for token in auth_node.tokens.values())]
     assert not any(part in text for secret in secrets for part in (secret[:24], secret[-24:]))

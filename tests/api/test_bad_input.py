@@ -22,22 +22,22 @@ class Case(NamedTuple):
     """The bytes to send, and the refusal to expect."""
 
     name: str
-    sent: bytes
+    payload: bytes
     status: int
     problem: str
 
 
 def put(body: bytes, *headers: bytes, target: bytes = b"/kv") -> bytes:
-    """Write a PUT."""
+    """Build a PUT."""
     return request("PUT", target, body, *headers)
 
 
 def chunked(version: bytes, coding: bytes = b"chunked") -> bytes:
-    """Write the head of a PUT without a length."""
+    """Build the head of a PUT without a length."""
     return b"PUT /kv HTTP/%s\r\nHost: localhost\r\nTransfer-Encoding: %s\r\n\r\n" % (version, coding)
 
 
-GOOD = b'{"data":{"key":"bad","value":1}}'
+VALID_BODY = b'{"data":{"key":"bad","value":1}}'
 ETAG = b'"019ab3f2c4d80000a1b2c3d4"'
 
 MALFORMED = {
@@ -45,10 +45,10 @@ MALFORMED = {
     "TLS on a plain port": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     "unknown method": b"FETCH /kv HTTP/1.1\r\nHost: localhost\r\n\r\n",
     "NUL in a header": b"GET /kv HTTP/1.1\r\nHost: localhost\x00b\r\n\r\n",
-    "two lengths": put(GOOD, b"Content-Length: 5"),
+    "two lengths": put(VALID_BODY, b"Content-Length: 5"),
     "length that is not a number": b"PUT /kv HTTP/1.1\r\nContent-Length: x\r\n\r\n",
     "length of 5000 digits": request("PUT", b"/kv/a", None, b"Content-Length: " + b"0" * 5000),
-    "length and chunks": put(GOOD, b"Transfer-Encoding: chunked"),
+    "length and chunks": put(VALID_BODY, b"Transfer-Encoding: chunked"),
     "unknown transfer coding": chunked(b"1.1", b"gzip, chunked") + b"0\r\n\r\n",
     "broken chunk": chunked(b"1.1") + b"zz\r\n",
     "chunks in HTTP/0.9": chunked(b"0.9") + b"0\r\n\r\n",
@@ -57,13 +57,13 @@ MALFORMED = {
     "UTF-8 in the query": request("GET", "/kv?key=straße".encode()),
     "space in the query": request("GET", b"/kv?key=a b"),
 }
-TOO_LONG_HEADS = {
+OVERSIZED_HEADERS = {
     "endless header": b"GET /kv?key=a HTTP/1.1\r\nX: " + b"x" * 600_000,
     "endless path": b"GET /" + b"x" * 600_000,
     "endless number of headers": b"GET / HTTP/1.1\r\n" + b"X: y\r\n" * 100_000,
-    "101 headers": put(GOOD, *[b"a:"] * 101),
+    "101 headers": put(VALID_BODY, *[b"a:"] * 101),
 }
-MISSING = [
+MISSING_PATHS = [
     b"/nothing",
     b"/health/live" + b"/" * 2000,
     b"/docs/assets/../../../etc/passwd",
@@ -88,10 +88,10 @@ INVALID_QUERIES = [
 ]
 NOT_JSON = [
     b"",
-    GOOD[:-5],
-    GOOD + b"x",
-    b"\xef\xbb\xbf" + GOOD,
-    GOOD.decode().encode("utf-16"),
+    VALID_BODY[:-5],
+    VALID_BODY + b"x",
+    b"\xef\xbb\xbf" + VALID_BODY,
+    VALID_BODY.decode().encode("utf-16"),
     b'{"data":{"key":"\\ud800","value":1}}',
     b'{"data":{"key":"a","key":"b","value":1}}',
     b'{"data":{"key":"a","\\u006bey":"b","value":1}}',
@@ -131,9 +131,9 @@ INVALID_HEADERS = [
     [b"Host: localhost"],
 ]
 CASES = [
-    *(Case(name, sent, 400, "malformed-http") for name, sent in MALFORMED.items()),
-    *(Case(name, sent, 431, "header-too-large") for name, sent in TOO_LONG_HEADS.items()),
-    *(Case(f"{path!r}", request("GET", path), 404, "no-such-resource") for path in MISSING),
+    *(Case(name, payload, 400, "malformed-http") for name, payload in MALFORMED.items()),
+    *(Case(name, payload, 431, "header-too-large") for name, payload in OVERSIZED_HEADERS.items()),
+    *(Case(f"{path!r}", request("GET", path), 404, "no-such-resource") for path in MISSING_PATHS),
     *(Case(f"{query!r}", request("GET", b"/kv?" + query), 400, "invalid-request") for query in INVALID_QUERIES),
     *(Case(f"{body!r}", put(body), 400, "invalid-json") for body in NOT_JSON),
     *(
@@ -141,9 +141,9 @@ CASES = [
         for value in NOT_JSON_VALUES
     ),
     *(Case(f"{body!r}", put(body), 400, "invalid-request") for body in INVALID_BODIES),
-    *(Case(f"{headers!r}", put(GOOD, *headers), 400, "invalid-request") for headers in INVALID_HEADERS),
-    Case("unknown ack", put(GOOD, target=b"/kv?ack=maybe"), 400, "invalid-request"),
-    Case("key of a PUT in the query", put(GOOD, target=b"/kv?key=a"), 400, "invalid-request"),
+    *(Case(f"{headers!r}", put(VALID_BODY, *headers), 400, "invalid-request") for headers in INVALID_HEADERS),
+    Case("unknown ack", put(VALID_BODY, target=b"/kv?ack=maybe"), 400, "invalid-request"),
+    Case("key of a PUT in the query", put(VALID_BODY, target=b"/kv?key=a"), 400, "invalid-request"),
     Case("delete without a key", request("DELETE", b"/kv"), 400, "invalid-request"),
     Case("health with a parameter", request("GET", b"/health?deep=1"), 400, "invalid-request"),
     Case("invalid If-None-Match", request("GET", b"/kv?key=a", None, b"If-None-Match: x"), 400, "invalid-request"),
@@ -160,7 +160,7 @@ CASES = [
         "announced body too large", request("PUT", b"/kv", None, b"Content-Length: 99999999999"), 413, "body-too-large"
     ),
     Case("endless chunks", chunked(b"1.1") + (b"10000\r\n" + b" " * 65_536 + b"\r\n") * 40, 413, "body-too-large"),
-    Case("compressed body", put(GOOD, b"Content-Encoding: gzip"), 415, "unsupported-encoding"),
+    Case("compressed body", put(VALID_BODY, b"Content-Encoding: gzip"), 415, "unsupported-encoding"),
 ]
 
 
@@ -169,22 +169,22 @@ def test_bad_input_is_refused(embedded: NodeProcess, case: Case) -> None:
     """Each bad request gets its status and a complete problem document, from a node that still serves the next one."""
     with socket.create_connection(("127.0.0.1", embedded.port), timeout=60) as connection:
         with suppress(BrokenPipeError, ConnectionResetError):  # refused before everything was sent
-            connection.sendall(case.sent)
-        answer = HTTPResponse(connection)
-        answer.begin()
-        assert answer.getheader("content-type") == "application/problem+json"
-        document = msgspec.json.decode(answer.read())
-    assert (answer.status, document["status"]) == (case.status, case.status)
+            connection.sendall(case.payload)
+        response = HTTPResponse(connection)
+        response.begin()
+        assert response.getheader("content-type") == "application/problem+json"
+        document = msgspec.json.decode(response.read())
+    assert (response.status, document["status"]) == (case.status, case.status)
     assert document["type"] == f"/problems/{case.problem}"
     assert document["title"]
     assert document["detail"]
 
 
-@pytest.mark.parametrize("sent", [b"GET /kv?key=a HT", put(GOOD)[:-5]])
-def test_a_request_that_ends_early_does_no_harm(embedded: NodeProcess, sent: bytes) -> None:
-    """A connection that is closed inside a head or a body gets no answer, and nothing is written."""
+@pytest.mark.parametrize("payload", [b"GET /kv?key=a HT", put(VALID_BODY)[:-5]])
+def test_a_request_that_ends_early_does_no_harm(embedded: NodeProcess, payload: bytes) -> None:
+    """A connection that is closed inside a head or a body gets no response, and nothing is written."""
     with socket.create_connection(("127.0.0.1", embedded.port), timeout=60) as connection:
-        connection.sendall(sent)
+        connection.sendall(payload)
         connection.shutdown(socket.SHUT_WR)
         assert connection.recv(65_536) == b""
     assert httpx.get(f"{embedded.url}/kv?key=bad").status_code == 404

@@ -19,8 +19,8 @@ import pytest
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from kvcore.auth.tokens import new_token
-from tests.api.calls import JSON, client_of, metric
-from tests.api.test_auth import entry
+from tests.api.calls import JSON, make_client, metric
+from tests.api.test_auth import format_token_entry
 
 STREAM = {"Accept": "text/event-stream"}
 RAW_STREAM = b"GET /changes?after=beginning&values=true HTTP/%s\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
@@ -34,8 +34,8 @@ def stream(client: httpx.Client, headers: dict[str, str] | None = None, **query:
         while fields := dict(line.split(": ", 1) for line in iter(lambda: next(lines, ""), "")):
             yield {"event": "message"} | fields | json.loads(fields["data"])
 
-    with client.stream("GET", "/changes", params=query, headers=STREAM | (headers or {})) as answer:
-        yield events(answer.raise_for_status().iter_lines())
+    with client.stream("GET", "/changes", params=query, headers=STREAM | (headers or {})) as response:
+        yield events(response.raise_for_status().iter_lines())
 
 
 def test_a_stream_has_the_changes_of_its_prefix_and_resumes(client: httpx.Client, key: str) -> None:
@@ -44,9 +44,9 @@ def test_a_stream_has_the_changes_of_its_prefix_and_resumes(client: httpx.Client
         assert next(events)["event"] == "heartbeat"
         client.put(f"/kv/other/{key}?ack=stored", content="1")
         client.put(f"/kv/{key}?ttl=600", content='{\r\n\r\n"a": "b\\n\u2028"\n}', headers=JSON)
-        change = next(one for one in events if one["event"] != "heartbeat")
-    (listed,) = client.get("/keys", params={"prefix": key, "values": True}).json()["data"]
-    assert listed.items() <= change.items()
+        change = next(event for event in events if event["event"] != "heartbeat")
+    (item,) = client.get("/keys", params={"prefix": key, "values": True}).json()["data"]
+    assert item.items() <= change.items()
     version = client.delete(f"/kv/{key}?ack=stored").json()["data"]["version"]
     with stream(client, {"Last-Event-ID": change["id"]}, prefix=key, after="now") as events:
         assert next(events).items() >= {"key": key, "version": version, "deleted": True}.items()
@@ -56,24 +56,24 @@ def test_a_stream_has_the_changes_of_its_prefix_and_resumes(client: httpx.Client
 def test_a_token_limits_its_watchers(tmp_path: Path) -> None:
     """It limits their prefix and their number, and they end when it is revoked. Its cookie works nowhere else."""
     file, reader, writer = tmp_path / "tokens.toml", new_token(), new_token()
-    kept = entry("writer", writer, ["write"], [""])
-    file.write_text(kept + entry("reader", reader, ["read"], ["a/"]))
-    cookie, writing = {"Cookie": f"theme=dark; kvcore_token={reader}"}, {"Authorization": f"Bearer {writer}"}
+    writer_entry = format_token_entry("writer", writer, ["write"], [""])
+    file.write_text(writer_entry + format_token_entry("reader", reader, ["read"], ["a/"]))
+    cookie, writer_headers = {"Cookie": f"theme=dark; kvcore_token={reader}"}, {"Authorization": f"Bearer {writer}"}
     settings = {"profile": "memory", "auth.file": str(file), "limits.token_watchers": "1"}
-    with running_node(settings) as node, client_of(node) as client:
+    with running_node(settings) as node, make_client(node) as client:
         assert client.get("/changes?prefix=a/").status_code == 401
-        assert client.get("/changes?prefix=a/", headers=writing).status_code == 403
+        assert client.get("/changes?prefix=a/", headers=writer_headers).status_code == 403
         assert client.get("/keys?prefix=a/", headers=cookie).status_code == 401
         for target in ("/changes", "/changes?prefix=a&after=beginning"):
             assert client.get(target, headers=cookie).status_code == 403
             assert client.get(target, headers=cookie | STREAM).status_code == 403
         with stream(client, cookie, prefix="a/"):
             assert client.get("/changes?prefix=a/", headers=cookie).status_code == 429
-        wait_until(lambda: metric(client, "kvcore_watchers") == 0, within_s=5, what="the place is free")
+        wait_until(lambda: metric(client, "kvcore_watchers") == 0, timeout_s=5, what="the watcher is released")
         with stream(client, cookie, prefix="a/") as events:
-            file.write_text(kept)
+            file.write_text(writer_entry)
             while (event := next(events))["event"] != "problem":
-                client.put("/kv/a/1", content="1", headers=writing)
+                client.put("/kv/a/1", content="1", headers=writer_headers)
             assert event["status"] == 401
 
 
@@ -82,18 +82,18 @@ def test_watchers_leave_a_stopping_node_and_resume_after_a_restart(tmp_path: Pat
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db"), "http.drain_s": "60"}
     with (
         running_node(settings) as node,
-        client_of(node) as client,
+        make_client(node) as client,
         ThreadPoolExecutor() as threads,
         stream(client) as events,
     ):
-        polling = threads.submit(client.get, "/changes?wait=60")
-        wait_until(lambda: metric(client, "kvcore_watchers") == 2, within_s=10, what="both wait")
+        long_poll = threads.submit(client.get, "/changes?wait=60")
+        wait_until(lambda: metric(client, "kvcore_watchers") == 2, timeout_s=10, what="both wait")
         node.signal(signal.SIGTERM)
         *_, heartbeat, last = events
         assert last["type"] == client.get("/changes").json()["type"] == "/problems/draining"
-        assert polling.result(10).json() == {"data": [], "cursor": heartbeat["id"], "more": False}
+        assert long_poll.result(10).json() == {"data": [], "cursor": heartbeat["id"], "more": False}
         client.put("/kv/late", content="1").raise_for_status()
-    with running_node(settings) as node, client_of(node) as client, stream(client, after=heartbeat["id"]) as events:
+    with running_node(settings) as node, make_client(node) as client, stream(client, after=heartbeat["id"]) as events:
         assert next(events)["key"] == "late"
 
 
@@ -117,19 +117,19 @@ def test_plain_sockets_can_watch() -> None:
 def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
     """One sends without end, and another one does not read."""
     settings = {"profile": "memory", "limits.buffered_bytes": "8000000", "http.shutdown_s": "60"}
-    with running_node(settings) as node, client_of(node) as client:
+    with running_node(settings) as node, make_client(node) as client:
 
-        def until_buffered(size: int) -> None:
-            wait_until(lambda: metric(client, "kvcore_http_buffered_bytes") > size, within_s=20, what="bytes are held")
+        def wait_for_buffered(size: int) -> None:
+            wait_until(lambda: metric(client, "kvcore_http_buffered_bytes") > size, timeout_s=20, what="bytes are held")
 
         with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
             connection.sendall(RAW_STREAM[:-2] % b"1.1" + b"Content-Length: 7900000\r\n\r\n" + bytes(7_900_000))
-            until_buffered(7_900_000)
+            wait_for_buffered(7_900_000)
             for n in range(12):
                 client.put(f"/kv/{n}?ack=stored", content=bytes(1_000_000)).raise_for_status()
         with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
             connection.sendall(RAW_STREAM % b"1.1")
-            until_buffered(100_000)
+            wait_for_buffered(100_000)
             node.signal(signal.SIGTERM)
             assert node.wait(15) == 0
     assert "ERROR" not in node.log_tail()
@@ -139,7 +139,7 @@ def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
 def test_cursors_expire_after_a_restore_and_after_the_retention(tmp_path: Path) -> None:
     """Streams get 410 too."""
     path = str(tmp_path / "kvcore.db")
-    with running_node({"store.sqlite.path": path}) as node, client_of(node) as client:
+    with running_node({"store.sqlite.path": path}) as node, make_client(node) as client:
         client.put("/kv/a", content="1")
         cursor = client.get("/changes").json()["cursor"]
     for command in ("backup", "restore"):
@@ -148,9 +148,9 @@ def test_cursors_expire_after_a_restore_and_after_the_retention(tmp_path: Path) 
         )
     with (
         running_node({"store.sqlite.path": path, "store.change_retention_s": "0.2"}) as node,
-        client_of(node) as client,
+        make_client(node) as client,
     ):
         assert client.get("/changes", headers=STREAM | {"Last-Event-ID": cursor}).status_code == 410
         cursor = client.get("/changes").json()["cursor"]
         client.put("/kv/a", content="2")
-        wait_until(lambda: client.get(f"/changes?after={cursor}").status_code == 410, within_s=10, what="it expires")
+        wait_until(lambda: client.get(f"/changes?after={cursor}").status_code == 410, timeout_s=10, what="it expires")

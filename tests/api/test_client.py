@@ -10,7 +10,7 @@ import pytest
 from kvcore.client import AsyncClient, Client, Delete, Get, Operation, Put, Restore, Restored, Value
 from kvcore.errors import ConditionFailedError, InvalidKeyError, RequestError
 from tests.api.calls import Endpoint, is_nginx
-from tests.picky_node import PickyNode
+from tests.support.poison_node import PoisonNode
 
 ODD_KEYS = [
     ".",
@@ -30,7 +30,7 @@ ODD_KEYS = [
 ]
 
 
-def json_of(value: object) -> Any:
+def parse_json(value: object) -> Any:
     """Return the JSON document of a value that was found."""
     assert isinstance(value, Value)
     return value.json()
@@ -45,52 +45,56 @@ def test_odd_keys_reach_the_node_unchanged(node: Endpoint) -> None:
                     client.get(key)
                 continue
             client.put(key, key, ack="stored")
-            assert json_of(client.get(key)) == key
-            assert key in [line.key for line in client.keys(key)]
-            assert json_of(client.batch([Get(key)])[0]) == key
+            assert parse_json(client.get(key)) == key
+            assert key in [item.key for item in client.keys(key)]
+            assert parse_json(client.batch([Get(key)])[0]) == key
             client.delete(key, ack="stored")
             assert client.get(key) is None
 
 
-def test_a_value_comes_back_with_what_is_known_of_it(node: Endpoint, key: str) -> None:
+def test_a_value_comes_back_with_its_metadata(node: Endpoint, key: str) -> None:
     """Bytes, version, media type and expiry are the same alone, in a listing, in a batch and in `head`."""
     with Client(node.url) as client:
         data = bytes(range(256))
-        written = client.put(key, data, media_type="image/x-odd; a=b", ttl_s=1000, ack="stored")
-        found = client.get(key)
-        assert found is not None
-        assert (found.data, found.version, found.media_type) == (data, written.version, "image/x-odd; a=b")
-        [listed] = client.keys(key, values=True)
-        assert listed.value == found == client.batch([Get(key)])[0]
-        told = client.head(key)
-        assert told is not None
-        assert (told.version, told.size_bytes, told.expires_at) == (found.version, len(data), found.expires_at)
-        assert client.get(key, if_none_match=found) is found
+        result = client.put(key, data, media_type="image/x-odd; a=b", ttl_s=1000, ack="stored")
+        value = client.get(key)
+        assert value is not None
+        assert (value.data, value.version, value.media_type) == (data, result.version, "image/x-odd; a=b")
+        [item] = client.keys(key, values=True)
+        assert item.value == value == client.batch([Get(key)])[0]
+        metadata = client.head(key)
+        assert metadata is not None
+        assert (metadata.version, metadata.size_bytes, metadata.expires_at) == (
+            value.version,
+            len(data),
+            value.expires_at,
+        )
+        assert client.get(key, if_none_match=value) is value
 
 
 def test_the_version_of_a_conditional_write_works_everywhere(node: Endpoint, key: str) -> None:
     """It is longer than others, and is accepted as an ETag, as `min_version`, in a batch and for a restore."""
     with Client(node.url) as client:
-        plain = client.put(key, 1).version
-        version = client.put(key, 2, if_match=plain).version
-        assert (len(version), version > plain) == (48, True)
-        found = client.get(key, min_version=version)
-        assert found is not None
-        assert found.version == version
-        assert client.get(key, if_none_match=found) is found
-        assert client.get(key, if_none_match=plain) == found
-        with pytest.raises(ConditionFailedError) as raised:
-            client.delete(key, if_match=plain)
-        assert raised.value.version == version
+        plain_version = client.put(key, 1).version
+        version = client.put(key, 2, if_match=plain_version).version
+        assert (len(version), version > plain_version) == (48, True)
+        value = client.get(key, min_version=version)
+        assert value is not None
+        assert value.version == version
+        assert client.get(key, if_none_match=value) is value
+        assert client.get(key, if_none_match=plain_version) == value
+        with pytest.raises(ConditionFailedError) as exc_info:
+            client.delete(key, if_match=plain_version)
+        assert exc_info.value.version == version
         newer = client.put(key, 3, if_match=version).version
         assert not isinstance(client.batch([Delete(key, if_match=newer)])[0], Exception)
         copy = f"{key}/copy"
         assert client.admin.restore([Restore(copy, b"2", "text/plain", version)]) == [
             Restored(copy, version, "restored")
         ]
-        for wrong in (version[:-1], plain + "\n", "0" * 48):
+        for invalid_version in (version[:-1], plain_version + "\n", "0" * 48):
             with pytest.raises(RequestError):
-                client.admin.restore([Restore(copy, b"2", "text/plain", wrong)])
+                client.admin.restore([Restore(copy, b"2", "text/plain", invalid_version)])
 
 
 def test_a_large_batch_is_done_in_order(node: Endpoint, key: str) -> None:
@@ -98,28 +102,28 @@ def test_a_large_batch_is_done_in_order(node: Endpoint, key: str) -> None:
     with Client(node.url) as client:
         names = [f"{key}/{number:04}" for number in range(2500)]
         client.batch([Put(name, 1) for name in names], ack="stored")
-        again: list[Operation] = [Put(names[0], 2), Get(names[0]), Delete(names[0]), Get(names[0])]
+        same_key: list[Operation] = [Put(names[0], 2), Get(names[0]), Delete(names[0]), Get(names[0])]
         _, new, _, missing, failed, invalid = client.batch(
-            [*again, Put(names[1], 1, if_absent=True), Put("\x00", 1)], ack="stored"
+            [*same_key, Put(names[1], 1, if_absent=True), Put("\x00", 1)], ack="stored"
         )
-        assert (json_of(new), missing) == (2, None)
+        assert (parse_json(new), missing) == (2, None)
         assert isinstance(failed, ConditionFailedError)
         assert isinstance(invalid, InvalidKeyError)
-        assert [line.key for line in client.keys(f"{key}/")] == names[1:]
+        assert [item.key for item in client.keys(f"{key}/")] == names[1:]
         assert client.delete_prefix(f"{key}/", ack="stored") == 2499
 
 
-def test_a_session_reads_its_own_writes(queued: PickyNode, key: str) -> None:
+def test_a_session_reads_its_own_writes(queue_node: PoisonNode, key: str) -> None:
     """The next read of a session sees a write that was only accepted, alone or in a batch, from cache or store."""
-    with Client(queued.url) as client:
+    with Client(queue_node.url) as client:
         session = client.session()
         for number in range(12):
             if number % 2:
                 session.put(key, number, ack="accepted")
             else:
                 session.batch([Put(key, number)], ack="accepted")
-            assert json_of(session.get(key, from_store=number % 3 == 0)) == number
-            assert json_of(session.batch([Get(key)])[0]) == number
+            assert parse_json(session.get(key, from_store=number % 3 == 0)) == number
+            assert parse_json(session.batch([Get(key)])[0]) == number
         session.delete(key, ack="accepted")
         assert session.get(key) is None
 
@@ -144,4 +148,4 @@ async def test_concurrent_increments_are_all_counted(node: Endpoint, key: str) -
         async with asyncio.TaskGroup() as group:
             for _ in range(5):
                 group.create_task(increment())
-        assert json_of(await client.get(key, from_store=True)) == 15
+        assert parse_json(await client.get(key, from_store=True)) == 15

@@ -12,19 +12,19 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess
 from deploy.servers.process import wait_until
-from tests.api.calls import client_of, exchange, get, metric, put, statuses
+from tests.api.calls import exchange, get, make_client, metric, put, statuses
 
 
 @pytest.fixture
 def client(embedded: NodeProcess) -> Iterator[httpx.Client]:
-    """Give an HTTP client of the embedded node."""
-    with client_of(embedded) as client:
+    """Provide an HTTP client of the embedded node."""
+    with make_client(embedded) as client:
         yield client
 
 
 @pytest.fixture
 def delete_victim(client: httpx.Client) -> Iterator[bytes]:
-    """Give a request that deletes a key, and that must never be carried out."""
+    """Provide a request that deletes a key, and that must never be carried out."""
     put(client, "victim", 1)
     yield b"DELETE /kv?key=victim HTTP/1.1\r\nHost: localhost\r\n\r\n"
     assert get(client, "victim").status_code == 200
@@ -49,8 +49,8 @@ def test_a_refused_request_that_expects_to_continue_ends_the_connection(
     assert 400 in statuses(exchange(embedded, head + delete_victim))
 
 
-def test_trailers_are_not_header_fields(embedded: NodeProcess, client: httpx.Client, key: str) -> None:
-    """A field behind a chunked body is ignored: it cannot make a write conditional."""
+def test_trailers_are_not_headers(embedded: NodeProcess, client: httpx.Client, key: str) -> None:
+    """A trailer after a chunked body is ignored: it cannot make a write conditional."""
     body = json.dumps({"data": {"key": key, "value": 2}}).encode()
     head = b"PUT /kv HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nTransfer-Encoding: chunked\r\n\r\n"
     assert statuses(exchange(embedded, head, b"%x\r\n%s\r\n0\r\nIf-Match: *\r\n\r\n" % (len(body), body))) == [200]
@@ -58,9 +58,9 @@ def test_trailers_are_not_header_fields(embedded: NodeProcess, client: httpx.Cli
 
 
 def test_endless_trailers_end_the_connection(embedded: NodeProcess) -> None:
-    """Fields behind a chunked body are limited as a head is."""
+    """Trailers have the same size limit as headers."""
 
-    def send_without_end(connection: socket.socket) -> Never:
+    def send_forever(connection: socket.socket) -> Never:
         while True:
             connection.sendall(b"x" * (1 << 20))
 
@@ -69,25 +69,25 @@ def test_endless_trailers_end_the_connection(embedded: NodeProcess) -> None:
             b"PUT /kv HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n{}\r\n0\r\nX: "
         )
         with pytest.raises(ConnectionError):
-            send_without_end(connection)
+            send_forever(connection)
 
 
 @pytest.mark.parametrize(
-    ("filling", "status"),
+    ("pattern", "status"),
     [(b" ", 400), (b'"', 400), (b'W/"', 400), (b",", 400), (b'" ', 400), (b'"x",', 200), (b'""', 200)],
 )
 def test_a_long_list_of_etags_is_read_in_linear_time(
-    embedded: NodeProcess, client: httpx.Client, filling: bytes, status: int
+    embedded: NodeProcess, client: httpx.Client, pattern: bytes, status: int
 ) -> None:
     """The longest header that is accepted does not block the node, whatever it contains."""
     put(client, "etags", 1)
-    header = filling * (200_000 // len(filling)) + (b"a" if status == 400 else b"")
-    sent = b"GET /kv?key=etags HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nIf-None-Match: %s\r\n\r\n"
-    assert statuses(exchange(embedded, sent % header)) == [status]
+    header = pattern * (200_000 // len(pattern)) + (b"a" if status == 400 else b"")
+    payload = b"GET /kv?key=etags HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nIf-None-Match: %s\r\n\r\n"
+    assert statuses(exchange(embedded, payload % header)) == [status]
 
 
 def test_a_client_that_disconnects_leaves_nothing_in_the_log(embedded: NodeProcess, client: httpx.Client) -> None:
-    """Clients that close before their answers cost no line of the log, and their requests end."""
+    """Clients that close before their responses cost no line of the log, and their requests end."""
     before = len(embedded.lines)
     version = put(client, "later", 1).json()["data"]["version"].encode()
     slow = b"GET /kv?key=x&min_version=%s&wait=50 HTTP/1.1\r\nHost: localhost\r\n\r\n" % version
@@ -95,6 +95,6 @@ def test_a_client_that_disconnects_leaves_nothing_in_the_log(embedded: NodeProce
         with socket.create_connection(("127.0.0.1", embedded.port), timeout=60) as connection:
             connection.sendall(slow * 3)
     wait_until(
-        lambda: metric(client, "kvcore_http_requests_in_progress") == 1, within_s=60, what="the other requests end"
+        lambda: metric(client, "kvcore_http_requests_in_progress") == 1, timeout_s=60, what="the other requests end"
     )
     assert embedded.lines[before:] == []

@@ -10,12 +10,12 @@ from pathlib import Path
 import httpx
 import pytest
 
-import kvcore.http.pages
+import kvcore.http
 from deploy.servers.group import find_executable
 from tests.api.calls import send
-from tests.fixtures import do_without, required
+from tests.support.fixtures import required, skip_or_fail
 
-STATIC = Path(kvcore.http.pages.__file__).parent / "static"
+STATIC = Path(kvcore.http.__file__).parent / "static"
 CONSOLE = STATIC / "console"
 BUNDLE = STATIC / "codemirror"
 BUILD = Path(__file__).parents[2] / "scripts" / "codemirror"
@@ -44,10 +44,10 @@ def test_the_console_is_cached_until_it_changes(client: httpx.Client) -> None:
     assert client.get("/", headers={"if-none-match": '"another"'}).status_code == 200
     (folder,) = set(re.findall(r"/console/[0-9a-f]+/", page.text))
     for name, file in ASSETS.items():
-        answer = client.get(folder + name)
-        assert (answer.status_code, answer.content) == (200, file.read_bytes())
-        assert answer.headers["content-type"].partition(";")[0] == MEDIA_TYPES[Path(name).suffix]
-        assert "immutable" in answer.headers["cache-control"]
+        response = client.get(folder + name)
+        assert (response.status_code, response.content) == (200, file.read_bytes())
+        assert response.headers["content-type"].partition(";")[0] == MEDIA_TYPES[Path(name).suffix]
+        assert "immutable" in response.headers["cache-control"]
     for path in (f"{folder}nothing.js", f"{folder}index.html", f"{folder}..%2findex.html", f"{folder}{'a' * 5000}"):
         assert send(client, "GET", path).status_code == 404
     assert client.get("/console/0123456789abcdef/main.js").status_code == 404
@@ -81,9 +81,9 @@ def test_the_bundled_editor_comes_from_its_sources(tmp_path: Path) -> None:
     npm = required(lambda: find_executable("npm", package="npm"))
     project = shutil.copytree(BUILD, tmp_path / "project", ignore=shutil.ignore_patterns("node_modules"))
     install = [npm, "ci", "--ignore-scripts", "--no-audit", "--no-fund", "--prefer-offline"]
-    done = subprocess.run(install, cwd=project, capture_output=True, text=True, check=False)
-    if done.returncode:
-        do_without(f"npm cannot fetch the packages: {done.stderr.strip()}")
+    result = subprocess.run(install, cwd=project, capture_output=True, text=True, check=False)
+    if result.returncode:
+        skip_or_fail(f"npm cannot fetch the packages: {result.stderr.strip()}")
     built = tmp_path / "built"
     subprocess.run([npm, "run", "build", "--", str(built)], cwd=project, check=True, capture_output=True)
     assert {file.name: file.read_bytes() for file in built.iterdir()} == {

@@ -27,27 +27,29 @@ ADDRESS = "http://127.0.0.1:8000"
 pytestmark = pytest.mark.slow
 
 
-def output_of(node: NodeProcess, command: list[str]) -> str:
+def run_command(node: NodeProcess, command: list[str]) -> str:
     """Run a command that must succeed and print something."""
     environment = os.environ | {"KVCORE_URL": node.url}
-    done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False, timeout=100)
-    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
-    assert done.stdout, command
-    return done.stdout
+    result = subprocess.run(
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False, timeout=100
+    )
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    assert result.stdout, command
+    return result.stdout
 
 
 def test_the_commands_of_the_readme_work_in_their_order(embedded: NodeProcess) -> None:
     """Each command succeeds, with curl and with kvctl, and the values written by one are read by another."""
-    printed = ""
+    output = ""
     for command in COMMANDS:
-        words = shlex.split(command.replace(ADDRESS, embedded.url))
-        words[:1] = ["curl", "--fail-with-body"] if words[0] == "curl" else [sys.executable, "-m", "kvcore.cli"]
-        printed += output_of(embedded, words)
-    assert "hello" in printed
+        arguments = shlex.split(command.replace(ADDRESS, embedded.url))
+        arguments[:1] = ["curl", "--fail-with-body"] if arguments[0] == "curl" else [sys.executable, "-m", "kvcore.cli"]
+        output += run_command(embedded, arguments)
+    assert "hello" in output
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_documented_program_runs(embedded: NodeProcess, program: str) -> None:
     """It succeeds without warnings, and can be run again."""
     for _ in range(2):
-        output_of(embedded, [sys.executable, "-W", "error", "-c", program.replace(ADDRESS, embedded.url)])
+        run_command(embedded, [sys.executable, "-W", "error", "-c", program.replace(ADDRESS, embedded.url)])

@@ -16,64 +16,66 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from tests.api.calls import client_of, metric, put, request, statuses
+from tests.api.calls import make_client, metric, put, request, statuses
 
 REQUESTS = int(os.environ.get("FUZZ_REQUESTS", "4000"))
 SEED = int(os.environ.get("FUZZ_SEED", "1"))
 CLIENTS = 32
-GROWTH_BYTES = 48 << 20
+MAX_GROWTH_BYTES = 48 << 20
 TIMEOUTS = {f"http.{name}_timeout_s": "1" for name in ("head", "body", "send")} | {"http.keep_alive_s": "1"}
 
 KEYS = [*(f"fuzz/{number}" for number in range(50)), "fuzz/ü", "fuzz/%", "fuzz//", "fuzz/a b", "\0", "k" * 70_000]
 VALUES: list[Any] = [None, -1.5e300, "ü😀\0", {"a": [1, {"b": None}]}, [[]] * 50, "v" * 2000, "v" * 80_000]
-FIELDS = [b"If-Match: *", b"If-None-Match: *\r\nIdempotency-Key: a", b"Cache-Control: no-cache"]
+HEADERS = [b"If-Match: *", b"If-None-Match: *\r\nIdempotency-Key: a", b"Cache-Control: no-cache"]
 BYTES = [b"", b"\r\n", b"\r\n\r\n", b"\0", b"%", b"\xff", b'"', b"\\ud800", b"[" * 70, b"1e999", b"/", b" ", b"-1"]
 LINES = [b"Content-Length: 5\r\n", b"Transfer-Encoding: chunked\r\n", b"Upgrade: h2c\r\n", b"Expect: 100-continue\r\n"]
 
 
-def random_request(chance: random.Random) -> bytes:
+def random_request(rng: random.Random) -> bytes:
     """Return a request of any operation on keys, or of another one; a third of them is damaged."""
-    key, value = chance.choice(KEYS), chance.choice(VALUES)
-    path, field = quote(key, safe="").encode(), chance.choice(FIELDS)
-    operations = [{"op": "put", "key": key, "value": value}, {"op": "get", "key": chance.choice(KEYS)}]
-    sent = chance.choice(
+    key, value = rng.choice(KEYS), rng.choice(VALUES)
+    path, header = quote(key, safe="").encode(), rng.choice(HEADERS)
+    operations = [{"op": "put", "key": key, "value": value}, {"op": "get", "key": rng.choice(KEYS)}]
+    payload = rng.choice(
         [
             request("PUT", b"/kv", json.dumps({"data": {"key": key, "value": value}}).encode()),
-            request("PUT", b"/kv", json.dumps({"data": {"key": key, "value": value, "ttl": 1}}).encode(), field),
+            request("PUT", b"/kv", json.dumps({"data": {"key": key, "value": value, "ttl": 1}}).encode(), header),
             request("GET", b"/kv?key=" + path),
-            request("GET", b"/kv?wait=5&min_version=" + b"1" * 24 + b"&key=" + path, None, field),
-            request("DELETE", b"/kv?key=" + path, None, field),
-            request("PUT", b"/kv/" + path, chance.randbytes(chance.choice((0, 100, 5000))), b"Content-Type: image/png"),
+            request("GET", b"/kv?wait=5&min_version=" + b"1" * 24 + b"&key=" + path, None, header),
+            request("DELETE", b"/kv?key=" + path, None, header),
+            request("PUT", b"/kv/" + path, rng.randbytes(rng.choice((0, 100, 5000))), b"Content-Type: image/png"),
             request("GET", b"/kv/" + path),
-            request("GET", b"/keys?prefix=fuzz/&values=true&limit=" + chance.choice((b"0", b"10", b"1000"))),
+            request("GET", b"/keys?prefix=fuzz/&values=true&limit=" + rng.choice((b"0", b"10", b"1000"))),
             request("DELETE", b"/keys?limit=5&prefix=fuzz/1"),
             request(
                 "POST", b"/batch", json.dumps({"operations": operations}).encode(), b"Content-Type: application/json"
             ),
-            request(chance.choice(("GET", "HEAD", "OPTIONS")), chance.choice((b"/", b"/health", b"/metrics", b"//kv"))),
+            request(rng.choice(("GET", "HEAD", "OPTIONS")), rng.choice((b"/", b"/health", b"/metrics", b"//kv"))),
         ]
     )
-    for _ in range(chance.choice((0, 0, 0, 0, 1, 3))):
-        at = chance.randrange(len(sent))
-        sent = (
-            sent[:at] + chance.choice([*BYTES, *LINES, chance.randbytes(3)]) + sent[at + chance.choice((0, 1, 4, 40)) :]
+    for _ in range(rng.choice((0, 0, 0, 0, 1, 3))):
+        offset = rng.randrange(len(payload))
+        payload = (
+            payload[:offset]
+            + rng.choice([*BYTES, *LINES, rng.randbytes(3)])
+            + payload[offset + rng.choice((0, 1, 4, 40)) :]
         )
-    return sent
+    return payload
 
 
-async def visit(port: int, chance: random.Random, requests: int) -> list[int]:
-    """Send some requests on one connection, perhaps in parts or not to the end, and return the statuses of the answers."""
-    wire = b"".join(random_request(chance) for _ in range(requests))
-    ending = chance.choices(("close", "leave", "half", "stall"), (90, 5, 4, 1))[0]
+async def run_connection(port: int, rng: random.Random, requests: int) -> list[int]:
+    """Send some requests on one connection, perhaps in parts or not to the end, and return the statuses of the responses."""
+    wire = b"".join(random_request(rng) for _ in range(requests))
+    ending = rng.choices(("close", "leave", "half", "stall"), (90, 5, 4, 1))[0]
     if ending == "close":
         wire += request("GET", b"/health/live", None, b"Connection: close")
     elif ending == "stall":
-        wire = wire[: chance.randrange(len(wire))]
-    cut = chance.choice((0, 0, chance.randrange(len(wire) + 1)))
+        wire = wire[: rng.randrange(len(wire))]
+    split_at = rng.choice((0, 0, rng.randrange(len(wire) + 1)))
     received = b""
     reader, writer = await asyncio.open_connection("127.0.0.1", port)
     with suppress(ConnectionError):  # the node may close the connection at any time
-        for part in (wire[:cut], wire[cut:]):
+        for part in (wire[:split_at], wire[split_at:]):
             writer.write(part)
             await writer.drain()
         if ending == "half":
@@ -86,23 +88,23 @@ async def visit(port: int, chance: random.Random, requests: int) -> list[int]:
     return statuses(received)
 
 
-async def fuzz(port: int, chance: random.Random, requests: int) -> collections.Counter[int]:
-    """Send requests from several clients at once, and count the statuses of the answers."""
-    counted: collections.Counter[int] = collections.Counter()
-    left = requests
+async def fuzz(port: int, rng: random.Random, requests: int) -> collections.Counter[int]:
+    """Send requests from several clients at once, and count the statuses of the responses."""
+    counts: collections.Counter[int] = collections.Counter()
+    remaining = requests
 
     async def client() -> None:
-        nonlocal left
-        while left > 0:
-            count = chance.choice((1, 1, 2, 3, 8))
-            left -= count
+        nonlocal remaining
+        while remaining > 0:
+            count = rng.choice((1, 1, 2, 3, 8))
+            remaining -= count
             async with asyncio.timeout(60):  # every connection ends
-                counted.update(await visit(port, chance, count))
+                counts.update(await run_connection(port, rng, count))
 
     async with asyncio.TaskGroup() as clients:
         for _ in range(CLIENTS):
             clients.create_task(client())
-    return counted
+    return counts
 
 
 def resident_bytes(node: NodeProcess) -> int:
@@ -114,20 +116,20 @@ def resident_bytes(node: NodeProcess) -> int:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("requests", [400, pytest.param(REQUESTS, marks=pytest.mark.slow)])
 def test_random_requests_do_no_harm(tmp_path: Path, requests: int) -> None:
-    """No request is answered with 500, every connection ends, and afterwards the node is as it was before."""
-    chance = random.Random(SEED)
+    """No request gets 500, every connection ends, and afterwards the node is as it was before."""
+    rng = random.Random(SEED)
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")} | TIMEOUTS
-    with running_node(settings) as node, client_of(node) as client:
+    with running_node(settings) as node, make_client(node) as client:
         lines = len(node.lines)
-        own_request = metric(client, "kvcore_http_buffered_bytes")  # the request that reads it
-        counted = asyncio.run(fuzz(node.port, chance, requests // 4))
+        baseline_bytes = metric(client, "kvcore_http_buffered_bytes")  # the request that reads it
+        counts = asyncio.run(fuzz(node.port, rng, requests // 4))
         before = resident_bytes(node)
-        counted += asyncio.run(fuzz(node.port, chance, requests - requests // 4))
-        print(f"seed {SEED}: {requests} requests; answers {dict(sorted(counted.items()))}")
-        assert {200, 400, 404, 412} <= set(counted)
-        assert resident_bytes(node) - before < GROWTH_BYTES
+        counts += asyncio.run(fuzz(node.port, rng, requests - requests // 4))
+        print(f"seed {SEED}: {requests} requests; responses {dict(sorted(counts.items()))}")
+        assert {200, 400, 404, 412} <= set(counts)
+        assert resident_bytes(node) - before < MAX_GROWTH_BYTES
         assert put(client, "after", 1).status_code == 200
-        wait_until(lambda: metric(client, "kvcore_http_connections") == 1, within_s=60, what="all connections end")
-        assert metric(client, "kvcore_http_buffered_bytes") == own_request
+        wait_until(lambda: metric(client, "kvcore_http_connections") == 1, timeout_s=60, what="all connections end")
+        assert metric(client, "kvcore_http_buffered_bytes") == baseline_bytes
         assert metric(client, "kvcore_http_requests_in_progress") == 1
         assert node.lines[lines:] == []

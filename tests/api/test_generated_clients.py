@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from deploy.servers.nodes import NodeProcess
-from tests.fixtures import do_without
+from tests.support.fixtures import skip_or_fail
 
 PAGE = (Path(__file__).parents[2] / "docs" / "generated-clients.md").read_text(encoding="utf-8")
 FILES = {"typescript": "example.mts", "java": "Example.java", "python": "example.py"}
@@ -33,29 +33,29 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 def run(script: str, folder: Path) -> str:
     """Run commands that must succeed, and return what they print."""
-    done = subprocess.run(
+    result = subprocess.run(
         ["sh", "-ec", script], cwd=folder, env=os.environ, capture_output=True, text=True, check=False, timeout=800
     )
-    assert done.returncode == 0, f"{script}: {done.stdout[-5000:]}{done.stderr[-5000:]}"
-    return done.stdout
+    assert result.returncode == 0, f"{script}: {result.stdout[-5000:]}{result.stderr[-5000:]}"
+    return result.stdout
 
 
 @pytest.mark.parametrize(("language", "tool"), [("typescript", "npm"), ("java", "javac"), ("python", "python3")])
 def test_a_generated_client_works(embedded: NodeProcess, tmp_path: Path, language: str, tool: str) -> None:
     """It puts, gets, lists and deletes, makes a conditional write, and runs a batch with each kind of operation."""
     if not shutil.which(tool):
-        do_without(f"{tool} is missing")
+        skip_or_fail(f"{tool} is missing")
     (section,) = re.findall(rf"^## {language}\n(.*?)(?=^## |\Z)", PAGE, re.DOTALL | re.MULTILINE | re.IGNORECASE)
     page = PAGE.partition("\n## ")[0] + section
-    printed = ""
+    output = ""
     for kind, block in re.findall(
         r"```(\w+)\n(.*?)```", page.replace("http://127.0.0.1:8000", embedded.url), re.DOTALL
     ):
         if kind == "console":
-            printed = run(block, tmp_path)
+            output = run(block, tmp_path)
         else:
             (tmp_path / FILES[kind]).write_text(block)
     if RUN[language]:
         (tmp_path / "Generated.java").write_text(GENERATED)
-        printed = run(RUN[language], tmp_path)
-    assert printed.splitlines() == ["hello", "stored goodbye", "colour"]
+        output = run(RUN[language], tmp_path)
+    assert output.splitlines() == ["hello", "stored goodbye", "colour"]

@@ -7,22 +7,22 @@ import base64
 import httpx
 import pytest
 
-from tests.api.calls import STORED, get, problem_of, put
+from tests.api.calls import STORED, get, parse_problem, put
 
 NAMES = ["", " ", "%41", "%", "_", "\\", "//a", "/", "a", "a/b", "ab", "é", "e\u0301", "鍵", "🗝️", "\x01", "\U0010ffff"]
 
 
-def keys(client: httpx.Client, prefix: str, **params: str | int) -> list[str]:
+def list_keys(client: httpx.Client, prefix: str, **params: str | int) -> list[str]:
     """Return all keys with a prefix, from all pages."""
-    found: list[str] = []
+    names: list[str] = []
     cursor: dict[str, str] = {}
     while True:
-        answer = client.get("/keys", params={"prefix": prefix, **params, **cursor})
-        assert answer.status_code == 200, answer.text
-        page = answer.json()
-        found += [line["key"] for line in page["data"]]
+        response = client.get("/keys", params={"prefix": prefix, **params, **cursor})
+        assert response.status_code == 200, response.text
+        page = response.json()
+        names += [item["key"] for item in page["data"]]
         if page["cursor"] is None:
-            return found
+            return names
         cursor = {"cursor": page["cursor"]}
 
 
@@ -32,28 +32,28 @@ def test_keys_are_listed_in_byte_order(client: httpx.Client, key: str) -> None:
     for name in [*names, f"{key}0", key[:-1]]:
         put(client, name, 1)
     for limit in (1, 3, 1000):
-        assert keys(client, f"{key}/", limit=limit) == sorted(names, key=str.encode)
+        assert list_keys(client, f"{key}/", limit=limit) == sorted(names, key=str.encode)
 
 
-def test_a_line_describes_the_entry(client: httpx.Client, key: str) -> None:
-    """A line has version, size, media type and expiry, and on request the value: JSON as it is, others in base64."""
+def test_a_listed_item_describes_the_entry(client: httpx.Client, key: str) -> None:
+    """An item has version, size, media type and expiry, and on request the value: JSON as it is, others in base64."""
     raw = b'{ "b" : 1.0e0, "b2": 0.10000000000000000001 }'
     first = client.put(f"/kv/{key}/1", content=raw, headers={"Content-Type": "application/json"}, params=STORED)
     client.put(f"/kv/{key}/2", content=b"\x00\xff", headers={"Content-Type": "image/png"}, params=STORED | {"ttl": 60})
-    described = client.get("/keys", params={"prefix": f"{key}/"}).json()["data"]
-    assert described[0] == {
+    items = client.get("/keys", params={"prefix": f"{key}/"}).json()["data"]
+    assert items[0] == {
         "key": f"{key}/1",
         "version": first.json()["data"]["version"],
         "size": len(raw),
         "media_type": "application/json",
         "expires_at": None,
     }
-    assert described[1]["expires_at"].endswith("Z")
+    assert items[1]["expires_at"].endswith("Z")
     with_values = client.get("/keys", params={"prefix": f"{key}/", "values": "true"})
     assert b'"value":' + raw in with_values.content
-    one, two = with_values.json()["data"]
-    assert (one | described[0], two | described[1]) == (one, two)
-    assert (two["media_type"], base64.b64decode(two["value_base64"])) == ("image/png", b"\x00\xff")
+    json_item, binary_item = with_values.json()["data"]
+    assert (json_item | items[0], binary_item | items[1]) == (json_item, binary_item)
+    assert (binary_item["media_type"], base64.b64decode(binary_item["value_base64"])) == ("image/png", b"\x00\xff")
 
 
 def test_a_prefix_is_deleted_in_pages(client: httpx.Client, key: str) -> None:
@@ -69,7 +69,7 @@ def test_a_prefix_is_deleted_in_pages(client: httpx.Client, key: str) -> None:
             break
         cursor = {"cursor": page["cursor"]}
     assert (sum(deleted), max(deleted)) == (7, 3)
-    assert keys(client, key) == [f"{key}0"]
+    assert list_keys(client, key) == [f"{key}0"]
     assert get(client, f"{key}/0").status_code == 404
 
 
@@ -89,17 +89,17 @@ def test_a_prefix_is_deleted_in_pages(client: httpx.Client, key: str) -> None:
 )
 def test_an_invalid_query_is_refused(client: httpx.Client, method: str, query: str) -> None:
     """A parameter that is unknown, repeated, missing or wrong is refused; deleting needs a prefix."""
-    assert problem_of(client.request(method, f"/keys?{query}")) == (400, "invalid-request")
+    assert parse_problem(client.request(method, f"/keys?{query}")) == (400, "invalid-request")
 
 
 def test_a_condition_for_many_keys_is_refused(client: httpx.Client, key: str) -> None:
-    """A header field that cannot be honoured for many keys is refused, and nothing is deleted."""
+    """A header that cannot be honoured for many keys is refused, and nothing is deleted."""
     put(client, key, 1)
     for method, headers in {
         "DELETE": ["If-Match", "If-None-Match", "If-Unmodified-Since", "Idempotency-Key"],
         "GET": ["If-Match", "Idempotency-Key"],
     }.items():
         for header in headers:
-            answer = client.request(method, "/keys", params={"prefix": key}, headers={header: "*"})
-            assert problem_of(answer) == (400, "invalid-request"), (method, header)
-    assert keys(client, key) == [key]
+            response = client.request(method, "/keys", params={"prefix": key}, headers={header: "*"})
+            assert parse_problem(response) == (400, "invalid-request"), (method, header)
+    assert list_keys(client, key) == [key]

@@ -12,63 +12,63 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
-from tests.api.calls import client_of, delete, get, metric, problem_of, put
-from tests.api.writers import relentless_writers
+from tests.api.calls import delete, get, make_client, metric, parse_problem, put
+from tests.api.writers import run_writers
 
 IN_PROGRESS = "kvcore_http_requests_in_progress"
 
 
 def test_nothing_is_lost_or_repeated_after_a_restart(tmp_path: Path) -> None:
-    """Stopped or killed, a node keeps its data and the answers to idempotent writes, and never repeats a version."""
+    """Stopped or killed, a node keeps its data and the responses to idempotent writes, and never repeats a version."""
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
-    once = {"If-None-Match": "*", "Idempotency-Key": "a"}
+    idempotent_headers = {"If-None-Match": "*", "Idempotency-Key": "a"}
     etags: list[str] = []
     first = ""
-    for end in ("stop", "kill", "stop"):
-        with running_node(settings) as node, client_of(node) as client:
+    for stop_method in ("stop", "kill", "stop"):
+        with running_node(settings) as node, make_client(node) as client:
             if etags:
                 assert get(client, "key").headers["etag"] == etags[-1]
-            created = put(client, "once", 1, once)
+            created = put(client, "once", 1, idempotent_headers)
             first = first or created.text
             assert (created.status_code, created.text) == (201, first)
-            answers = [put(client, "key", 1), delete(client, "key"), put(client, "key", 2)]
-            etags += [answer.headers["etag"] for answer in answers]
-            assert problem_of(put(client, "key", 3, {"If-Match": etags[0]})) == (412, "condition-failed")
-            getattr(node, end)()
+            responses = [put(client, "key", 1), delete(client, "key"), put(client, "key", 2)]
+            etags += [response.headers["etag"] for response in responses]
+            assert parse_problem(put(client, "key", 3, {"If-Match": etags[0]})) == (412, "condition-failed")
+            getattr(node, stop_method)()
     assert etags == sorted(set(etags))
 
 
 def test_a_node_that_has_lost_its_database_refuses_writes_and_serves_reads(tmp_path: Path) -> None:
     """It is not ready, and however many writes it refuses, its data can be saved."""
     path = tmp_path / "kv.db"
-    with running_node({"store.sqlite.path": str(path)}) as node, client_of(node) as client:
+    with running_node({"store.sqlite.path": str(path)}) as node, make_client(node) as client:
         assert put(client, "key", 1).status_code == 200
         assert client.get("/health/ready").status_code == 200
         for file in tmp_path.iterdir():
             file.unlink()
         assert {put(client, "key", 2).status_code for _ in range(20)} == {503}
         assert client.get("/health/ready").status_code == 503
-        listed = client.get("/keys", params={"values": "true"})
-        assert listed.status_code == 200, listed.text
-        assert "key" in listed.text
+        listing = client.get("/keys", params={"values": "true"})
+        assert listing.status_code == 200, listing.text
+        assert "key" in listing.text
 
 
 def test_a_draining_node_serves_until_a_second_signal() -> None:
-    """After Ctrl-C it is not ready, and closes each connection with its answer; another signal ends even a stalled upload."""
+    """After Ctrl-C it is not ready, and closes each connection with its response; another signal ends even a stalled upload."""
     with (
         running_node({"profile": "memory", "http.drain_s": "3600", "http.shutdown_s": "3600"}) as node,
-        client_of(node) as client,
+        make_client(node) as client,
         socket.create_connection(("127.0.0.1", node.port)) as stalled,
     ):
         stalled.sendall(b"PUT /kv HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 100\r\n\r\n{")
-        wait_until(lambda: metric(client, IN_PROGRESS) == 2, within_s=60, what="the upload begins")
+        wait_until(lambda: metric(client, IN_PROGRESS) == 2, timeout_s=60, what="the upload begins")
         assert "connection" not in client.get("/health/ready").headers
         node.signal(signal.SIGINT)
-        wait_until(lambda: "connection" in client.get("/health/live").headers, within_s=60, what="the node drains")
-        late = [put(client, "late", 1), client.get("/nothing"), client.get("/health/ready")]
-        assert [answer.status_code for answer in late] == [200, 404, 503]
-        assert [answer.headers["connection"] for answer in late] == ["close"] * 3
-        assert late[-1].headers["retry-after"]
+        wait_until(lambda: "connection" in client.get("/health/live").headers, timeout_s=60, what="the node drains")
+        responses = [put(client, "late", 1), client.get("/nothing"), client.get("/health/ready")]
+        assert [response.status_code for response in responses] == [200, 404, 503]
+        assert [response.headers["connection"] for response in responses] == ["close"] * 3
+        assert responses[-1].headers["retry-after"]
         node.signal(signal.SIGTERM)
         assert node.wait(60) == 0
         with pytest.raises(httpx.ConnectError):
@@ -78,20 +78,20 @@ def test_a_draining_node_serves_until_a_second_signal() -> None:
 
 
 def test_a_node_that_stops_loses_no_request() -> None:
-    """Every request on an established connection is answered, even one that waits; new connections are refused."""
-    answers: list[httpx.Response] = []
-    with running_node({"profile": "memory", "http.drain_s": "0.3"}) as node, client_of(node) as client:
+    """Every request on an established connection gets a response, even one that waits; new connections are refused."""
+    responses: list[httpx.Response] = []
+    with running_node({"profile": "memory", "http.drain_s": "0.3"}) as node, make_client(node) as client:
         query = {"min_version": put(client, "a", 1).json()["data"]["version"], "wait": 3000}
-        waiting = threading.Thread(target=lambda: answers.append(get(client, "b", **query)))
-        waiting.start()
-        with client_of(node) as other:
-            wait_until(lambda: metric(other, IN_PROGRESS) == 2, within_s=60, what="the read begins")
-        with relentless_writers(node.port) as writers:
+        reader = threading.Thread(target=lambda: responses.append(get(client, "b", **query)))
+        reader.start()
+        with make_client(node) as other:
+            wait_until(lambda: metric(other, IN_PROGRESS) == 2, timeout_s=60, what="the read begins")
+        with run_writers(node.port) as writers:
             writers.wait_for(100)
             node.signal(signal.SIGTERM)
             assert node.wait(60) == 0
             writers.wait()
-        waiting.join()
+        reader.join()
         assert "Traceback" not in "".join(node.lines)
     assert writers.lost == []
-    assert problem_of(answers[0]) == (503, "version-not-reached")
+    assert parse_problem(responses[0]) == (503, "version-not-reached")

@@ -11,38 +11,38 @@ import pytest
 
 from deploy.servers.nodes import running_node, running_worker
 from deploy.servers.production import production_settings
-from kvcore.auth.tokens import digest_of, new_token
-from tests.topology import Topology
+from kvcore.auth.tokens import hash_token, new_token
+from tests.support.topology import Topology
 
 PASSWORDS = ("cache.redis.password", "queue.rabbitmq.password", "store.cockroach.password")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("is_right", [True, False])
-def test_no_password_is_shown(topology: Topology, tmp_path: Path, is_right: bool) -> None:
+@pytest.mark.parametrize("is_valid", [True, False])
+def test_no_password_is_shown(topology: Topology, tmp_path: Path, is_valid: bool) -> None:
     """Whether the servers accept the passwords or not; a worker asks for a token where it is told to."""
-    settings = production_settings(topology.redis, topology.rabbit, topology.database, name=f"passwords-{is_right}")
-    if not is_right:
+    settings = production_settings(topology.redis, topology.rabbit, topology.database, name=f"passwords-{is_valid}")
+    if not is_valid:
         settings |= {path: f"not-the-password-{number}" for number, path in enumerate(PASSWORDS)}
     token = new_token()
     file = tmp_path / "tokens.toml"
-    file.write_text(f'[[tokens]]\nname = "ops"\nsha256 = "{digest_of(token).hex()}"\nscopes = ["read", "admin"]\n')
+    file.write_text(f'[[tokens]]\nname = "ops"\nsha256 = "{hash_token(token).hex()}"\nscopes = ["read", "admin"]\n')
     settings |= {"auth.file": str(file), "auth.open_metrics": "false"}
     headers = {"Authorization": f"Bearer {token}"}
     with running_node(settings) as node, running_worker(settings) as worker:
         assert httpx.get(f"{worker.url}/metrics").status_code == 401
         urls = [f"{node.url}{path}" for path in ("/health", "/metrics", "/kv?key=a", "/admin/config")]
-        written = [httpx.get(url, headers=headers).text for url in [*urls, f"{worker.url}/health"]]
-        assert ('"down"' in written[0]) is not is_right
+        outputs = [httpx.get(url, headers=headers).text for url in [*urls, f"{worker.url}/health"]]
+        assert ('"down"' in outputs[0]) is not is_valid
         worker.stop()
         node.stop()
-        written += [*node.lines, *worker.lines]
+        outputs += [*node.lines, *worker.lines]
     flags = [text for path, value in settings.items() for text in ("--set", f"{path}={value}")]
     for command in (["config", "show"], ["doctor"]):
-        done = subprocess.run(
+        result = subprocess.run(
             [sys.executable, "-m", "kvcore.cli", *command, *flags], capture_output=True, text=True, check=False
         )
-        written.append(done.stdout + done.stderr)
-    text = "\n".join(written)
+        outputs.append(result.stdout + result.stderr)
+    text = "\n".join(outputs)
     assert token not in text
     assert [path for path in PASSWORDS if path in settings and settings[path] in text] == []

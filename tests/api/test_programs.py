@@ -22,8 +22,8 @@ class Client { public static void main(String[] a) throws Exception {
 """
 NODE = """
 const [url, key, body] = process.argv.slice(1);
-fetch(url + "/kv", {method: "PUT", body}).then((answer) => answer.text())
-  .then(() => fetch(url + "/kv?key=" + key)).then((answer) => answer.text()).then(console.log);
+fetch(url + "/kv", {method: "PUT", body}).then((response) => response.text())
+  .then(() => fetch(url + "/kv?key=" + key)).then((response) => response.text()).then(console.log);
 """
 PERL = """
 my ($url, $key, $body) = @ARGV; my $client = HTTP::Tiny->new;
@@ -48,7 +48,7 @@ def test_a_client_writes_and_reads_with_its_defaults(embedded: NodeProcess, prog
         "perl": ["perl", "-MHTTP::Tiny", "-e", PERL],
     }.get(program, ["sh", "-c", SHELL.get(program, ""), "sh"])
     body = BODY % (program, program)
-    ran = subprocess.run(
+    result = subprocess.run(
         [*command, embedded.url, program, body], capture_output=True, text=True, timeout=120, check=True
     )
-    assert f'{{"data":{{"value":"read by {program}"}}}}' in ran.stdout, ran.stderr
+    assert f'{{"data":{{"value":"read by {program}"}}}}' in result.stdout, result.stderr

@@ -8,9 +8,9 @@ import re
 import httpx
 import pytest
 
-from tests.api.calls import JSON, STORED, Endpoint, get, is_nginx, problem_of, put, send
+from tests.api.calls import JSON, STORED, Endpoint, get, is_nginx, parse_problem, put, send
 
-UNREADABLE = re.compile("%00|%(?![0-9A-Fa-f]{2})")
+REJECTED_BY_NGINX = re.compile("%00|%(?![0-9A-Fa-f]{2})")
 """What NGINX refuses in a path by itself."""
 
 
@@ -29,8 +29,8 @@ UNREADABLE = re.compile("%00|%(?![0-9A-Fa-f]{2})")
 )
 def test_the_rest_of_the_path_is_the_key(client: httpx.Client, target: str, key: str) -> None:
     """Only percent-encoding is decoded: slashes, dots and plus signs stay as they are."""
-    written = send(client, "PUT", f"/kv/{target}?ack=stored", content=b"1", headers=JSON)
-    assert (written.status_code, written.json()["data"]["key"]) == (200, key)
+    response = send(client, "PUT", f"/kv/{target}?ack=stored", content=b"1", headers=JSON)
+    assert (response.status_code, response.json()["data"]["key"]) == (200, key)
     assert get(client, key).json() == {"data": {"value": 1}}
     assert send(client, "GET", f"/kv/{target}").content == b"1"
     assert send(client, "DELETE", f"/kv/{target}?ack=stored").status_code == 200
@@ -50,16 +50,16 @@ def test_the_rest_of_the_path_is_the_key(client: httpx.Client, target: str, key:
         ("/kv%2Fa", 404, "no-such-resource"),
         ("/%6Bv/a", 404, "no-such-resource"),
     ],
-    ids=lambda given: str(given)[:20],
+    ids=lambda value: str(value)[:20],
 )
 def test_a_path_without_a_valid_key_is_refused(
     node: Endpoint, client: httpx.Client, target: str, status: int, problem: str
 ) -> None:
     """Every method refuses a key that is not valid, and another spelling of the path."""
-    if is_nginx(node) and UNREADABLE.search(target):
+    if is_nginx(node) and REJECTED_BY_NGINX.search(target):
         problem = "malformed-http"
     for method in ("GET", "PUT", "DELETE"):
-        assert problem_of(send(client, method, target)) == (status, problem)
+        assert parse_problem(send(client, method, target)) == (status, problem)
 
 
 @pytest.mark.parametrize("value", [b"", bytes(range(256)), b"\xff" * (1 << 20)], ids=len)
@@ -67,9 +67,9 @@ def test_any_bytes_come_back(client: httpx.Client, key: str, value: bytes) -> No
     """Any value up to the limit is returned byte for byte, from the store and from the cache."""
     client.put(f"/kv/{key}", content=value, params=STORED)
     for headers in ({"Cache-Control": "no-cache"}, {}, {}):
-        answer = client.get(f"/kv/{key}", headers=headers)
-        assert (answer.status_code, answer.content) == (200, value)
-        assert answer.headers["content-type"] == "application/octet-stream"
+        response = client.get(f"/kv/{key}", headers=headers)
+        assert (response.status_code, response.content) == (200, value)
+        assert response.headers["content-type"] == "application/octet-stream"
 
 
 def test_the_media_type_comes_back(client: httpx.Client, key: str) -> None:
@@ -78,18 +78,27 @@ def test_the_media_type_comes_back(client: httpx.Client, key: str) -> None:
     for media_type in ("TEXT/HTML", "text/plain;", quoted, "application/json; charset=utf-16", "a/" + "b" * 253):
         client.put(f"/kv/{key}", content=b"{", headers={"Content-Type": media_type}, params=STORED)
         assert client.get(f"/kv/{key}").headers["content-type"] == media_type
-        refused = get(client, key)
-        assert problem_of(refused) == (406, "not-json")
-        assert refused.headers["cache-control"] == "no-cache"
+        response = get(client, key)
+        assert parse_problem(response) == (406, "not-json")
+        assert response.headers["cache-control"] == "no-cache"
 
 
 def test_an_invalid_media_type_is_refused(client: httpx.Client, key: str) -> None:
     """A Content-Type that is not valid is refused at once, however it is made, and nothing is written."""
-    wrong = ["text", "text/", "/plain", "text/plain; a", "text/plain; a=", 'text/plain; a="b', "é/a", "a/" + "b" * 254]
+    invalid = [
+        "text",
+        "text/",
+        "/plain",
+        "text/plain; a",
+        "text/plain; a=",
+        'text/plain; a="b',
+        "é/a",
+        "a/" + "b" * 254,
+    ]
     slow_to_match = ["a/b" + ";  " * 80 + "=", 'a/b;c="' + "\\a" * 120, "a" * 250]
-    for media_type in [*wrong, *slow_to_match]:
-        answer = client.put(f"/kv/{key}", content=b"x", headers=[(b"Content-Type", media_type.encode())])
-        assert problem_of(answer) == (400, "invalid-request"), media_type
+    for media_type in [*invalid, *slow_to_match]:
+        response = client.put(f"/kv/{key}", content=b"x", headers=[(b"Content-Type", media_type.encode())])
+        assert parse_problem(response) == (400, "invalid-request"), media_type
     assert client.get(f"/kv/{key}").status_code == 404
 
 
@@ -105,14 +114,14 @@ def test_json_is_kept_byte_for_byte_in_both_forms(client: httpx.Client, key: str
     body = b'{"data":{"value":%s,"key":%s}}' % (raw, json.dumps(key).encode())
     form = {"Content-Type": "application/x-www-form-urlencoded"}  # as `curl -d` sends it
     assert client.put("/kv", content=body, headers=form, params=STORED).status_code == 200
-    answer = client.get(f"/kv/{key}")
-    assert (answer.content, answer.headers["content-type"]) == (raw.strip(), "application/json")
+    response = client.get(f"/kv/{key}")
+    assert (response.content, response.headers["content-type"]) == (raw.strip(), "application/json")
 
 
 def test_a_value_sent_as_json_must_be_json(client: httpx.Client, key: str) -> None:
     """`application/json` is checked by the rules of the JSON form, so that each form accepts what the other one did."""
     for raw in (b"", b"{", b"NaN", b"1e999", b'{"a":1,"a":2}', b"[" * 63 + b"]" * 63, b"1}}"):
-        assert problem_of(client.put(f"/kv/{key}", content=raw, headers=JSON)) == (400, "invalid-json"), raw
+        assert parse_problem(client.put(f"/kv/{key}", content=raw, headers=JSON)) == (400, "invalid-json"), raw
     assert client.get(f"/kv/{key}").status_code == 404
     deepest = b"[" * 62 + b"]" * 62
     assert client.put(f"/kv/{key}", content=deepest, headers=JSON, params=STORED).status_code == 200
@@ -123,13 +132,13 @@ def test_a_body_that_is_not_acceptable_is_refused(client: httpx.Client, key: str
     """A value beyond the limit is refused, whether its length is announced or not, and so is a compressed one."""
     value = b"v" * ((1 << 20) + 1)
     for content in (value, iter([value])):
-        answer = client.put(f"/kv/{key}", content=content)
-        assert problem_of(answer) == (413, "value-too-large")
-        assert (answer.json()["limit_bytes"], answer.headers["connection"]) == (1 << 20, "close")
+        response = client.put(f"/kv/{key}", content=content)
+        assert parse_problem(response) == (413, "value-too-large")
+        assert (response.json()["limit_bytes"], response.headers["connection"]) == (1 << 20, "close")
     compressed = client.put(f"/kv/{key}", content=b"x", headers={"Content-Encoding": "gzip"})
-    assert problem_of(compressed) == (415, "unsupported-encoding")
+    assert parse_problem(compressed) == (415, "unsupported-encoding")
     for ttl in ("0", "-1", "1.5", "", "1_000", str(10**12)):
-        assert problem_of(client.put(f"/kv/{key}", content=b"x", params={"ttl": ttl})) == (400, "invalid-request")
+        assert parse_problem(client.put(f"/kv/{key}", content=b"x", params={"ttl": ttl})) == (400, "invalid-request")
     assert client.get(f"/kv/{key}").status_code == 404
 
 

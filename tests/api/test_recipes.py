@@ -15,7 +15,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.client import Client, Put
-from tests.unit.answering import kvctl
+from tests.support.fake_node import kvctl
 
 pytestmark = pytest.mark.slow
 
@@ -31,12 +31,12 @@ class StoppedError(Exception):
     """Ends a recipe at its next request."""
 
 
-def code_of(heading: str) -> dict[str, Any]:
+def load_recipe(heading: str) -> dict[str, Any]:
     """Run the code under a heading, and return what it defines."""
     [code] = re.findall(rf"## {heading}\n.*?```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
-    names: dict[str, Any] = {}
-    exec(code, names)  # noqa: S102 - our own documentation
-    return names
+    namespace: dict[str, Any] = {}
+    exec(code, namespace)  # noqa: S102 - our own documentation
+    return namespace
 
 
 def start(function: Callable[..., None], *arguments: object) -> None:
@@ -60,7 +60,7 @@ class Recipes:
         self.cursors: list[str] = []
 
     @contextmanager
-    def running(self, name: str) -> Iterator[Read]:
+    def run(self, name: str) -> Iterator[Read]:
         stopping, stopped = threading.Event(), threading.Event()
 
         def route(request: httpx.Request) -> None:
@@ -82,33 +82,33 @@ class Recipes:
 
     def config(self, client: Client) -> Read:
         applied: list[dict[str, str]] = [{}]
-        start(code_of("Reload configuration")["follow_config"], client, PREFIX, applied.append)
+        start(load_recipe("Reload configuration")["follow_config"], client, PREFIX, applied.append)
         return lambda: dict(applied[-1])
 
     def copy(self, client: Client) -> Read:
-        copy = code_of("Keep a local copy in a dict")["LocalCopy"](client, PREFIX)
+        copy = load_recipe("Keep a local copy in a dict")["LocalCopy"](client, PREFIX)
         return lambda: {name: value.json() for name in "abcdez" if (value := copy.get(PREFIX + name))}
 
     def mirror(self, client: Client) -> Read:
-        start(code_of("Copy into another kvcore")["mirror"], client, self.target, PREFIX, "cursors/recipe")
-        return lambda: {line.key[-1]: line.value.json() for line in self.target.keys(PREFIX, values=True) if line.value}
+        start(load_recipe("Copy into another kvcore")["mirror"], client, self.target, PREFIX, "cursors/recipe")
+        return lambda: {item.key[-1]: item.value.json() for item in self.target.keys(PREFIX, values=True) if item.value}
 
     def index(self, client: Client) -> Read:
-        code, path = code_of("Feed a search index"), self.folder / "index.db"
+        code, path = load_recipe("Feed a search index"), self.folder / "index.db"
         start(code["feed_index"], client, PREFIX, path)
-        wait_until(lambda: bool(self.cursors), within_s=60, what="the tables")
+        wait_until(lambda: bool(self.cursors), timeout_s=60, what="the tables")
         return lambda: {key[-1]: word for word in reversed(WORDS) for key in code["search"](path, word)}
 
 
-def expect(read: Read, **wanted: str) -> None:
+def expect(read: Read, **expected: str) -> None:
     """Wait until a recipe holds these values and no others. The last key, `z`, must never vanish in between."""
 
-    def is_reached() -> bool:
-        held = read()
-        assert held.pop("z") == "old"
-        return held == wanted
+    def matches() -> bool:
+        actual = read()
+        assert actual.pop("z") == "old"
+        return actual == expected
 
-    wait_until(is_reached, within_s=30, what=str(wanted))
+    wait_until(matches, timeout_s=30, what=str(expected))
 
 
 @pytest.mark.parametrize("name", ["config", "copy", "mirror", "index"])
@@ -122,8 +122,8 @@ def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: 
         source.batch(Put(PREFIX + key, "old") for key in "abcz")
         source.put("other/e", "old")
         assert kvctl("sqlite", "backup", backup, "--path", path).exit_code == 0
-        with recipes.running(name) as read:
-            wait_until(lambda: "z" in read(), within_s=30, what="the first copy")
+        with recipes.run(name) as read:
+            wait_until(lambda: "z" in read(), timeout_s=30, what="the first copy")
             expect(read, a="old", b="old", c="old")
             source.put(PREFIX + "a", "new", ttl_s=3600)
             source.delete(PREFIX + "b")
@@ -132,9 +132,9 @@ def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: 
 
         source.put(PREFIX + "a", "old", ttl_s=1)
         source.put(PREFIX + "d", "new")
-        wait_until(lambda: source.get(PREFIX + "a") is None, within_s=30, what="the expiry")
-        with recipes.running(name) as read:
-            wait_until(lambda: "z" in read(), within_s=30, what="the restart")
+        wait_until(lambda: source.get(PREFIX + "a") is None, timeout_s=30, what="the expiry")
+        with recipes.run(name) as read:
+            wait_until(lambda: "z" in read(), timeout_s=30, what="the restart")
             expect(read, d="new")
             assert ("beginning" in recipes.cursors) == (name in ("config", "copy"))
 

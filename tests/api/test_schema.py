@@ -1,4 +1,4 @@
-"""The API against its own description: schemathesis makes requests from the schema and checks the answers."""
+"""The API against its own description: schemathesis makes requests from the schema and checks the responses."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ def check(endpoint: Endpoint, folder: Path, *options: str) -> None:
         *("--checks", "all", "--seed", "1", "--generation-database", "none", "--no-color", "--continue-on-failure"),
     ]
     environment = os.environ | {"SCHEMATHESIS_HOOKS": "schema_hooks", "PYTHONPATH": str(HOOKS.parent)}
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, *options], check=False, cwd=folder, env=environment, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout[-20_000:] + done.stderr[-2000:]
+    assert result.returncode == 0, result.stdout[-20_000:] + result.stderr[-2000:]
 
 
-def test_answers_are_as_described(embedded: Endpoint, tmp_path: Path) -> None:
-    """Each operation answers its examples and a few random requests as the schema says."""
+def test_responses_are_as_described(embedded: Endpoint, tmp_path: Path) -> None:
+    """Each operation responds to its examples and a few random requests as the schema says."""
     check(embedded, tmp_path, "--phases", "examples,fuzzing", "--max-examples", "1")
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(3600)
-def test_all_answers_are_as_described(node: Endpoint, tmp_path: Path) -> None:
+def test_all_responses_are_as_described(node: Endpoint, tmp_path: Path) -> None:
     """The same with more requests, the edge cases of every parameter, and sequences along the links."""
     check(node, tmp_path, "--max-examples", EXAMPLES)

@@ -15,9 +15,9 @@ import pytest
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import Client, Put
 from tests.api.calls import Endpoint
-from tests.picky_node import PickyNode
+from tests.support.poison_node import PoisonNode
 
-ODD = {
+UNUSUAL_VALUES = {
     "ü\n\u2028\x01": (b'{"n":1.0,"big":12345678901234567890123,"s":"\\u00e9"}', "application/json"),
     "lines": (b"[1,\n2]", "application/json"),
     "bytes": (bytes(range(256)) * 300, "image/png; a=b"),
@@ -26,82 +26,82 @@ ODD = {
 }
 
 
-def started(node: Endpoint | PickyNode, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
+def start_kvctl(node: Endpoint | PoisonNode, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
     """Start kvctl."""
     environment = {**os.environ, "KVCORE_URL": node.url}
     return subprocess.Popen([sys.executable, "-m", "kvcore.cli", *arguments], env=environment, **options)
 
 
-def kvctl(node: Endpoint | PickyNode, *arguments: str, code: int = 0) -> bytes:
+def kvctl(node: Endpoint | PoisonNode, *arguments: str, code: int = 0) -> bytes:
     """Run kvctl to its end, and return what it printed."""
-    with started(node, *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
-        printed, said = process.communicate(timeout=250)
-    assert process.returncode == code, said.decode()
-    return printed
+    with start_kvctl(node, *arguments, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        output, stderr = process.communicate(timeout=250)
+    assert process.returncode == code, stderr.decode()
+    return output
 
 
-def summary_of(node: Endpoint | PickyNode, *arguments: str, code: int = 0) -> Any:
+def run_import(node: Endpoint | PoisonNode, *arguments: str, code: int = 0) -> Any:
     """Run an import and return its summary."""
     return json.loads(kvctl(node, "import", *arguments, "--json", code=code))["summary"]
 
 
 @pytest.fixture
-def filled(embedded: NodeProcess, key: str) -> str:
-    """Give a prefix under which the embedded node has values of every kind."""
+def populated_prefix(embedded: NodeProcess, key: str) -> str:
+    """Provide a prefix under which the embedded node has values of every kind."""
     with Client(embedded.url) as client:
         client.batch([Put(f"{key}/many/{number:04}", number) for number in range(1500)], ack="stored")
-        for name, (data, media_type) in ODD.items():
+        for name, (data, media_type) in UNUSUAL_VALUES.items():
             client.put(f"{key}/odd/{name}", data, media_type=media_type, ttl_s=86_400)
     return f"{key}/"
 
 
 def test_an_export_can_be_imported_elsewhere(
-    embedded: NodeProcess, queued: PickyNode, filled: str, tmp_path: Path
+    embedded: NodeProcess, queue_node: PoisonNode, populated_prefix: str, tmp_path: Path
 ) -> None:
     """With versions kept, the other node exports the same bytes, and a newer value there is not replaced."""
     first, second = tmp_path / "first.jsonl.zst", tmp_path / "second.jsonl.zst"
-    kvctl(embedded, "export", "--prefix", filled, "--output", str(first))
-    found = summary_of(queued, str(first), "--keep-versions")
-    assert (found["written"], found["failed"]) == (1500 + len(ODD), 0)
-    kvctl(queued, "export", "--prefix", filled, "--output", str(second))
+    kvctl(embedded, "export", "--prefix", populated_prefix, "--output", str(first))
+    summary = run_import(queue_node, str(first), "--keep-versions")
+    assert (summary["written"], summary["failed"]) == (1500 + len(UNUSUAL_VALUES), 0)
+    kvctl(queue_node, "export", "--prefix", populated_prefix, "--output", str(second))
     assert second.read_bytes() == first.read_bytes()
-    with Client(queued.url) as client:
-        client.put(f"{filled}many/0003", "newer", ack="stored")
-        found = summary_of(queued, str(first), "--keep-versions")
-        assert found["skipped"]["newer"] == 1
-        value = client.get(f"{filled}many/0003")
+    with Client(queue_node.url) as client:
+        client.put(f"{populated_prefix}many/0003", "newer", ack="stored")
+        summary = run_import(queue_node, str(first), "--keep-versions")
+        assert summary["skipped"]["newer"] == 1
+        value = client.get(f"{populated_prefix}many/0003")
         assert value is not None
         assert value.json() == "newer"
 
 
-def test_the_progress_is_shown_on_a_terminal(queued: PickyNode, tmp_path: Path) -> None:
+def test_the_progress_is_shown_on_a_terminal(queue_node: PoisonNode, tmp_path: Path) -> None:
     """It does not mix with the result on stdout."""
     path = tmp_path / "in.jsonl"
     path.write_text('{"key":"shown","value":1}')
-    screen, stderr = pty.openpty()
-    with started(queued, "import", str(path), stdout=subprocess.PIPE, stderr=stderr) as process:
-        printed, _ = process.communicate(timeout=250)
+    terminal, stderr = pty.openpty()
+    with start_kvctl(queue_node, "import", str(path), stdout=subprocess.PIPE, stderr=stderr) as process:
+        output, _ = process.communicate(timeout=250)
     os.close(stderr)
-    shown = os.read(screen, 65_536)
-    os.close(screen)
-    assert (process.returncode, printed[:12], b"entries read" in shown) == (0, b"read 1 entri", True)
+    progress = os.read(terminal, 65_536)
+    os.close(terminal)
+    assert (process.returncode, output[:12], b"entries read" in progress) == (0, b"read 1 entri", True)
 
 
 @pytest.mark.slow
-def test_an_import_that_is_killed_can_be_resumed(queued: PickyNode, tmp_path: Path) -> None:
+def test_an_import_that_is_killed_can_be_resumed(queue_node: PoisonNode, tmp_path: Path) -> None:
     """After `kill -9`, `--resume` ends with the keys, sums and failed lines of one import."""
     path = tmp_path / "many.jsonl"
     lines = [json.dumps({"key": f"resumed/{number:05}", "value": "x" * 200}) for number in range(12_000)]
     lines[100] = lines[9000] = "no line"
     path.write_text("\n".join(lines))
-    with Client(queued.url) as client:
-        for at in (500, 3000, 5500):
-            with started(queued, "import", str(path), "--resume", stderr=subprocess.DEVNULL) as process:
-                while client.get(f"resumed/{at:05}") is None:
+    with Client(queue_node.url) as client:
+        for kill_at in (500, 3000, 5500):
+            with start_kvctl(queue_node, "import", str(path), "--resume", stderr=subprocess.DEVNULL) as process:
+                while client.get(f"resumed/{kill_at:05}") is None:
                     assert process.poll() is None
                 process.kill()
-        found = summary_of(queued, str(path), "--resume", code=1)
-        assert (found["read"], found["written"], found["failed"]) == (12_000, 11_998, 2)
+        summary = run_import(queue_node, str(path), "--resume", code=1)
+        assert (summary["read"], summary["written"], summary["failed"]) == (12_000, 11_998, 2)
         assert sum(1 for _ in client.keys("resumed/")) == 11_998
     failed = (tmp_path / "many.jsonl.failed.jsonl").read_text().splitlines()
     assert [json.loads(line)["failed_line"] for line in failed] == [101, 9001]

@@ -11,7 +11,7 @@ from playwright.sync_api import BrowserContext, ConsoleMessage, Locator, Page, R
 
 from kvcore.client import Client
 
-__all__ = ("VIEWS", "Console", "Opened", "text_of", "watch")
+__all__ = ("VIEWS", "Console", "ConsoleFactory", "collect_errors", "get_text")
 
 VIEWS: Final = ("keys", "live", "health", "dead-letters", "settings")
 
@@ -23,7 +23,7 @@ class Console:
         self.page = page
         self.url = url
         self.status = page.locator("#node-status")
-        self.watching = page.locator("#watching")
+        self.watch_status = page.locator("#watching")
         self.notice = page.locator("#newer-text")
         self.result = page.locator("#result")
         self.alert = page.get_by_role("alert").filter(visible=True)
@@ -50,7 +50,7 @@ class Console:
         self.expect_value(text)
 
     def expect_value(self, text: str) -> None:
-        """Wait until the editor shows a text. Spaces at the ends of lines are not compared."""
+        """Wait until the editor shows a string. Spaces at the ends of lines are not compared."""
         expect(self.value.locator(".cm-line")).to_have_text(text.split("\n"))
 
     def button(self, name: str) -> Locator:
@@ -94,34 +94,34 @@ class Console:
         """Return the key or folder with a name in the tree."""
         return self.tree.get_by_role("treeitem", name=name, exact=True)
 
-    def fact(self, name: str, *, of: Locator | None = None) -> Locator:
+    def get_property(self, name: str, *, parent: Locator | None = None) -> Locator:
         """Return what the editor, or another part of the page, shows under a name, such as "Version"."""
         term = self.page.locator("dt").get_by_text(name, exact=True)
-        return (of or self.editor).locator("dl > div", has=term).locator("dd")
+        return (parent or self.editor).locator("dl > div", has=term).locator("dd")
 
     @contextmanager
-    def delayed(self, path: str) -> Iterator[None]:
+    def delay_responses(self, path: str) -> Iterator[None]:
         """Hold back the responses for a path until the block ends."""
-        waiting: list[Route] = []
-        self.page.route(f"{self.url}{path}", lambda route: waiting.append(route))
+        routes: list[Route] = []
+        self.page.route(f"{self.url}{path}", lambda route: routes.append(route))
         yield
-        for route in waiting:
+        for route in routes:
             route.continue_()
         self.page.unroute(f"{self.url}{path}")
 
 
-Opened = Callable[..., Console]
-"""Opens a console: `opened(url, view, **options)`, with Playwright's options for a browser context."""
+ConsoleFactory = Callable[..., Console]
+"""Opens a console: `open_console(url, view, **options)`, with Playwright's options for a browser context."""
 
 
-def text_of(client: Client, key: str) -> str | None:
+def get_text(client: Client, key: str) -> str | None:
     """Return the value of a key as text; None if the key does not exist."""
-    found = client.get(key)
-    return None if found is None else found.text()
+    value = client.get(key)
+    return None if value is None else value.text()
 
 
-def watch(context: BrowserContext, url: str, faults: list[str]) -> None:
-    """Add the faults of all pages of a context to a list.
+def collect_errors(context: BrowserContext, url: str, errors: list[str]) -> None:
+    """Add the errors of all pages of a context to a list.
 
     These are errors and warnings in the browser's console, which include violations of the Content-Security-Policy, uncaught
     exceptions, requests to other hosts, and missing files of the page.
@@ -130,22 +130,22 @@ def watch(context: BrowserContext, url: str, faults: list[str]) -> None:
     def on_console(message: ConsoleMessage) -> None:
         is_response = message.text.startswith("Failed to load resource")  # an error of the API, which the page handles
         if message.type in ("error", "warning") and not is_response:
-            faults.append(f"{message.type}: {message.text}")
+            errors.append(f"{message.type}: {message.text}")
 
     def on_request(request: Request) -> None:
         if not request.url.startswith((f"{url}/", "data:", "blob:")):
-            faults.append(f"request to another host: {request.url}")
+            errors.append(f"request to another host: {request.url}")
 
     def on_response(response: Response) -> None:
         if response.status >= 400 and response.request.resource_type != "fetch":
-            faults.append(f"status {response.status}: {response.url}")
+            errors.append(f"status {response.status}: {response.url}")
 
     def on_failure(request: Request) -> None:
         if request.resource_type in ("script", "stylesheet") and request.failure != "net::ERR_ABORTED":
-            faults.append(f"{request.failure}: {request.url}")
+            errors.append(f"{request.failure}: {request.url}")
 
     context.on("console", on_console)
-    context.on("weberror", lambda error: faults.append(f"uncaught: {error.error}"))
+    context.on("weberror", lambda error: errors.append(f"uncaught: {error.error}"))
     context.on("request", on_request)
     context.on("requestfailed", on_failure)
     context.on("response", on_response)

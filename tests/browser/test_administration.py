@@ -10,28 +10,28 @@ from playwright.sync_api import Locator, expect
 
 from deploy.servers.nodes import running_node
 from kvcore.client import Client
-from tests.browser.console import Console, Opened, text_of
-from tests.picky_node import PickyNode
+from tests.browser.console import Console, ConsoleFactory, get_text
+from tests.support.poison_node import PoisonNode
 
 pytestmark = pytest.mark.slow
 
 REASON = "because <img src=/console/x onerror=alert(1)>"
 
 
-def line(console: Console, key: str) -> Locator:
+def get_row(console: Console, key: str) -> Locator:
     """Return the row of a dead letter."""
     table = console.page.get_by_role("table", name="Dead letters", exact=True)
     return table.get_by_role("row").filter(has=console.page.get_by_role("rowheader", name=key, exact=True))
 
 
 def test_dead_letters_are_shown_replayed_and_discarded(
-    opened: Opened, node: PickyNode, client: Client, key: str
+    open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
 ) -> None:
     """Reason and value are shown as text. A replay writes the value, and a discard has to be confirmed."""
-    node.bury(f"{key}/a", {"n": 1}, REASON)
-    node.bury(f"{key}/b", b"\x00\xff", REASON)
-    console = opened(node.url, "dead-letters")
-    first, second = line(console, f"{key}/a"), line(console, f"{key}/b")
+    node.dead_letter(f"{key}/a", {"n": 1}, REASON)
+    node.dead_letter(f"{key}/b", b"\x00\xff", REASON)
+    console = open_console(node.url, "dead-letters")
+    first, second = get_row(console, f"{key}/a"), get_row(console, f"{key}/b")
     letter = console.page.get_by_role("region", name="Dead letter", exact=True)
     for row, value in ((first, '"n": 1'), (second, "00 ff")):
         expect(row).to_contain_text(REASON)
@@ -41,7 +41,7 @@ def test_dead_letters_are_shown_replayed_and_discarded(
     first.get_by_role("button", name="Replay").click()
     expect(first).to_have_count(0)
     deadline = time.monotonic() + 60
-    while text_of(client, f"{key}/a") != '{"n":1}':
+    while get_text(client, f"{key}/a") != '{"n":1}':
         assert time.monotonic() < deadline
 
     second.get_by_role("button", name="Discard").click()
@@ -53,21 +53,21 @@ def test_dead_letters_are_shown_replayed_and_discarded(
     expect(second).to_have_count(0)
 
 
-def test_a_node_without_a_queue_has_no_dead_letters(opened: Opened, tmp_path: Path) -> None:
+def test_a_node_without_a_queue_has_no_dead_letters(open_console: ConsoleFactory, tmp_path: Path) -> None:
     """The view says so instead of showing an error."""
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
-        console = opened(node.url, "dead-letters")
+        console = open_console(node.url, "dead-letters")
         expect(console.page.get_by_role("main")).to_contain_text("This node has no queue")
         expect(console.alert).to_have_count(0)
 
 
-def test_settings_are_shown_with_their_sources(opened: Opened, node: PickyNode) -> None:
+def test_settings_are_shown_with_their_sources(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Each setting has its value and where it comes from, and can be found by a part of its name."""
-    console = opened(node.url, "settings")
+    console = open_console(node.url, "settings")
     table = console.page.get_by_role("table", name="Settings", exact=True)
     for setting, value, source in (
         ("cache.backend", "memory", "profile memory"),
-        ("store.backend", "picky", "flag"),
+        ("store.backend", "rejecting", "flag"),
         ("http.keep_alive_s", "75", "default"),
     ):
         row = table.get_by_role("row").filter(has=console.page.get_by_text(setting, exact=True))

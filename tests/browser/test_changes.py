@@ -11,8 +11,8 @@ from playwright.sync_api import Route, expect
 
 from deploy.servers.nodes import running_node
 from kvcore.client import Client, Put
-from tests.browser.console import Console, Opened
-from tests.picky_node import PickyNode
+from tests.browser.console import Console, ConsoleFactory
+from tests.support.poison_node import PoisonNode
 
 SET_HIDDEN: Final = """hidden => {
     Object.defineProperty(document, "hidden", {value: hidden, configurable: true});
@@ -25,27 +25,27 @@ RECORD_NOTICES: Final = """notice => {
 }"""
 
 
-def watching(opened: Opened, url: str, prefix: str) -> Console:
+def open_live_console(open_console: ConsoleFactory, url: str, prefix: str) -> Console:
     """Open a console that is live for a prefix."""
-    console = opened(url, f"keys?prefix={prefix}")
-    expect(console.watching).to_have_text("Live")
+    console = open_console(url, f"keys?prefix={prefix}")
+    expect(console.watch_status).to_have_text("Live")
     return console
 
 
-def test_a_change_in_one_window_appears_in_another(opened: Opened, node: PickyNode, key: str) -> None:
+def test_a_change_in_one_window_appears_in_another(open_console: ConsoleFactory, node: PoisonNode, key: str) -> None:
     """The other window shows that a key is created, changed and deleted."""
-    one, other = (watching(opened, node.url, f"{key}/") for _ in range(2))
-    one.create(f"{key}/a", "1")
-    one.save()
-    other.item("a").click()
-    other.expect_value("1")
-    one.value.fill("222")
-    one.save()
-    other.expect_value("222")
-    expect(other.tree).to_contain_text("3 B")
-    one.delete()
-    expect(other.item("a")).to_have_count(0)
-    expect(other.value).to_be_hidden()
+    first, second = (open_live_console(open_console, node.url, f"{key}/") for _ in range(2))
+    first.create(f"{key}/a", "1")
+    first.save()
+    second.item("a").click()
+    second.expect_value("1")
+    first.value.fill("222")
+    first.save()
+    second.expect_value("222")
+    expect(second.tree).to_contain_text("3 B")
+    first.delete()
+    expect(second.item("a")).to_have_count(0)
+    expect(second.value).to_be_hidden()
 
 
 @pytest.mark.slow
@@ -74,18 +74,18 @@ def test_an_own_save_gives_no_notice(console: Console, client: Client, key: str)
     client.put(key, 1)
     console.expect_value("1")
     console.notice.evaluate(RECORD_NOTICES)
-    held: list[Route] = []
+    routes: list[Route] = []
     path = f"**/kv/{quote(key, safe='')}"
-    console.page.route(path, lambda route: held.append(route) if route.request.method == "PUT" else route.continue_())
+    console.page.route(path, lambda route: routes.append(route) if route.request.method == "PUT" else route.continue_())
     console.value.fill("22")
     with console.page.expect_request(path):
         console.press("Save")
     console.value.fill("333")
-    response = held[0].fetch()
+    response = routes[0].fetch()
     expect(console.tree).to_contain_text("2 B")
     client.put(f"{key}-later", 1)
     expect(console.tree).to_contain_text("-later")
-    held[0].fulfill(response=response)
+    routes[0].fulfill(response=response)
     expect(console.result).to_contain_text("Saved")
     client.delete(key)
     expect(console.notice).to_contain_text("deleted")
@@ -93,7 +93,7 @@ def test_an_own_save_gives_no_notice(console: Console, client: Client, key: str)
 
 
 @pytest.mark.slow
-def test_the_editor_keeps_its_place(console: Console, client: Client, key: str) -> None:
+def test_the_editor_keeps_its_position(console: Console, client: Client, key: str) -> None:
     """The caret and the scroll position stay, and the old value cannot come back with undo."""
     client.put(key, [1, *range(1000, 1300), 1])
     console.open_key(key)
@@ -101,7 +101,7 @@ def test_the_editor_keeps_its_place(console: Console, client: Client, key: str) 
     for _ in range(60):
         console.page.keyboard.press("ArrowUp")
     expect(console.value.get_by_text("1245")).to_be_in_viewport()
-    expect(console.fact("Version")).to_contain_text(client.put(key, [2, *range(1000, 1300), 2]).version)
+    expect(console.get_property("Version")).to_contain_text(client.put(key, [2, *range(1000, 1300), 2]).version)
     console.page.evaluate("new Promise(requestAnimationFrame)")
     expect(console.value.get_by_text("1245")).to_be_in_viewport()
     console.page.keyboard.press("Control+Z")
@@ -113,29 +113,33 @@ def test_the_editor_keeps_its_place(console: Console, client: Client, key: str) 
 
 
 @pytest.mark.slow
-def test_the_tree_keeps_its_place_in_a_flood(opened: Opened, node: PickyNode, client: Client, key: str) -> None:
+def test_the_tree_keeps_its_position_in_a_flood(
+    open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
+) -> None:
     """Focus, scroll position and open folders stay, and a folder does not grow beyond its page."""
     client.batch([Put(f"{key}/{name}", 1) for name in ("a/first", *(f"b/{n:02}" for n in range(90)))], ack="stored")
-    console = watching(opened, node.url, f"{key}/")
+    console = open_live_console(open_console, node.url, f"{key}/")
     console.item("a/").click()
     console.item("b/").click()
     console.item("50").focus()
-    place = console.item("50").bounding_box()
+    position = console.item("50").bounding_box()
     for batch in range(10):
         client.batch([Put(f"{key}/a/n{batch}-{number}", 1) for number in range(1000)], ack="stored")
     client.put(f"{key}/last", 1)
     expect(console.item("last")).to_be_attached()
     expect(console.item("Show more (100 shown)")).to_be_attached()
     expect(console.item("50")).to_be_focused()
-    assert console.item("50").bounding_box() == pytest.approx(place, abs=2)
+    assert console.item("50").bounding_box() == pytest.approx(position, abs=2)
     client.delete(f"{key}/b/50")
     expect(console.item("51")).to_be_focused()
 
 
 @pytest.mark.slow
-def test_closed_folders_follow_their_keys(opened: Opened, node: PickyNode, client: Client, key: str) -> None:
+def test_closed_folders_follow_their_keys(
+    open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str
+) -> None:
     """A folder comes with its first key, goes with its last, and is up to date when it is opened again."""
-    console = watching(opened, node.url, f"{key}/")
+    console = open_live_console(open_console, node.url, f"{key}/")
     items = console.tree.get_by_role("treeitem")
     client.batch([Put(f"{key}/a/1", 1), Put(f"{key}/b/1", 1)])
     console.item("a/").click()
@@ -155,7 +159,7 @@ def test_a_hidden_tab_gives_up_its_connection(console: Console, client: Client, 
         console.find(f"{key}/")
     with console.page.expect_event("requestfailed", lambda request: request == poll.value):
         console.page.evaluate(SET_HIDDEN, arg=True)
-    expect(console.watching).to_be_empty()
+    expect(console.watch_status).to_be_empty()
     client.put(f"{key}/a", 1, ack="stored")
     console.page.evaluate(SET_HIDDEN, arg=False)
     expect(console.item("a")).to_be_visible()
@@ -175,20 +179,20 @@ def test_many_visible_windows_leave_connections_free(console: Console, client: C
 
 
 @pytest.mark.slow
-def test_the_console_reconnects_after_a_restart(opened: Opened, tmp_path: Path) -> None:
+def test_the_console_reconnects_after_a_restart(open_console: ConsoleFactory, tmp_path: Path) -> None:
     """It shows what another node has changed in the meantime."""
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
     with running_node(settings) as first, Client(first.url) as client:
         client.put("a", 1)
-        console = watching(opened, first.url, "")
+        console = open_live_console(open_console, first.url, "")
         console.read("a", "1")
-    expect(console.watching).to_contain_text("Reconnecting")
-    with running_node(settings) as other, Client(other.url) as client:
+    expect(console.watch_status).to_contain_text("Reconnecting")
+    with running_node(settings) as second, Client(second.url) as client:
         client.batch([Put("a", 2), Put("b", 1)])
     with running_node(settings | {"http.port": str(first.port)}):
         console.expect_value("2")
         expect(console.item("b")).to_be_visible()
-        expect(console.watching).to_have_text("Live")
+        expect(console.watch_status).to_have_text("Live")
 
 
 @pytest.mark.slow
@@ -207,7 +211,7 @@ def test_the_console_works_without_a_feed(console: Console, key: str) -> None:
     """It says that it is not live, and shows its own changes."""
     console.page.route("**/changes?*", lambda route: route.fulfill(status=501, json={"title": "Not supported"}))
     console.find(f"{key}/")
-    expect(console.watching).to_have_text("No live updates")
+    expect(console.watch_status).to_have_text("No live updates")
     console.create(f"{key}/a", "1")
     console.save()
     expect(console.item("a")).to_be_visible()

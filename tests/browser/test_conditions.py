@@ -6,44 +6,44 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from kvcore.client import Client, Restore
-from tests.browser.console import Console, text_of
+from tests.browser.console import Console, get_text
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture
-def refused(console: Console, client: Client, key: str) -> Console:
-    """Give an edit that was refused because another client came first."""
+def conflict(console: Console, client: Client, key: str) -> Console:
+    """Provide an edit that was refused because another client came first."""
     client.put(key, "first")
     console.read(key, '"first"')
     console.value.fill('"mine"')
     client.put(key, "theirs")
     console.press("Save")
     expect(console.alert).to_contain_text('"theirs"')
-    assert text_of(client, key) == '"theirs"'
+    assert get_text(client, key) == '"theirs"'
     console.expect_value('"mine"')
     return console
 
 
-def test_a_refused_edit_can_be_discarded(refused: Console, client: Client, key: str) -> None:
+def test_a_refused_edit_can_be_discarded(conflict: Console, client: Client, key: str) -> None:
     """The editor then has the new value, and the next edit is based on it."""
-    refused.press("Discard my change")
-    refused.expect_value('"theirs"')
-    expect(refused.alert).to_have_count(0)
-    refused.value.fill('"both"')
-    refused.save()
-    assert text_of(client, key) == '"both"'
+    conflict.press("Discard my change")
+    conflict.expect_value('"theirs"')
+    expect(conflict.alert).to_have_count(0)
+    conflict.value.fill('"both"')
+    conflict.save()
+    assert get_text(client, key) == '"both"'
 
 
-def test_a_refused_edit_can_be_forced(refused: Console, client: Client, key: str) -> None:
+def test_a_refused_edit_can_be_forced(conflict: Console, client: Client, key: str) -> None:
     """It replaces the value that was shown, and no later one."""
     client.put(key, "a third")
-    refused.press("Save anyway")
-    expect(refused.alert).to_contain_text('"a third"')
-    assert text_of(client, key) == '"a third"'
-    refused.press("Save anyway")
-    expect(refused.result).to_contain_text("Saved")
-    assert text_of(client, key) == '"mine"'
+    conflict.press("Save anyway")
+    expect(conflict.alert).to_contain_text('"a third"')
+    assert get_text(client, key) == '"a third"'
+    conflict.press("Save anyway")
+    expect(conflict.result).to_contain_text("Saved")
+    assert get_text(client, key) == '"mine"'
 
 
 def test_a_new_key_does_not_replace_an_existing_one(console: Console, client: Client, key: str) -> None:
@@ -53,7 +53,7 @@ def test_a_new_key_does_not_replace_an_existing_one(console: Console, client: Cl
     console.press("Save")
     expect(console.alert).to_contain_text("This key already exists")
     expect(console.alert).to_contain_text('"theirs"')
-    assert text_of(client, key) == '"theirs"'
+    assert get_text(client, key) == '"theirs"'
 
 
 def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str) -> None:
@@ -64,7 +64,7 @@ def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str
     client.put(key, "theirs")
     console.confirm("Delete")
     expect(console.alert).to_contain_text('"theirs"')
-    assert text_of(client, key) == '"theirs"'
+    assert get_text(client, key) == '"theirs"'
     console.press("Delete anyway")
     expect(console.result).to_contain_text("Deleted")
     assert client.get(key) is None
@@ -73,7 +73,7 @@ def test_a_changed_key_is_not_deleted(console: Console, client: Client, key: str
 def test_a_save_that_the_browser_repeats_is_not_a_conflict(console: Console, client: Client, key: str) -> None:
     """Browsers send a request again if its connection is lost."""
 
-    def twice(route: Route) -> None:
+    def send_twice(route: Route) -> None:
         if route.request.method == "PUT":
             assert route.fetch(post_data=b'"mine"').ok
         route.continue_()
@@ -81,7 +81,7 @@ def test_a_save_that_the_browser_repeats_is_not_a_conflict(console: Console, cli
     client.put(key, "first")
     console.read(key, '"first"')
     console.value.fill('"mine"')
-    console.page.route("**/kv/*", twice)
+    console.page.route("**/kv/*", send_twice)
     with console.page.expect_response(lambda response: response.request.method == "PUT") as repeated:
         console.press("Save")
     assert repeated.value.status == 200
@@ -93,6 +93,6 @@ def test_a_long_version_has_the_time_of_its_write_and_fits_a_phone(console: Cons
     client.admin.restore([Restore(key, b"1", "application/json", version)])
     console.page.set_viewport_size({"width": 320, "height": 640})
     console.read(key, "1")
-    expect(console.fact("Modified")).to_contain_text("2025")
-    expect(console.fact("Version")).to_contain_text(version)
+    expect(console.get_property("Modified")).to_contain_text("2025")
+    expect(console.get_property("Version")).to_contain_text(version)
     assert console.page.evaluate("document.documentElement.scrollWidth") <= 320

@@ -10,7 +10,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.auth.tokens import digest_of, new_token
+from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
 
 pytestmark = pytest.mark.slow
@@ -30,7 +30,7 @@ LISTEN: Final = """() => new Promise((resolve) => {
 
 @pytest.fixture
 def page(browser: Browser) -> Iterator[Page]:
-    """Give a tab in which a refused stream does not count as a fault."""
+    """Provide a tab in which a refused stream does not count as an error."""
     with browser.new_context() as context:
         yield context.new_page()
 
@@ -58,7 +58,7 @@ def test_it_resumes_after_a_restart(page: Page, tmp_path: Path, end: Callable[[N
 def test_it_sends_the_token_in_a_cookie(page: Page, tmp_path: Path) -> None:
     """Without the cookie it is refused."""
     token, file = new_token(), tmp_path / "tokens.toml"
-    file.write_text(f'[[tokens]]\nname = "app"\nsha256 = "{digest_of(token).hex()}"\nscopes = ["read", "write"]\n')
+    file.write_text(f'[[tokens]]\nname = "app"\nsha256 = "{hash_token(token).hex()}"\nscopes = ["read", "write"]\n')
     with running_node({"profile": "memory", "auth.file": str(file)}) as node, Client(node.url, token=token) as client:
         page.goto(f"{node.url}/#health")
         assert not page.evaluate(LISTEN)

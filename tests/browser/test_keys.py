@@ -9,8 +9,8 @@ import pytest
 from playwright.sync_api import Request, expect
 
 from kvcore.client import Client, Put
-from tests.browser.console import Console, Opened, text_of
-from tests.picky_node import PickyNode
+from tests.browser.console import Console, ConsoleFactory, get_text
+from tests.support.poison_node import PoisonNode
 
 pytestmark = pytest.mark.slow
 
@@ -32,22 +32,22 @@ ODD_KEYS = {
 }
 
 
-@pytest.mark.parametrize("odd", ODD_KEYS.values(), ids=ODD_KEYS)
-def test_any_key_can_be_created_found_read_and_deleted(console: Console, client: Client, odd: str) -> None:
+@pytest.mark.parametrize("odd_key", ODD_KEYS.values(), ids=ODD_KEYS)
+def test_any_key_can_be_created_found_read_and_deleted(console: Console, client: Client, odd_key: str) -> None:
     """The console uses a key exactly as it was typed, whatever it would mean in a URL or in HTML."""
-    console.create(odd, "1")
+    console.create(odd_key, "1")
     console.save()
-    assert text_of(client, odd) == "1"
+    assert get_text(client, odd_key) == "1"
 
     console.open("keys")
-    console.find(odd)
+    console.find(odd_key)
     item = console.tree.get_by_role("treeitem")
     expect(item).to_have_count(1)
     item.click()
     console.expect_value("1")
     console.delete()
     expect(console.result).to_contain_text("Deleted")
-    assert client.get(odd) is None
+    assert client.get(odd_key) is None
 
 
 def test_a_key_with_a_line_feed_is_not_confused_with_another(console: Console, client: Client, key: str) -> None:
@@ -59,11 +59,11 @@ def test_a_key_with_a_line_feed_is_not_confused_with_another(console: Console, c
     console.expect_value('"this"')
     console.delete()
     expect(console.result).to_contain_text("Deleted")
-    assert (text_of(client, f"{key}\nx"), text_of(client, f"{key}x")) == (None, '"that"')
+    assert (get_text(client, f"{key}\nx"), get_text(client, f"{key}x")) == (None, '"that"')
 
 
 def test_a_key_is_deleted_only_after_confirmation(console: Console, client: Client, key: str) -> None:
-    """Enter and Escape close the question without deleting."""
+    """Enter and Escape close the dialog without deleting."""
     client.put(key, 1)
     console.read(key, "1")
     for press in ("Enter", "Escape"):
@@ -72,33 +72,33 @@ def test_a_key_is_deleted_only_after_confirmation(console: Console, client: Clie
         console.page.keyboard.press(press)
         expect(console.dialog("Delete")).to_be_hidden()
     expect(console.result).to_be_empty()
-    assert text_of(client, key) == "1"
+    assert get_text(client, key) == "1"
 
 
 def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, client: Client, key: str) -> None:
     """Each of the large folders costs one request, although it has several pages of keys."""
     names = [f"{key}/{folder}/{number:03}" for folder in "abc" for number in range(250)]
     client.batch([Put(name, 1) for name in [*names, f"{key}/b", f"{key}/c0"]], ack="stored")
-    requested: list[str] = []
+    urls: list[str] = []
 
     def on_request(request: Request) -> None:
         if "/keys?prefix=test" in request.url:  # the root is listed again after the writes
-            requested.append(request.url)
+            urls.append(request.url)
 
     console.page.on("request", on_request)
     console.find(f"{key}/")
     expect(console.tree.get_by_role("treeitem")).to_have_text(["a/", "b", "b/", "c/", "c0"])
-    assert len(requested) <= 4
+    assert len(urls) <= 4
 
     console.item("b/").click()
     more = console.tree.get_by_role("treeitem", name="Show more")
-    inside = console.tree.locator("[aria-level='2']")
+    children = console.tree.locator("[aria-level='2']")
     expect(more).to_have_text("Show more (100 shown)")
     more.click()
     expect(more).to_have_text("Show more (200 shown)")
     more.click()
     expect(more).to_have_count(0)
-    assert inside.all_text_contents() == [f"{number:03}" for number in range(250)]
+    assert children.all_text_contents() == [f"{number:03}" for number in range(250)]
 
 
 def test_addresses_and_the_back_button_work(console: Console, client: Client, key: str) -> None:
@@ -120,18 +120,18 @@ def test_a_key_is_shown_with_its_properties(console: Console, client: Client, ke
     console.create(key, "hello, world")
     console.media_type.fill("text/plain")
     console.ttl.fill("1h")
-    began = datetime.now(UTC)
+    started_at = datetime.now(UTC)
     console.save()
-    written = client.get(key)
-    assert written is not None
-    assert written.expires_at is not None
-    assert began < written.expires_at - timedelta(seconds=3599) < datetime.now(UTC) + timedelta(seconds=1)
+    value = client.get(key)
+    assert value is not None
+    assert value.expires_at is not None
+    assert started_at < value.expires_at - timedelta(seconds=3599) < datetime.now(UTC) + timedelta(seconds=1)
 
     console.page.reload()
-    expect(console.fact("Version")).to_contain_text(written.version)
-    expect(console.fact("Size")).to_have_text("12 B")
-    expect(console.fact("Modified")).to_contain_text("ago")
-    expect(console.fact("Expires")).to_contain_text("in 59 minutes")
+    expect(console.get_property("Version")).to_contain_text(value.version)
+    expect(console.get_property("Size")).to_have_text("12 B")
+    expect(console.get_property("Modified")).to_contain_text("ago")
+    expect(console.get_property("Expires")).to_contain_text("in 59 minutes")
     expect(console.media_type).to_have_value("text/plain")
 
 
@@ -159,23 +159,23 @@ def test_the_keyboard_is_enough(console: Console, client: Client, key: str) -> N
     keyboard.type('"b"')
     keyboard.press("Control+S")
     expect(console.result).to_contain_text("Saved")
-    assert text_of(client, f"{key}/folder/a") == '"b"'
+    assert get_text(client, f"{key}/folder/a") == '"b"'
     keyboard.press("Tab")
     expect(console.media_type).to_be_focused()
 
 
-def test_copying(opened: Opened, node: PickyNode, client: Client, key: str) -> None:
+def test_copying(open_console: ConsoleFactory, node: PoisonNode, client: Client, key: str) -> None:
     """The console copies the key, the version, the value as it is stored, and a curl command that works."""
     name = f"{key}/it's [a] {{key}}"
     version = client.put(name, {"n": 1}).version
-    console = opened(node.url, permissions=["clipboard-read", "clipboard-write"])
+    console = open_console(node.url, permissions=["clipboard-read", "clipboard-write"])
     console.read(name, '{\n"n": 1\n}')
 
-    def copied(button: str) -> str:
+    def copy(button: str) -> str:
         console.press(button)
         expect(console.result).to_contain_text("Copied")
         return str(console.page.evaluate("navigator.clipboard.readText()"))
 
-    assert [copied(f"Copy {what}") for what in ("key", "version", "value")] == [name, version, '{"n":1}']
-    command = copied("Copy as curl")
+    assert [copy(f"Copy {label}") for label in ("key", "version", "value")] == [name, version, '{"n":1}']
+    command = copy("Copy as curl")
     assert subprocess.run(command, shell=True, capture_output=True, text=True, check=True).stdout == '{"n":1}'  # noqa: S602 - it is for a shell

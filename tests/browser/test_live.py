@@ -8,8 +8,8 @@ import httpx
 import pytest
 from playwright.sync_api import Locator, Route, expect
 
-from tests.browser.console import Console, Opened
-from tests.picky_node import PickyNode
+from tests.browser.console import Console, ConsoleFactory
+from tests.support.poison_node import PoisonNode
 
 pytestmark = pytest.mark.slow
 
@@ -30,9 +30,9 @@ def chart(console: Console, name: str) -> Locator:
     return console.page.get_by_role("figure", name=name, exact=True)
 
 
-def test_the_charts_show_the_requests(opened: Opened, node: PickyNode) -> None:
+def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """A missing key and a failed condition do not count as errors."""
-    console = opened(node.url, "live")
+    console = open_console(node.url, "live")
     expect(chart(console, "Requests")).to_contain_text("Reads")  # there is a first reading
     with httpx.Client(base_url=node.url) as client:
         assert client.put("/kv/live", content=b"1").is_success
@@ -46,14 +46,14 @@ def test_the_charts_show_the_requests(opened: Opened, node: PickyNode) -> None:
         expect(chart(console, name)).to_contain_text(re.compile(rf"{line} \d"))
 
 
-def test_a_queue_without_workers_raises_an_alarm(opened: Opened, node: PickyNode) -> None:
+def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, node: PoisonNode) -> None:
     """Its writes do not reach the store."""
 
     def without_workers(route: Route) -> None:
         response = route.fetch()
         route.fulfill(response=response, body=response.text().replace('"consumers":1', '"consumers":0'))
 
-    console = opened(node.url, "live")
+    console = open_console(node.url, "live")
     queue = chart(console, "Queue")
     expect(queue).to_contain_text("Writes 0")
     expect(queue).not_to_contain_text("No worker")

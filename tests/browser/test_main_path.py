@@ -5,14 +5,14 @@ from __future__ import annotations
 from playwright.sync_api import expect
 
 from kvcore.client import Client
-from tests.browser.console import Console, text_of
+from tests.browser.console import Console, get_text
 
 
 def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Client, key: str) -> None:
     """All of it works, without errors in the browser and without requests to other hosts."""
     console.create(key, '{"n": 1}')
     console.save()
-    assert text_of(client, key) == '{"n": 1}'
+    assert get_text(client, key) == '{"n": 1}'
 
     client.put("elsewhere", 1)
     console.open("keys")
@@ -25,10 +25,10 @@ def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Cl
     console.expect_value('{\n"n": 1\n}')
     console.value.fill('{"n": 2}')
     console.save()
-    assert text_of(client, key) == '{"n": 2}'
+    assert get_text(client, key) == '{"n": 2}'
 
     console.delete()
     expect(console.result).to_contain_text("Deleted")
     expect(console.item(key.removeprefix("test/"))).to_have_count(0)
     expect(console.alert).to_have_count(0)
-    assert text_of(client, key) is None
+    assert get_text(client, key) is None

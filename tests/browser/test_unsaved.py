@@ -10,11 +10,11 @@ import pytest
 from playwright.sync_api import FilePayload, expect
 
 from kvcore.client import Client
-from tests.browser.console import Console, text_of
+from tests.browser.console import Console, get_text
 
 pytestmark = pytest.mark.slow
 
-HOLDS_THE_PAGE: Final = "() => !dispatchEvent(new Event('beforeunload', {cancelable: true}))"
+BLOCKS_UNLOAD: Final = "() => !dispatchEvent(new Event('beforeunload', {cancelable: true}))"
 """Whether the browser would ask before it leaves the page."""
 FILE: Final[FilePayload] = {"name": "notes.txt", "mimeType": "text/plain", "buffer": b"from a file"}
 
@@ -27,7 +27,7 @@ EDITS: Final[dict[str, Callable[[Console], object]]] = {
 }
 
 
-def keep(console: Console) -> None:
+def keep_editing(console: Console) -> None:
     """Choose to keep editing, which has the focus."""
     expect(console.button("Keep editing")).to_be_focused()
     console.page.keyboard.press("Enter")
@@ -41,15 +41,15 @@ def test_every_kind_of_edit_is_protected_until_it_is_saved(
     """The console and the browser ask from the first change until it is saved, and not before or after."""
     client.put(key, "a")
     console.read(key, '"a"')
-    assert not console.page.evaluate(HOLDS_THE_PAGE)
+    assert not console.page.evaluate(BLOCKS_UNLOAD)
     edit(console)
     console.page.get_by_role("link", name="New key").click()
-    keep(console)
+    keep_editing(console)
     expect(console.heading).to_have_text(key)
-    assert console.page.evaluate(HOLDS_THE_PAGE)
+    assert console.page.evaluate(BLOCKS_UNLOAD)
     console.media_type.fill("text/plain")
     console.save()
-    assert not console.page.evaluate(HOLDS_THE_PAGE)
+    assert not console.page.evaluate(BLOCKS_UNLOAD)
 
 
 def test_going_back_keeps_an_edit_or_discards_it(console: Console, client: Client, key: str) -> None:
@@ -59,13 +59,13 @@ def test_going_back_keeps_an_edit_or_discards_it(console: Console, client: Clien
         console.read(f"{key}/{name}", f'"{name}"')
     console.value.fill('"mine"')
     console.page.go_back()
-    keep(console)
+    keep_editing(console)
     console.expect_value('"mine"')
     expect(console.page).to_have_url(f"{console.url}/#keys?key={key}/b")
     console.open_key(f"{key}/a")
     console.confirm("Discard changes")
     console.expect_value('"a"')
-    assert text_of(client, f"{key}/b") == '"b"'
+    assert get_text(client, f"{key}/b") == '"b"'
 
 
 def test_a_late_response_does_not_replace_what_was_typed(console: Console, client: Client, key: str) -> None:
@@ -73,20 +73,20 @@ def test_a_late_response_does_not_replace_what_was_typed(console: Console, clien
     client.put(f"{key}/a", "a")
     client.put(f"{key}/b", "b")
     console.read(f"{key}/a", '"a"')
-    with console.delayed(f"/kv/{quote(f'{key}/b', safe='')}"):
+    with console.delay_responses(f"/kv/{quote(f'{key}/b', safe='')}"):
         console.open_key(f"{key}/b")
         console.value.fill('"mine"')
-    keep(console)
+    keep_editing(console)
     console.expect_value('"mine"')
 
 
 def test_what_is_typed_during_a_save_is_still_unsaved(console: Console, client: Client, key: str) -> None:
     """Only what was sent counts as saved."""
     console.create(key, '"sent"')
-    with console.delayed(f"/kv/{quote(key, safe='')}"):
+    with console.delay_responses(f"/kv/{quote(key, safe='')}"):
         console.press("Save")
         console.value.fill('"and more"')
     expect(console.result).to_contain_text("Saved")
-    assert console.page.evaluate(HOLDS_THE_PAGE)
+    assert console.page.evaluate(BLOCKS_UNLOAD)
     console.save()
-    assert text_of(client, key) == '"and more"'
+    assert get_text(client, key) == '"and more"'

@@ -39,50 +39,50 @@ def replace_all(console: Console, old: str, new: str) -> None:
     panel.get_by_role("button", name="replace all").click()
 
 
-@pytest.mark.parametrize(("held", "media_type", "old", "new"), EDITS.values(), ids=EDITS)
+@pytest.mark.parametrize(("original", "media_type", "old", "new"), EDITS.values(), ids=EDITS)
 def test_an_edit_changes_nothing_else(
-    console: Console, client: Client, key: str, held: str, media_type: str, old: str, new: str
+    console: Console, client: Client, key: str, original: str, media_type: str, old: str, new: str
 ) -> None:
     """Spaces, numbers, escapes, line breaks and the media type stay as they were."""
-    client.put(key, held.encode(), media_type=media_type)
+    client.put(key, original.encode(), media_type=media_type)
     console.open_key(key)
     expect(console.media_type).to_have_value(media_type)
     replace_all(console, old, new)
     console.save()
-    found = client.get(key)
-    assert found is not None
-    assert (found.data, found.media_type) == (held.replace(old, new).encode(), media_type)
+    value = client.get(key)
+    assert value is not None
+    assert (value.data, value.media_type) == (original.replace(old, new).encode(), media_type)
 
 
-@pytest.mark.parametrize(("held", "media_type"), UNTOUCHED.values(), ids=UNTOUCHED)
+@pytest.mark.parametrize(("original", "media_type"), UNTOUCHED.values(), ids=UNTOUCHED)
 def test_a_value_that_was_not_edited_keeps_its_bytes(
-    console: Console, client: Client, key: str, held: bytes, media_type: str
+    console: Console, client: Client, key: str, original: bytes, media_type: str
 ) -> None:
     """A new time to live changes nothing else, however the editor shows the value."""
-    client.put(key, held, media_type=media_type)
+    client.put(key, original, media_type=media_type)
     console.open_key(key)
     expect(console.media_type).to_have_value(media_type)
     console.ttl.fill("1h")
     console.save()
-    found = client.get(key)
-    assert found is not None
-    assert found.expires_at is not None
-    assert (found.data, found.media_type) == (held, media_type)
+    value = client.get(key)
+    assert value is not None
+    assert value.expires_at is not None
+    assert (value.data, value.media_type) == (original, media_type)
 
 
 def test_a_value_of_1_mib_can_be_edited(console: Console, client: Client, key: str) -> None:
     """It is shown with a line for each member, and saved on one line."""
     rows = [{"row": row, "name": "x" * 40} for row in range(15_500)]
-    held = json.dumps(rows).encode()
-    assert 1_000_000 < len(held) <= 2**20
-    client.put(key, held, media_type="application/json")
+    original = json.dumps(rows).encode()
+    assert 1_000_000 < len(original) <= 2**20
+    client.put(key, original, media_type="application/json")
     console.open_key(key)
     expect(console.value).to_contain_text('"row": 1,')
     replace_all(console, '"row": 15499', '"row": "last"')
     console.save()
-    found = client.get(key)
-    assert found is not None
-    assert found.data == held.replace(b'"row": 15499', b'"row": "last"')
+    value = client.get(key)
+    assert value is not None
+    assert value.data == original.replace(b'"row": 15499', b'"row": "last"')
 
 
 def test_invalid_json_is_marked_and_refused(console: Console, client: Client, key: str) -> None:

@@ -1,4 +1,4 @@
-"""Accessibility of each view, by day, by night and on a phone. A picture of each is kept in .screenshots."""
+"""Accessibility of each view, in light mode, in dark mode and on a phone. A screenshot of each is kept in .screenshots."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from playwright.sync_api import expect
 
 from deploy.servers.group import find_executable
 from kvcore.client import Client, Put
-from tests.browser.console import VIEWS, Console, Opened
-from tests.fixtures import do_without, required
-from tests.picky_node import PickyNode, picky_node
+from tests.browser.console import VIEWS, Console, ConsoleFactory
+from tests.support.fixtures import required, skip_or_fail
+from tests.support.poison_node import PoisonNode, poison_node
 
 pytestmark = pytest.mark.slow
 
-PICTURES: Final = Path(__file__).parents[2] / ".screenshots"
+SCREENSHOTS: Final = Path(__file__).parents[2] / ".screenshots"
 AXE: Final = "axe-core@4.14.1"
 WINDOWS: Final[dict[str, dict[str, Any]]] = {
     "light": {"viewport": {"width": 1280, "height": 900}, "color_scheme": "light"},
@@ -31,30 +31,32 @@ LONG: Final = "orders/2026/" + "-a-long-name-without-a-space" * 4
 
 @pytest.fixture(scope="module")
 def axe(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """Give the source of axe-core, which npm fetches."""
+    """Provide the source of axe-core, which npm fetches."""
     npm = required(lambda: find_executable("npm", package="npm"))
     folder = tmp_path_factory.mktemp("axe")
     command = [npm, "install", "--ignore-scripts", "--no-audit", "--prefer-offline", "--prefix", str(folder), AXE]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
-    if done.returncode:
-        do_without(f"npm cannot fetch {AXE}: {done.stderr.strip()}")
+    result = subprocess.run(command, cwd=folder, capture_output=True, text=True, check=False)
+    if result.returncode:
+        skip_or_fail(f"npm cannot fetch {AXE}: {result.stderr.strip()}")
     return (folder / "node_modules" / "axe-core" / "axe.min.js").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")
-def furnished(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PickyNode]:
-    """Give a node that has something to show in each view."""
-    with picky_node(tmp_path_factory.mktemp("furnished")) as node, Client(node.url) as client:
+def populated_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoisonNode]:
+    """Provide a node that has something to show in each view."""
+    with poison_node(tmp_path_factory.mktemp("populated")) as node, Client(node.url) as client:
         client.batch([Put(f"orders/2026/{number:04}", {"total": number}, ttl_s=86_400) for number in range(20)])
         client.put(LONG, [LONG], ack="stored")
         client.put(NOTE, b"two\nlines", media_type="text/plain", ack="stored")
         client.put("photos/🔑.png", bytes(range(256)) * 40, media_type="image/png", ack="stored")
         for number in range(3):
-            node.bury(f"orders/2025/{number}", {"total": number}, "the value breaks the rule orders_total_positive")
+            node.dead_letter(
+                f"orders/2025/{number}", {"total": number}, "the value breaks the rule orders_total_positive"
+            )
         yield node
 
 
-def outdate(console: Console) -> None:
+def make_edit_stale(console: Console) -> None:
     """Edit a key that another writer then changes."""
     console.read(NOTE, "two\nlines")
     console.value.fill("three\nlines")
@@ -65,7 +67,7 @@ def outdate(console: Console) -> None:
 
 def conflict(console: Console) -> None:
     """Lose an edit against another writer."""
-    outdate(console)
+    make_edit_stale(console)
     console.press("Save")
     expect(console.button("Save anyway")).to_be_visible()
 
@@ -76,7 +78,7 @@ def show_bytes(console: Console) -> None:
     expect(console.editor).to_contain_text("00 01 02")
 
 
-def lose_the_node(console: Console) -> None:
+def disconnect_node(console: Console) -> None:
     """Open a key while the node does not respond."""
     console.page.route("**/kv/*", lambda route: route.abort())
     console.page.route("**/health", lambda route: route.abort())
@@ -88,9 +90,9 @@ def lose_the_node(console: Console) -> None:
 STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
     **{view: (view, lambda console: expect(console.status).to_have_text("Healthy")) for view in VIEWS},
     "long": ("keys", lambda console: console.read(LONG, f'[\n"{LONG}"\n]')),
-    "unreachable": ("keys", lose_the_node),
+    "unreachable": ("keys", disconnect_node),
     "new": ("keys", lambda console: console.create("orders/", "{oops")),
-    "outdated": ("keys", outdate),
+    "outdated": ("keys", make_edit_stale),
     "conflict": ("keys", conflict),
     "bytes": ("keys", show_bytes),
     "token": ("keys", lambda console: console.press("Token")),
@@ -101,14 +103,16 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
 
 @pytest.mark.parametrize("window", WINDOWS)
 @pytest.mark.parametrize("state", STATES)
-def test_a_view_is_accessible(opened: Opened, furnished: PickyNode, axe: str, state: str, window: str) -> None:
+def test_a_view_is_accessible(
+    open_console: ConsoleFactory, populated_node: PoisonNode, axe: str, state: str, window: str
+) -> None:
     """The view has no violation that axe-core calls serious or critical, and needs no scrolling sideways."""
-    view, reach = STATES[state]
-    console = opened(furnished.url, view, reduced_motion="reduce", **WINDOWS[window])
-    reach(console)
-    PICTURES.mkdir(exist_ok=True)
-    console.page.screenshot(path=PICTURES / f"{state}-{window}.png", full_page=True)
+    view, prepare = STATES[state]
+    console = open_console(populated_node.url, view, reduced_motion="reduce", **WINDOWS[window])
+    prepare(console)
+    SCREENSHOTS.mkdir(exist_ok=True)
+    console.page.screenshot(path=SCREENSHOTS / f"{state}-{window}.png", full_page=True)
     console.page.evaluate(axe)
-    found = console.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
-    assert [violation for violation in found["violations"] if violation["impact"] in ("serious", "critical")] == []
+    report = console.page.evaluate("axe.run(document, {resultTypes: ['violations']})")
+    assert [violation for violation in report["violations"] if violation["impact"] in ("serious", "critical")] == []
     assert console.page.evaluate("document.scrollingElement.scrollWidth - innerWidth") <= 0

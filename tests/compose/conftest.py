@@ -15,19 +15,19 @@ from tests.compose.stack import Stack, public_images
 @pytest.fixture(scope="session")
 def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
     """Start the containers with `./start.sh production`."""
-    with engine(tmp_path_factory.mktemp("engine")) as found:
-        if found.is_own:
-            make_stand_ins(found, public_images(), tmp_path_factory.mktemp("debian"))
-        started = Stack(found, tmp_path_factory.mktemp("repository"))
+    with engine(tmp_path_factory.mktemp("engine")) as docker:
+        if docker.is_private:
+            make_stand_ins(docker, public_images(), tmp_path_factory.mktemp("debian"))
+        stack = Stack(docker, tmp_path_factory.mktemp("repository"))
         try:
-            started.start()
-            yield started
+            stack.start()
+            yield stack
         finally:
-            started.remove()
+            stack.remove()
 
 
 @pytest.fixture
 def client(stack: Stack) -> Iterator[httpx.Client]:
-    """Give a client with a token."""
-    with stack.client() as opened:
-        yield opened
+    """Provide a client with a token."""
+    with stack.client() as client:
+        yield client

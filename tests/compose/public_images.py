@@ -13,7 +13,7 @@ __all__ = ("make_stand_ins",)
 
 _STAND_INS = Path(__file__).parent / "stand_ins"
 _DEBIAN = "kvcore-stand-in/debian:bookworm"
-_OWN_AUTHORITIES = Path("usr/local/share/ca-certificates")
+_LOCAL_CA_FOLDER = Path("usr/local/share/ca-certificates")
 
 
 def make_stand_ins(engine: Engine, images: list[str], folder: Path) -> None:
@@ -34,8 +34,8 @@ def _import_debian(engine: Engine, root: Path) -> None:
         check=True,
         stdout=subprocess.DEVNULL,
     )
-    for certificate in (Path("/") / _OWN_AUTHORITIES).glob("*.crt"):
-        shutil.copy(certificate, root / _OWN_AUTHORITIES)
+    for certificate in (Path("/") / _LOCAL_CA_FOLDER).glob("*.crt"):
+        shutil.copy(certificate, root / _LOCAL_CA_FOLDER)
     subprocess.run(["chroot", str(root), "update-ca-certificates"], check=True, capture_output=True)
     archive = root.with_suffix(".tar")
     subprocess.run(["tar", "--create", f"--file={archive}", f"--directory={root}", "."], check=True)

@@ -19,7 +19,7 @@ from typing import Any
 
 from deploy.servers.group import find_executable
 from deploy.servers.process import ServerProcess, wait_until
-from tests.fixtures import do_without, required
+from tests.support.fixtures import required, skip_or_fail
 
 __all__ = ("Sandboxes", "configuration")
 
@@ -38,7 +38,7 @@ _IMAGES: dict[str, dict[str, Any]] = {
     "postgres": {"entrypoint": ["sh", f"{_ROOT}/tests/compose/stand_ins/postgres.sh"], "command": ["postgres"]},
 }
 _USERS = {"nginx": "nobody", "999:999": "postgres"}
-_WITHIN_S = 300.0
+_TIMEOUT_S = 300.0
 
 
 def configuration(**variables: str) -> dict[str, Any]:
@@ -46,11 +46,11 @@ def configuration(**variables: str) -> dict[str, Any]:
     plugins = "/usr/libexec/docker/cli-plugins"
     compose = required(lambda: find_executable("docker-compose", package="docker-compose", first=plugins))
     if subprocess.check_output([compose, "version", "--short"], text=True).startswith("1."):
-        do_without("compose.yaml needs Compose 2.24 or later")
+        skip_or_fail("compose.yaml needs Compose 2.24 or later")
     command = [compose, "--env-file", os.devnull, "config", "--format=json"]
-    done = subprocess.run(command, cwd=_ROOT, env=variables, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
-    services: dict[str, Any] = json.loads(done.stdout)["services"]
+    result = subprocess.run(command, cwd=_ROOT, env=variables, capture_output=True, text=True, check=False)
+    assert (result.returncode, result.stderr) == (0, "")
+    services: dict[str, Any] = json.loads(result.stdout)["services"]
     return services
 
 
@@ -60,7 +60,7 @@ class Sandboxes:
     def __init__(self, services: dict[str, Any], folder: Path, cleanup: ExitStack) -> None:
         required(lambda: find_executable("bwrap", package="bubblewrap"))
         if os.geteuid() != 0:
-            do_without("only root can run servers as their own users")
+            skip_or_fail("only root can run servers as their own users")
         self._folder, self._cleanup = folder, cleanup
         self._services = {
             name: _IMAGES.get(service["image"].partition(":")[0], {})
@@ -91,7 +91,7 @@ class Sandboxes:
         """Wait until a server is healthy, or a job has succeeded."""
         process = self.processes[name]
         if self._services[name]["restart"] == "no":
-            wait_until(lambda: not process.is_running, within_s=_WITHIN_S, what=f"{name} ends")
+            wait_until(lambda: not process.is_running, timeout_s=_TIMEOUT_S, what=f"{name} ends")
             assert process.exit_code == 0, process.log_tail()
         else:
             process.wait_until_ready()
@@ -99,7 +99,7 @@ class Sandboxes:
     def run(self, name: str, *command: str) -> subprocess.CompletedProcess[str]:
         """Run a command like a service, or on the machine that the services know as "gateway"."""
         prefix = self._enter(name) if name == "gateway" else self._sandbox(name)
-        return subprocess.run([*prefix, *command], capture_output=True, text=True, check=False, timeout=_WITHIN_S)
+        return subprocess.run([*prefix, *command], capture_output=True, text=True, check=False, timeout=_TIMEOUT_S)
 
     def _add(self, name: str, free_address: str) -> None:
         service = self._services[name]
@@ -116,7 +116,7 @@ class Sandboxes:
             folder=self._folder,
             port=0,
             is_ready=lambda: self.run(name, *service["healthcheck"]["test"][1:]).returncode == 0,
-            start_within_s=_WITHIN_S,
+            start_timeout_s=_TIMEOUT_S,
         )
         self.processes[name].log.touch()
         self.processes[name].log.chmod(0o666)  # NGINX opens /dev/stdout
@@ -125,10 +125,10 @@ class Sandboxes:
     def _sandbox(self, name: str) -> list[str]:
         service = self._services[name]
         user = pwd.getpwnam(_USERS.get(service["user"]) or service["user"])
-        words = ["bwrap", "--die-with-parent", "--unshare-pid", "--unshare-ipc", "--unshare-uts", "--hostname", name]
-        words += ["--proc", "/proc", "--dev", "/dev", "--chdir", service.get("working_dir", "/")]
+        argv = ["bwrap", "--die-with-parent", "--unshare-pid", "--unshare-ipc", "--unshare-uts", "--hostname", name]
+        argv += ["--proc", "/proc", "--dev", "/dev", "--chdir", service.get("working_dir", "/")]
         for tmpfs in ("/dev/shm", *service["tmpfs"]):  # noqa: S108 - in the sandbox
-            words += ["--perms", "1777", "--tmpfs", tmpfs.partition(":")[0]]
+            argv += ["--perms", "1777", "--tmpfs", tmpfs.partition(":")[0]]
         mounts = [("--ro-bind-try", path, path) for path in (*_SYSTEM, *_PYTHON)]
         mounts.append(("--ro-bind", f"{self._folder}/{name}.hosts", "/etc/hosts"))
         for volume in service["volumes"]:
@@ -139,13 +139,13 @@ class Sandboxes:
                     shutil.chown(source, user.pw_uid)
             mounts.append(("--ro-bind" if volume.get("read_only") else "--bind", str(source), volume["target"]))
         for mount in mounts:
-            words += ["--dir", str(Path(mount[2]).parent), *mount]
-        words += ["--remount-ro", "/", "setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}"]
-        words += ["--clear-groups", "--inh-caps=-all", "--bounding-set=-all", "env", "-i", "LANG=C.UTF-8"]
-        words += [f"PATH={sys.prefix}/bin:/usr/lib/rabbitmq/bin:/usr/sbin:/usr/bin:/bin"]
-        words += ["KVCORE_CONFIG=/etc/kvcore/kvcore.toml", "PGDATA=/var/lib/postgresql/data"]
-        words += [f"{key}={value}" for key, value in service.get("environment", {}).items()]
-        return [*self._enter(name), *words]
+            argv += ["--dir", str(Path(mount[2]).parent), *mount]
+        argv += ["--remount-ro", "/", "setpriv", f"--reuid={user.pw_uid}", f"--regid={user.pw_gid}"]
+        argv += ["--clear-groups", "--inh-caps=-all", "--bounding-set=-all", "env", "-i", "LANG=C.UTF-8"]
+        argv += [f"PATH={sys.prefix}/bin:/usr/lib/rabbitmq/bin:/usr/sbin:/usr/bin:/bin"]
+        argv += ["KVCORE_CONFIG=/etc/kvcore/kvcore.toml", "PGDATA=/var/lib/postgresql/data"]
+        argv += [f"{key}={value}" for key, value in service.get("environment", {}).items()]
+        return [*self._enter(name), *argv]
 
     def _new_network(self) -> int:
         """Return the id of a process that keeps a network namespace alive until its input is closed."""

@@ -26,7 +26,7 @@ _FILES = (".dockerignore", "constraints.txt", "LICENSE", "pyproject.toml", "READ
 _PROJECT = "kvcore-test"
 _TLS_FILES = ("docker-compose.tls.yml", "../../tests/compose/stand_ins/own_authority.yml")
 _PORTS = ("KVCORE_PORT", "KVCORE_TLS_PORT", "RABBITMQ_CONSOLE_PORT", "COCKROACH_CONSOLE_PORT")
-_HEALTHY_WITHIN_S = 300.0
+_HEALTHY_TIMEOUT_S = 300.0
 
 
 def public_images() -> list[str]:
@@ -34,8 +34,8 @@ def public_images() -> list[str]:
     files = (_COMPOSE / "docker-compose.yml", _COMPOSE / "docker-compose.postgres.yml")
     services = [service for file in files for service in yaml.safe_load(file.read_text())["services"].values()]
     images = {service["image"] for service in services if "image" in service and "profiles" not in service}
-    built_on = (_COMPOSE / ".env").read_text().partition("PYTHON_IMAGE=")[2].split()[0]
-    return sorted({name for name in images if not name.startswith("kvcore:")} | {built_on})
+    base_image = (_COMPOSE / ".env").read_text().partition("PYTHON_IMAGE=")[2].split()[0]
+    return sorted({name for name in images if not name.startswith("kvcore:")} | {base_image})
 
 
 class Stack:
@@ -45,7 +45,7 @@ class Stack:
         url: URL of NGINX.
         tls_url: The same with TLS. Only the smoke test can resolve its name.
         database: "cockroach" or "postgres".
-        said: Output of the last start.
+        output: Output of the last start.
     """
 
     tls_name = "kv.test"
@@ -53,7 +53,7 @@ class Stack:
     def __init__(self, engine: Engine, folder: Path) -> None:
         self._engine = engine
         self.folder = folder
-        self.said = ""
+        self.output = ""
         for name in _FOLDERS:
             shutil.copytree(
                 _REPOSITORY / name,
@@ -65,7 +65,7 @@ class Stack:
         ports = {name: str(free_port()) for name in _PORTS}
         self.url = f"http://127.0.0.1:{ports['KVCORE_PORT']}"
         self.tls_url = f"https://{self.tls_name}:{ports['KVCORE_TLS_PORT']}"
-        self.database = "postgres" if engine.is_own else os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
+        self.database = "postgres" if engine.is_private else os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
         self._environment = engine.environment(
             ports
             | {"COMPOSE_PROJECT_NAME": _PROJECT, "KVCORE_NETWORK": "172.30.78", "KVCORE_ADDRESS": "127.0.0.1"}
@@ -91,13 +91,13 @@ class Stack:
 
     def start(self) -> None:
         """Run `./start.sh production`, which ends when its smoke test has passed."""
-        done = self.production()
-        self.said = done.stdout
-        assert done.returncode == 0, done.stderr[-4000:]
+        result = self.production()
+        self.output = result.stdout
+        assert result.returncode == 0, result.stderr[-4000:]
 
     def client(self) -> httpx.Client:
         """Return a client with the token. Each request uses a new connection, since NGINX may have restarted."""
-        token = self.said.partition("Token")[2].split()[0]
+        token = self.output.partition("Token")[2].split()[0]
         return httpx.Client(
             base_url=self.url,
             headers={"Authorization": f"Bearer {token}", "Connection": "close"},
@@ -105,7 +105,7 @@ class Stack:
             trust_env=False,
         )
 
-    def remains(self, kind: str) -> list[str]:
+    def list_resources(self, kind: str) -> list[str]:
         """Return the containers, networks or volumes: "ps --all", "network ls" or "volume ls"."""
         label = f"label=com.docker.compose.project={_PROJECT}"
         return self._engine.docker(*kind.split(), "--quiet", "--filter", label).split()
@@ -125,7 +125,7 @@ class Stack:
         return self._engine.docker("exec", self.container(service), "sh", "-c", script)
 
     @contextmanager
-    def killed(self, *services: str) -> Iterator[None]:
+    def kill_temporarily(self, *services: str) -> Iterator[None]:
         """Kill containers. At the end, start them again and wait until they are healthy."""
         containers = [self.container(service) for service in services]
         self._engine.docker("kill", *containers)
@@ -135,7 +135,7 @@ class Stack:
             self._engine.docker("start", *containers)
             for container in containers:
                 is_healthy = partial(self._is_healthy, container)
-                wait_until(is_healthy, within_s=_HEALTHY_WITHIN_S, what=f"{container} is healthy")
+                wait_until(is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what=f"{container} is healthy")
 
     def _is_healthy(self, container: str) -> bool:
         return self._engine.docker("inspect", "--format", "{{.State.Health.Status}}", container) == "healthy"

@@ -65,7 +65,7 @@ def test_the_stack_survives_failures_and_restarts(tmp_path: Path) -> None:
         assert masters() == ["redis-1"]
         stack.processes["redis-1"].kill()
         stack.processes["rabbitmq-1"].kill()
-        wait_until(lambda: bool(masters()), within_s=90, what="Redis has a new master")
+        wait_until(lambda: bool(masters()), timeout_s=90, what="Redis has a new master")
         smoke_test()
         assert curl("/kv/kept") == "value"
         (promoted,) = masters()

@@ -20,14 +20,14 @@ def _print(*parts: object) -> None:
 def _replay(seed: int) -> bool:
     run = simulate(seed)
     events = [*run.events, *((operation.end, operation) for operation in run.history)]
-    for at, *parts in sorted(events, key=lambda event: event[0]):
-        _print(f"{at:.4f}", *parts)
+    for timestamp, *parts in sorted(events, key=lambda event: event[0]):
+        _print(f"{timestamp:.4f}", *parts)
     _print(f"seed {seed} {run.faults}:", "\n".join(run.violations) or "no violation")
     return not run.violations
 
 
 def _search(seeds: range) -> bool:
-    failed, staleness_s, began_s = 0, 0.0, time.process_time()
+    failed, staleness_s, started_at = 0, 0.0, time.process_time()
     counts: Counter[str] = Counter()
     gc.freeze()  # collections need not visit the imported modules
     for seed in seeds:
@@ -45,7 +45,7 @@ def _search(seeds: range) -> bool:
             _print(f"seed {seed} {run.faults}:", run.violations[0])
     _print(", ".join(f"{count} {name}" for name, count in counts.most_common()))
     _print(f"longest staleness: {staleness_s:.2f} s of {MAX_STALENESS_S:g} s allowed")
-    _print(f"{failed} of {len(seeds)} seeds failed, in {time.process_time() - began_s:.0f} s of CPU time")
+    _print(f"{failed} of {len(seeds)} seeds failed, in {time.process_time() - started_at:.0f} s of CPU time")
     return not failed
 
 

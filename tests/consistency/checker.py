@@ -106,15 +106,17 @@ def check(
         by_key[operation.key].append(operation)
     violations = []
     for key, operations in by_key.items():
-        violation = _impossible_value(operations)
+        violation = _find_impossible_value(operations)
         if violation is None:
             violation = _Search(operations, faults, max_staleness_s, skew_s, stays_cached).violation()
         if violation is not None:
             violations.append(f"{key}: {violation}")
-    return Report(violations, max((_staleness(operations, skew_s) for operations in by_key.values()), default=0.0))
+    return Report(
+        violations, max((_measure_staleness(operations, skew_s) for operations in by_key.values()), default=0.0)
+    )
 
 
-def _kind(operation: Operation) -> str:
+def _get_kind(operation: Operation) -> str:
     if isinstance(operation, Read):
         return operation.mode
     if operation.result == "condition-failed":
@@ -126,7 +128,7 @@ def _is_unknown(operation: Operation) -> bool:
     return isinstance(operation, Write) and operation.result == "unknown"
 
 
-def _end(operation: Operation) -> float:
+def _get_end(operation: Operation) -> float:
     return math.inf if _is_unknown(operation) else operation.end
 
 
@@ -134,28 +136,31 @@ def _possible_writes(operations: Iterable[Operation]) -> list[Write]:
     return [write for write in operations if isinstance(write, Write) and write.result in ("ok", "unknown")]
 
 
-def _impossible_value(operations: Sequence[Operation]) -> str | None:
+def _find_impossible_value(operations: Sequence[Operation]) -> str | None:
     puts: dict[Hashable, Write] = {}
     for write in _possible_writes(operations):
         if write.value is not None and puts.setdefault(write.value, write) is not write:
             raise ValueError(f"{write.value!r} was put twice: use a new value for each write")
-    names: dict[str, Hashable] = {}
+    values_by_etag: dict[str, Hashable] = {}
     for operation in operations:
         if operation.value is None:
             continue
         if isinstance(operation, Read) and operation.value not in puts:
             return f"a value was read that was refused or never sent: {operation}"
-        if _names_value(operation) and names.setdefault(str(operation.etag), operation.value) != operation.value:
+        if (
+            _has_etag_and_value(operation)
+            and values_by_etag.setdefault(str(operation.etag), operation.value) != operation.value
+        ):
             return f"one ETag names two values: {operation}"
     return None
 
 
-def _names_value(operation: Operation) -> bool:
+def _has_etag_and_value(operation: Operation) -> bool:
     succeeded = isinstance(operation, Read) or operation.result == "ok"
     return succeeded and operation.etag is not None and operation.value is not None
 
 
-def _members(bits: int) -> Iterator[int]:
+def _iter_bits(bits: int) -> Iterator[int]:
     while bits:
         lowest = bits & -bits
         yield lowest.bit_length() - 1
@@ -181,32 +186,38 @@ class _Search:
     ) -> None:
         self.operations: list[Operation] = [Write(key="", start=-math.inf, end=-math.inf, value=None, note="initial")]
         self.operations += [item for item in operations if isinstance(item, Read) or item.result != "not-applied"]
-        self.names = {operation.etag: operation.value for operation in operations if _names_value(operation)}
+        self.values_by_etag = {
+            operation.etag: operation.value for operation in operations if _has_etag_and_value(operation)
+        }
         self.kinds: dict[str, int] = defaultdict(int)
-        self.needs: dict[Hashable, int] = defaultdict(int)  # the operations that must find a value
+        self.readers_by_value: dict[Hashable, int] = defaultdict(int)  # the operations that must find a value
         for index, operation in enumerate(self.operations):
-            self.kinds[_kind(operation)] |= 1 << index
+            self.kinds[_get_kind(operation)] |= 1 << index
             if isinstance(operation, Read):
-                self.needs[operation.value] |= 1 << index
-            elif operation.result == "ok" and operation.if_match in self.names:
-                self.needs[self.names[operation.if_match]] |= 1 << index
+                self.readers_by_value[operation.value] |= 1 << index
+            elif operation.result == "ok" and operation.if_match in self.values_by_etag:
+                self.readers_by_value[self.values_by_etag[operation.if_match]] |= 1 << index
         # Optional writes that differ only in their times, by the value that they must find.
-        self.alike: dict[Hashable, dict[Hashable, list[int]]] = defaultdict(dict)
+        self.equivalent_writes: dict[Hashable, dict[Hashable, list[int]]] = defaultdict(dict)
         self.optional = 0
-        self.is_thorough = self.gave_up = False
+        self.is_exhaustive = self.hit_state_limit = False
         for index, write in enumerate(self.operations):
-            if isinstance(write, Write) and _is_unknown(write) and (write.value is None or not self.needs[write.value]):
+            if (
+                isinstance(write, Write)
+                and _is_unknown(write)
+                and (write.value is None or not self.readers_by_value[write.value])
+            ):
                 self.optional |= 1 << index
                 effect = write.value is None, write.condition, write.accepted
-                self.alike[self.names.get(write.if_match)].setdefault(effect, []).append(index)
+                self.equivalent_writes[self.values_by_etag.get(write.if_match)].setdefault(effect, []).append(index)
         self.before = self._predecessors(faults, max_staleness_s, skew_s, stays_cached)
 
     def _predecessors(self, faults: bool, max_staleness_s: float, skew_s: float, stays_cached: bool) -> list[int]:
-        stored = self._ended("stored", "conditional")
-        linearizable = self._ended("stored", "conditional", "failed", "no-cache", "final")
-        accepted = self._ended("accepted")
-        cached = self._ended("cached", "unconfirmed")
-        visible = self._ended("stored", "conditional", "accepted", end=self._visible_at)
+        stored = self._ended_before("stored", "conditional")
+        linearizable = self._ended_before("stored", "conditional", "failed", "no-cache", "final")
+        accepted = self._ended_before("accepted")
+        cached = self._ended_before("cached", "unconfirmed")
+        visible = self._ended_before("stored", "conditional", "accepted", end=self._visible_at)
         write_skew_s = 0.0 if stays_cached else skew_s
 
         def predecessors(kind: str, start: float) -> int:
@@ -228,18 +239,18 @@ class _Search:
                 case _:
                     return linearizable(start - max_staleness_s) | (0 if faults else visible(start))
 
-        return [predecessors(_kind(operation), operation.start) for operation in self.operations]
+        return [predecessors(_get_kind(operation), operation.start) for operation in self.operations]
 
     def _visible_at(self, write: Operation) -> float:
         """Return the time from which cached reads must see a write, without faults."""
         if not (isinstance(write, Write) and write.by_prefix):
-            return _end(write)
+            return _get_end(write)
         others = _possible_writes(self.operations)
-        return max(_end(other) for other in others if other.value is None and other.start <= write.end)
+        return max(_get_end(other) for other in others if other.value is None and other.start <= write.end)
 
-    def _ended(self, *kinds: str, end: Callable[[Operation], float] = _end) -> Callable[[float], int]:
+    def _ended_before(self, *kinds: str, end: Callable[[Operation], float] = _get_end) -> Callable[[float], int]:
         """Return a function for the operations of some kinds that ended before a time."""
-        ends = sorted((end(item), index) for index, item in enumerate(self.operations) if _kind(item) in kinds)
+        ends = sorted((end(item), index) for index, item in enumerate(self.operations) if _get_kind(item) in kinds)
         sets = list(accumulate((1 << index for _, index in ends), operator.or_, initial=0))
         return lambda time: sets[bisect_left(ends, (time, 0))]
 
@@ -247,142 +258,154 @@ class _Search:
         """Return a description of where every order fails, or None."""
         # The cheap searches come first. Their limits can miss an order, but never invent one.
         todo = last = 0
-        for max_choices, self.is_thorough in ((1, False), (8, False), (64, True)):
-            todo, last = self._furthest(max_choices)
+        for max_choices, self.is_exhaustive in ((1, False), (8, False), (64, True)):
+            todo, last = self._search(max_choices)
             if not todo:
                 return None
-        left = sorted((self.operations[index] for index in _members(todo)), key=_end)[:8]
+        remaining = sorted((self.operations[index] for index in _iter_bits(todo)), key=_get_end)[:8]
         if (value := self.operations[last].value) is not None:
-            readers = [self.operations[index] for index in _members(todo & self.needs[value])]
-            left += [reader for reader in readers[-2:] if reader not in left]
-        verdict = "too many orders to try, and none continues after" if self.gave_up else "no order continues after"
-        return "\n  ".join([verdict, str(self.operations[last]), "with", *map(str, left)])
+            readers = [self.operations[index] for index in _iter_bits(todo & self.readers_by_value[value])]
+            remaining += [reader for reader in readers[-2:] if reader not in remaining]
+        status = (
+            "too many orders to try, and none continues after" if self.hit_state_limit else "no order continues after"
+        )
+        return "\n  ".join([status, str(self.operations[last]), "with", *map(str, remaining)])
 
-    def _furthest(self, max_choices: int) -> _State:
+    def _search(self, max_choices: int) -> _State:
         required = ((1 << len(self.operations)) - 2) & ~self.optional
-        state = (self._observe(required, 0), 0)
+        state = (self._place_observers(required, 0), 0)
         # By the number of operations left: the states, each with its choices of optional writes that are still unused.
         levels = {state[0].bit_count(): {state: {self.optional}}}
         while levels and 0 not in levels:
             level = levels.pop(max(levels))
-            self.gave_up |= len(level) > _MAX_STATES
+            self.hit_state_limit |= len(level) > _MAX_STATES
             for state, choices in islice(level.items(), _MAX_STATES):
-                kept: list[int] = []
+                selected: list[int] = []
                 for unused in sorted(choices, key=lambda bits: (-bits.bit_count(), bits)):
-                    if len(kept) < max_choices and all(unused & ~other for other in kept):
-                        kept.append(unused)
-                        for following, rest in self._steps(*state, unused):
-                            levels.setdefault(following[0].bit_count(), {}).setdefault(following, set()).add(rest)
+                    if len(selected) < max_choices and all(unused & ~other for other in selected):
+                        selected.append(unused)
+                        for next_state, rest in self._next_states(*state, unused):
+                            levels.setdefault(next_state[0].bit_count(), {}).setdefault(next_state, set()).add(rest)
         return (0, 0) if levels else state
 
-    def _steps(self, todo: int, last: int, unused: int, depth: int = 0) -> Iterator[tuple[_State, int]]:
+    def _next_states(self, todo: int, last: int, unused: int, depth: int = 0) -> Iterator[tuple[_State, int]]:
         """Yield the states after one more required operation. `depth` counts the optional writes just placed."""
         value = self.operations[last].value
-        waiting = 0 if value is None else todo & self.needs[value]
+        pending_readers = 0 if value is None else todo & self.readers_by_value[value]
         writes = ("conditional", "accepted", "stored")
-        for index in self._distinct(self._ready(todo, todo, writes[:1] if depth or waiting else writes)):
-            if not waiting & ~(1 << index) and self._fits(index, last):
-                yield (self._observe(todo ^ (1 << index), index), index), unused
-        if waiting or not unused or depth == 2:
+        for index in self._deduplicate(self._ready(todo, todo, writes[:1] if depth or pending_readers else writes)):
+            if not pending_readers & ~(1 << index) and self._is_consistent(index, last):
+                yield (self._place_observers(todo ^ (1 << index), index), index), unused
+        if pending_readers or not unused or depth == 2:
             return
-        for index in self._helpful(todo, last, unused):
-            if (rest := self._observe(todo, index)) != todo:
+        for index in self._optional_candidates(todo, last, unused):
+            if (rest := self._place_observers(todo, index)) != todo:
                 yield (rest, index), unused ^ (1 << index)
             elif (self.operations[index].value is None) != (value is None):
-                yield from self._steps(todo, index, unused ^ (1 << index), depth + 1)
+                yield from self._next_states(todo, index, unused ^ (1 << index), depth + 1)
 
-    def _distinct(self, writes: Iterable[int]) -> Iterable[int]:
+    def _deduplicate(self, writes: Iterable[int]) -> Iterable[int]:
         """Of the plain deletes, and of the plain puts that nobody read, return only the one that ended first."""
         first: dict[Hashable, int] = {}
         for index in sorted(writes, key=lambda index: self.operations[index].end):
-            kind, value = _kind(self.operations[index]), self.operations[index].value
-            is_distinct = self.is_thorough or kind == "conditional" or (value is not None and self.needs[value])
+            kind, value = _get_kind(self.operations[index]), self.operations[index].value
+            is_distinct = (
+                self.is_exhaustive or kind == "conditional" or (value is not None and self.readers_by_value[value])
+            )
             first.setdefault(index if is_distinct else (kind, value is None), index)
         return first.values()
 
-    def _helpful(self, todo: int, last: int, unused: int) -> list[int]:
-        """Return the optional writes to try. Of those that are alike, take the latest: an earlier one fits wherever it does."""
-        candidates = todo & (self.needs[None] | self.kinds["failed"] | self.kinds["conditional"])
+    def _optional_candidates(self, todo: int, last: int, unused: int) -> list[int]:
+        """Return the optional writes to try. Of equivalent ones, take the latest: an earlier one fits wherever it does."""
+        candidates = todo & (self.readers_by_value[None] | self.kinds["failed"] | self.kinds["conditional"])
         ready = self._ready(candidates, todo, ("conditional", *_OBSERVERS))
-        ends = {_end(self.operations[index]) for index in ready if not self._fits(index, last)}
-        found: set[int] = set()
+        ends = {_get_end(self.operations[index]) for index in ready if not self._is_consistent(index, last)}
+        indexes: set[int] = set()
         for value in {None, self.operations[last].value} if ends else ():
-            for group in self.alike[value].values():
-                if not self._fits(group[0], last):
+            for group in self.equivalent_writes[value].values():
+                if not self._is_consistent(group[0], last):
                     continue
                 count = bisect_left(group, True, key=lambda index: bool(self.before[index] & todo))
                 for end in ends:
-                    begun = bisect_right(group, end, hi=count, key=lambda index: self.operations[index].start)
-                    found.update(islice((index for index in reversed(group[:begun]) if unused >> index & 1), 1))
-        return sorted(found)
+                    started_count = bisect_right(group, end, hi=count, key=lambda index: self.operations[index].start)
+                    indexes.update(
+                        islice((index for index in reversed(group[:started_count]) if unused >> index & 1), 1)
+                    )
+        return sorted(indexes)
 
     def _ready(self, candidates: int, todo: int, kinds: Sequence[str]) -> Iterator[int]:
         for kind in kinds:
-            for index in _members(candidates & self.kinds[kind]):
+            for index in _iter_bits(candidates & self.kinds[kind]):
                 if self.before[index] & todo:
                     break  # later operations of this kind have the same predecessors, and more
                 yield index
 
-    def _observe(self, todo: int, last: int) -> int:
+    def _place_observers(self, todo: int, last: int) -> int:
         """Place all reads and failed conditions that fit now. They change nothing, so waiting never helps."""
-        observers = self.needs[self.operations[last].value] | self.kinds["failed"]
+        observers = self.readers_by_value[self.operations[last].value] | self.kinds["failed"]
         while True:
             ready = self._ready(todo & observers, todo, _OBSERVERS)
-            if not (placed := sum(1 << index for index in ready if self._fits(index, last))):
+            if not (placed := sum(1 << index for index in ready if self._is_consistent(index, last))):
                 return todo
             todo ^= placed
 
-    def _fits(self, index: int, last: int) -> bool:
+    def _is_consistent(self, index: int, last: int) -> bool:
         """Return True if a register with the write `last` gives an operation its result."""
-        operation, held = self.operations[index], self.operations[last]
+        operation, last_write = self.operations[index], self.operations[last]
         if isinstance(operation, Read):
-            fits = operation.value == held.value
+            is_consistent = operation.value == last_write.value
         elif operation.condition is None:
             return True
         else:
-            holds = (held.value is None) == (operation.condition == "absent")
+            holds = (last_write.value is None) == (operation.condition == "absent")
             if operation.condition == "match":
-                holds = holds and self.names.get(operation.if_match) == held.value
-            fits = holds != (operation.result == "condition-failed")
-        return fits and held.start <= _end(operation)
+                holds = holds and self.values_by_etag.get(operation.if_match) == last_write.value
+            is_consistent = holds != (operation.result == "condition-failed")
+        return is_consistent and last_write.start <= _get_end(operation)
 
 
-def _staleness(operations: Sequence[Operation], skew_s: float) -> float:
+def _measure_staleness(operations: Sequence[Operation], skew_s: float) -> float:
     """Return the longest time from a proof that a newer value was stored to the start of a cached read of an older one."""
     proofs = [
         operation
         for operation in operations
-        if _kind(operation) in ("stored", "conditional", "no-cache", "final")
+        if _get_kind(operation) in ("stored", "conditional", "no-cache", "final")
         and (isinstance(operation, Read) or operation.result == "ok")
     ]
     starts = [proof.start for proof in proofs]
-    seen = {proof.value: proof.end for proof in sorted(proofs, key=_end, reverse=True) if proof.value is not None}
+    first_seen_at = {
+        proof.value: proof.end for proof in sorted(proofs, key=_get_end, reverse=True) if proof.value is not None
+    }
     writes = _possible_writes(operations)
     plain = [write for write in writes if write.condition is None]
     plain_starts = [write.start for write in plain]
 
-    def stored_by(write: Write) -> float:
-        return seen.get(write.value, math.inf if _kind(write) == "accepted" else _end(write))
+    def stored_at(write: Write) -> float:
+        return first_seen_at.get(write.value, math.inf if _get_kind(write) == "accepted" else _get_end(write))
 
-    first_stored = list(accumulate(map(stored_by, reversed(plain)), min, initial=math.inf))[::-1]
+    first_stored = list(accumulate(map(stored_at, reversed(plain)), min, initial=math.inf))[::-1]
 
-    def replaced_by(write: Write) -> float:
-        time = first_stored[bisect_right(plain_starts, _end(write) + skew_s)]
-        for index in range(bisect_right(starts, stored_by(write)), len(proofs)):
+    def replaced_at(write: Write) -> float:
+        time = first_stored[bisect_right(plain_starts, _get_end(write) + skew_s)]
+        for index in range(bisect_right(starts, stored_at(write)), len(proofs)):
             if starts[index] > time:
                 break
             if proofs[index].value != write.value:
                 time = min(time, proofs[index].end)
         return time
 
-    puts = {write.value: replaced_by(write) for write in writes if write.value is not None}
+    puts = {write.value: replaced_at(write) for write in writes if write.value is not None}
     deletes = [write for write in writes if write.value is None]
     delete_starts = [write.start for write in deletes]
     # A read of nothing may have seen any delete that had begun.
-    absent_until = list(accumulate(map(replaced_by, deletes), max, initial=min(seen.values(), default=math.inf)))
-    longest = 0.0
+    absent_until = list(
+        accumulate(map(replaced_at, deletes), max, initial=min(first_seen_at.values(), default=math.inf))
+    )
+    max_staleness_s = 0.0
     for read in operations:
-        if _kind(read) == "cached":
+        if _get_kind(read) == "cached":
             absent = absent_until[bisect_right(delete_starts, read.end)]
-            longest = max(longest, read.start - (absent if read.value is None else puts.get(read.value, math.inf)))
-    return longest
+            max_staleness_s = max(
+                max_staleness_s, read.start - (absent if read.value is None else puts.get(read.value, math.inf))
+            )
+    return max_staleness_s

@@ -10,19 +10,19 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from kvcore.backends import Ability, Channel, Delivery, Message
+from kvcore.backends import Capability, Channel, Delivery, Message
 from kvcore.errors import OverloadedError, UnavailableError
-from kvcore.model import Mutation, Outcome
+from kvcore.model import ApplyResult, Mutation
 
-__all__ = ("SERVER", "Cut", "Link", "Network", "QueueLink", "at_once")
+__all__ = ("SERVER_CAPABILITIES", "Link", "Network", "Outage", "QueueLink", "run_sync")
 
-SERVER = frozenset({Ability.SHARED, Ability.DURABLE})
+SERVER_CAPABILITIES = frozenset({Capability.SHARED, Capability.DURABLE})
 
-Cut = Literal["refused", "requests lost", "responses lost"]
+Outage = Literal["refused", "requests lost", "responses lost"]
 T = TypeVar("T")
 
 
-def at_once(call: Coroutine[Any, Any, T]) -> T:
+def run_sync(call: Coroutine[Any, Any, T]) -> T:
     """Return the result of a call to an in-memory backend, which never waits."""
     try:
         call.send(None)
@@ -34,21 +34,21 @@ def at_once(call: Coroutine[Any, Any, T]) -> T:
 
 @dataclass
 class Network:
-    """What all links share. `rates` has the probability of each fault per message. `arrived` sees every call."""
+    """What all links share. `rates` has the probability of each fault per message. `on_call` sees every call."""
 
     rng: random.Random
     rates: dict[str, float]
-    arrived: Callable[[str, str, Sequence[Any], Any], None]
+    on_call: Callable[[str, str, Sequence[Any], Any], None]
     in_flight: int = 0
     """Requests that will still change the queue or the store."""
 
-    def happens(self, fault: str) -> bool:
+    def should_inject(self, fault: str) -> bool:
         """Return True if a fault hits this message."""
         return fault in self.rates and self.rng.random() < self.rates[fault]
 
     def delay_s(self) -> float:
         """Return the time that a message takes. Without faults, a round trip is below every timeout."""
-        if self.happens("delay"):
+        if self.should_inject("delay"):
             return self.rng.uniform(0, self.rng.choice((0.2, 0.2, 2.0)))
         return 0.0001 + 0.04 * self.rng.random() ** 6
 
@@ -60,8 +60,8 @@ class Link:
         self.name = name
         self.backend = backend
         self.network = network
-        self.abilities = backend.abilities | SERVER
-        self.cut: Cut | None = None
+        self.capabilities = backend.capabilities | SERVER_CAPABILITIES
+        self.outage: Outage | None = None
         self.crashed = False
 
     def __getattr__(self, name: str) -> Any:
@@ -71,35 +71,35 @@ class Link:
     async def call(self, method: Callable[..., Coroutine[Any, Any, T]], *arguments: Any, **options: Any) -> T:
         """Send a request and wait for its response."""
         loop, network = asyncio.get_running_loop(), self.network
-        if self.crashed or self.cut == "refused":
+        if self.crashed or self.outage == "refused":
             await asyncio.sleep(0.001)
             raise UnavailableError("connection refused", outcome="not-applied")
         response: asyncio.Future[T | UnavailableError] = loop.create_future()
-        writes = method.__name__ in ("apply", "publish", "fence")
+        is_write = method.__name__ in ("apply", "publish", "fence")
 
         def respond(result: T | UnavailableError) -> None:
             if not response.done():
                 response.set_result(result)
 
         def arrive() -> None:
-            network.in_flight -= writes
+            network.in_flight -= is_write
             result: T | UnavailableError
             try:
-                result = at_once(method(*arguments, **options))
+                result = run_sync(method(*arguments, **options))
             except UnavailableError as error:
                 result = error
-            network.arrived(self.name, method.__name__, arguments, result)
-            if self.cut != "responses lost":
+            network.on_call(self.name, method.__name__, arguments, result)
+            if self.outage != "responses lost":
                 loop.call_later(network.delay_s(), respond, result)
 
-        if self.cut != "requests lost":
-            network.in_flight += writes
+        if self.outage != "requests lost":
+            network.in_flight += is_write
             loop.call_later(network.delay_s(), arrive)
-        if network.happens("reset"):
+        if network.should_inject("reset"):
             loop.call_later(network.delay_s(), respond, UnavailableError("connection reset"))
-        if isinstance(received := await response, UnavailableError):
-            raise received
-        return received
+        if isinstance(reply := await response, UnavailableError):
+            raise reply
+        return reply
 
 
 @dataclass
@@ -111,8 +111,8 @@ class _Delivery:
     def messages(self) -> Sequence[Message]:
         return self.delivery.messages
 
-    async def settle(self, outcomes: Sequence[Outcome]) -> None:
-        await self.link.call(self.delivery.settle, outcomes)
+    async def settle(self, results: Sequence[ApplyResult]) -> None:
+        await self.link.call(self.delivery.settle, results)
 
 
 @dataclass
@@ -128,9 +128,9 @@ class _Deliveries:
         network = self.link.network
         delivery = await anext(self.deliveries)
         # Other consumers overtake this one meanwhile, which reorders the writes.
-        is_late = self.channel == "writes" and network.happens("backlog")
+        is_late = self.channel == "writes" and network.should_inject("backlog")
         await asyncio.sleep(network.rng.uniform(0, 2) if is_late else network.delay_s())
-        if self.link.crashed or self.link.cut or network.happens("reset"):
+        if self.link.crashed or self.link.outage or network.should_inject("reset"):
             raise UnavailableError("connection lost")
         return _Delivery(self.link, delivery)
 
@@ -140,7 +140,7 @@ class QueueLink(Link):
 
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
         network = self.network
-        if network.happens("full queue"):
+        if network.should_inject("full queue"):
             await asyncio.sleep(network.delay_s())
             raise OverloadedError("the queue is full")
         await self.call(self.backend.publish, channel, mutations)
@@ -148,15 +148,15 @@ class QueueLink(Link):
         def repeat() -> None:
             network.in_flight -= 1
             with suppress(OverloadedError):
-                at_once(self.backend.publish(channel, mutations))
+                run_sync(self.backend.publish(channel, mutations))
 
-        if network.happens("duplicate"):
+        if network.should_inject("duplicate"):
             network.in_flight += 1
             asyncio.get_running_loop().call_later(network.rng.uniform(0, 1), repeat)
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
-        if self.crashed or self.cut:
+        if self.crashed or self.outage:
             raise UnavailableError("connection refused", outcome="not-applied")
         async with self.backend.consume(channel, limit) as deliveries:
             yield _Deliveries(self, channel, deliveries)

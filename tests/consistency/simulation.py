@@ -21,22 +21,22 @@ from functools import cache, partial
 from typing import Any, get_args
 from unittest.mock import patch
 
-from kvcore.backends import Factory, Kind, Refresh
-from kvcore.config import Resolved, resolve
-from kvcore.config.plugins import KINDS, load_plugins
+from kvcore.backends import BackendFactory, Kind, RefreshRequest
+from kvcore.config import ResolvedSettings, resolve
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.hookspecs import hookimpl
 from kvcore.model import PRESENT, ZERO, Ack, Version
-from kvcore.node import service, tiers
+from kvcore.node import service, tier
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.node.service import Found, KeyValueService, Written
+from kvcore.node.service import KeyValueService, ReadResult, WriteResult
+from kvcore.plugins import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
 from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write, check
-from tests.consistency.network import SERVER, Cut, Link, Network, QueueLink, at_once
-from tests.unit.core.virtual_time import VirtualTimeLoop
+from tests.consistency.network import SERVER_CAPABILITIES, Link, Network, Outage, QueueLink, run_sync
+from tests.support.virtual_time import VirtualTimeLoop
 
 __all__ = ("MAX_STALENESS_S", "Run", "simulate")
 
@@ -45,36 +45,43 @@ _QUIET_S = 1.6
 _TIMEOUT_S = 60.0
 _EPOCH_MS = 1_800_000_000_000
 
-_HARMLESS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
+_BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
 """With only these, the checker runs in its strict mode."""
 _FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss", "checkpoint loss")
-_CHANCES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
+_PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
 _OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "prefix", "cached", "no-cache")
 
 _LINKS: ContextVar[dict[Kind, Link]] = ContextVar("links")
 
 
-def _factory(kind: Kind, backend: Any) -> list[Factory[Any]]:
+def _factory(kind: Kind, backend: Any) -> list[BackendFactory[Any]]:
     def open_link(settings: object) -> nullcontext[Any]:
         return nullcontext(_LINKS.get()[kind])
 
-    return [Factory(name="link", backend=backend.abilities | SERVER, settings=MemoryStoreSettings, open=open_link)]
+    return [
+        BackendFactory(
+            name="link",
+            backend=backend.capabilities | SERVER_CAPABILITIES,
+            settings=MemoryStoreSettings,
+            open=open_link,
+        )
+    ]
 
 
 class _Plugin:
     """Gives each process its own links as backends."""
 
     @hookimpl
-    def kvcore_caches(self) -> list[Factory[Any]]:
+    def kvcore_caches(self) -> list[BackendFactory[Any]]:
         return _factory("cache", MemoryCache)
 
     @hookimpl
-    def kvcore_queues(self) -> list[Factory[Any]]:
+    def kvcore_queues(self) -> list[BackendFactory[Any]]:
         return _factory("queue", MemoryQueue)
 
     @hookimpl
-    def kvcore_stores(self) -> list[Factory[Any]]:
+    def kvcore_stores(self) -> list[BackendFactory[Any]]:
         return _factory("store", MemoryStore)
 
 
@@ -82,7 +89,7 @@ _PLUGINS = load_plugins((), extra=[("simulation", _Plugin())])
 
 
 @cache
-def _settings(batch: int) -> Resolved:
+def _settings(batch: int) -> ResolvedSettings:
     flags = {f"{kind}.backend": "link" for kind in KINDS} | {
         "cache.max_staleness_s": str(MAX_STALENESS_S),
         "cache.ttl_jitter": "0",
@@ -140,19 +147,19 @@ class _Cluster:
         )
         self.queue = MemoryQueue(MemoryQueueSettings())
         self.store = MemoryStore(now_ms=self._now_ms)
-        self.network = Network(rng, {}, self._arrived)
+        self.network = Network(rng, {}, self._on_call)
         self.processes: dict[str, _Process] = {}
         self._stored: dict[str, bytes | None] = {}
 
     def _now_ms(self, ahead_ms: int = 0) -> int:
         return _EPOCH_MS + int(self.now() * 1000) + ahead_ms
 
-    def _arrived(self, link: str, method: str, arguments: Sequence[Any], result: Any) -> None:
+    def _on_call(self, link: str, method: str, arguments: Sequence[Any], result: Any) -> None:
         now = self.now()
         self.run.events.append((now, link, method, *arguments, "->", result))
         if method == "apply":
             # A client could have made these reads. They tell the checker exactly when a value was stored.
-            for key, entry in zip(self.keys, at_once(self.store.get(self.keys)), strict=True):
+            for key, entry in zip(self.keys, run_sync(self.store.get(self.keys)), strict=True):
                 if entry is not None and entry.value != self._stored.get(key):
                     self._stored[key] = entry.value
                     self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, note="store"))
@@ -192,21 +199,21 @@ class _Cluster:
         duration_s = rng.uniform(0, rng.choice((0.3, 2.5)))
         if fault == "eviction":
             self.run.events.append((self.now(), fault, key := rng.choice(self.keys)))
-            await self.cache.refresh([Refresh(key, Version("f" * 24), None, 1)])
+            await self.cache.refresh([RefreshRequest(key, Version("f" * 24), None, 1)])
         elif fault in ("cache loss", "checkpoint loss"):
             self.run.events.append((self.now(), fault))
             await self.cache.save_checkpoint(await self.cache.checkpoint(), "")
             if fault == "cache loss":
                 await self.cache.clear()
         elif fault == "partition":
-            kind, cut = rng.choice(("cache", *KINDS)), rng.choice(get_args(Cut))
+            kind, outage = rng.choice(("cache", *KINDS)), rng.choice(get_args(Outage))
             links = [process.links[kind] for process in self.processes.values() if rng.random() < 0.5]
-            self.run.events.append((self.now(), fault, kind, cut, [link.name for link in links], duration_s))
+            self.run.events.append((self.now(), fault, kind, outage, [link.name for link in links], duration_s))
             for link in links:
-                link.cut = cut
+                link.outage = outage
             await asyncio.sleep(duration_s)
             for link in links:
-                link.cut = None
+                link.outage = None
         elif fault.endswith(" crash") and (running := self.running(fault.split()[0])):
             process = rng.choice(running)
             self.run.events.append((self.now(), fault, process.name))
@@ -216,7 +223,7 @@ class _Cluster:
 
     async def is_drained(self) -> bool:
         stats = await self.queue.stats()
-        return not (self.network.in_flight or any(stats.waiting.values()) or any((stats.unsettled or {}).values()))
+        return not (self.network.in_flight or any(stats.waiting.values()) or any((stats.unacked or {}).values()))
 
     async def differing_keys(self) -> list[str]:
         entries = zip(self.keys, await self.cache.read(self.keys), await self.store.get(self.keys), strict=True)
@@ -231,9 +238,9 @@ class _Clients:
         self.numbers = itertools.count()
         self.etags: dict[str, list[Version]] = {key: [] for key in cluster.keys}
 
-    async def work(self, until: float) -> None:
+    async def work(self, deadline_at: float) -> None:
         rng = self.rng
-        while self.now() < until:
+        while self.now() < deadline_at:
             await asyncio.sleep(rng.uniform(0.0001, rng.choice((0.005, 0.08))))
             operation, key = rng.choice(self.cluster.run.operations), rng.choice(self.cluster.keys)
             if operation in ("cached", "no-cache"):
@@ -243,8 +250,8 @@ class _Clients:
             elif rng.random() < 0.4:
                 await self._delete_prefix(key[:2])
 
-    async def poll(self, until: float) -> None:
-        while self.now() < until:
+    async def poll(self, deadline_at: float) -> None:
+        while self.now() < deadline_at:
             await asyncio.sleep(self.rng.uniform(0.1, 0.4))
             await self.read(self.cluster.keys, "cached")
 
@@ -255,15 +262,15 @@ class _Clients:
 
     async def read(self, keys: Sequence[str], mode: ReadMode) -> None:
         node, start = await self._node(), self.now()
-        for key, found in zip(keys, await node.service.read(keys, from_store=mode != "cached"), strict=True):
-            if node.crashed or isinstance(found, UnavailableError):
+        for key, result in zip(keys, await node.service.read(keys, from_store=mode != "cached"), strict=True):
+            if node.crashed or isinstance(result, UnavailableError):
                 continue
-            assert isinstance(found, Found), found
-            read = Read(key=key, start=start, end=self.now(), value=None, mode=mode, note=f"{node.name} {found.cache}")
-            if found.entry is not None:
-                read = replace(read, value=found.entry.value, etag=found.entry.version)
-                self.etags[key].append(found.entry.version)
-            self.history.append(replace(read, mode="unconfirmed") if found.cache == "unconfirmed" else read)
+            assert isinstance(result, ReadResult), result
+            read = Read(key=key, start=start, end=self.now(), value=None, mode=mode, note=f"{node.name} {result.cache}")
+            if result.entry is not None:
+                read = replace(read, value=result.entry.value, etag=result.entry.version)
+                self.etags[key].append(result.entry.version)
+            self.history.append(replace(read, mode="unconfirmed") if result.cache == "unconfirmed" else read)
 
     async def _write(self, key: str, operation: str) -> None:
         rng, name = self.rng, b"%d" % next(self.numbers)
@@ -280,12 +287,14 @@ class _Clients:
             node = await self._node()
             (response,) = await node.service.write([request], ack="accepted" if operation == "accepted" else "stored")
             # A lost response makes the client repeat a request that has a final result.
-            results.append("unknown" if node.crashed or (is_idempotent and rng.random() < 0.2) else _result(response))
+            results.append(
+                "unknown" if node.crashed or (is_idempotent and rng.random() < 0.2) else _classify_response(response)
+            )
             notes.append(f"{node.name} {results[-1]}")
             if results[-1] in ("ok", "condition-failed"):
                 break
         result = "unknown" if results[-1] == "not-applied" and "unknown" in results else results[-1]
-        etag = response.version if result == "ok" and isinstance(response, Written) else None
+        etag = response.version if result == "ok" and isinstance(response, WriteResult) else None
         if etag is not None:
             self.etags[key].append(etag)
         self.history.append(
@@ -318,14 +327,14 @@ class _Clients:
         self.history += [replace(delete, key=key) for key in self.cluster.keys if key.startswith(prefix)]
 
 
-def _result(response: object) -> Result:
+def _classify_response(response: object) -> Result:
     if isinstance(response, UnavailableError):
         return response.outcome
-    assert isinstance(response, Written | ConditionFailedError), response
-    return "ok" if isinstance(response, Written) else "condition-failed"
+    assert isinstance(response, WriteResult | ConditionFailedError), response
+    return "ok" if isinstance(response, WriteResult) else "condition-failed"
 
 
-async def _play(cluster: _Cluster) -> None:
+async def _run_scenario(cluster: _Cluster) -> None:
     rng, run, clients = cluster.rng, cluster.run, _Clients(cluster)
     for name in ["node1", "node2", "worker1", *rng.choice(([], ["node3"], ["worker2"]))]:
         await cluster.start(name).ready.wait()
@@ -334,9 +343,9 @@ async def _play(cluster: _Cluster) -> None:
 
     cluster.network.rates = {fault: rng.uniform(0, rate) for fault, rate in _MAX_RATES.items() if fault in run.faults}
     busy_s = rng.uniform(0.2, 0.7)
-    until, has_faults = cluster.now() + busy_s, any(fault in _FAULTS for fault in run.faults)
-    activities: list[Coroutine[Any, Any, None]] = [clients.work(until) for _ in range(rng.randint(2, 5))]
-    activities.append(clients.poll(until + _QUIET_S * has_faults))
+    deadline_at, has_faults = cluster.now() + busy_s, any(fault in _FAULTS for fault in run.faults)
+    activities: list[Coroutine[Any, Any, None]] = [clients.work(deadline_at) for _ in range(rng.randint(2, 5))]
+    activities.append(clients.poll(deadline_at + _QUIET_S * has_faults))
     for fault in run.faults:
         count = rng.randint(1, 20 if fault == "eviction" else 2)
         if fault not in (*_MAX_RATES, "skew", "full cache"):
@@ -365,16 +374,16 @@ async def _main(rng: random.Random, run: Run) -> None:
     async with asyncio.TaskGroup() as group:
         cluster = _Cluster(rng, run, group)
         try:
-            await asyncio.wait_for(_play(cluster), _TIMEOUT_S)
+            await asyncio.wait_for(_run_scenario(cluster), _TIMEOUT_S)
         except TimeoutError:
             run.violations.append("the cluster did not recover")
         for process in cluster.processes.values():
             process.crash()
-    cluster.network.arrived = lambda *call: None  # the loop cancels the remaining tasks in no fixed order
+    cluster.network.on_call = lambda *call: None  # the loop cancels the remaining tasks in no fixed order
 
 
 @contextmanager
-def _errors_logged_to(violations: list[str]) -> Iterator[None]:
+def _capture_errors(violations: list[str]) -> Iterator[None]:
     """Count logged errors as violations: the core survives its own bugs, and only logs them."""
 
     class Handler(logging.Handler):
@@ -388,15 +397,15 @@ def _errors_logged_to(violations: list[str]) -> Iterator[None]:
 def simulate(seed: int, *, faults: Sequence[str] = (), operations: Sequence[str] = ()) -> Run:
     """Run a seed, which chooses the faults and operations unless they are given. The same arguments give the same run."""
     rng = random.Random(seed)
-    candidates = rng.choices(((), _HARMLESS, _HARMLESS + _FAULTS), (1, 3, 6))[0]
+    candidates = rng.choices(((), _BENIGN_FAULTS, _BENIGN_FAULTS + _FAULTS), (1, 3, 6))[0]
     run = Run(
-        faults or [fault for fault in candidates if rng.random() < _CHANCES.get(fault, 0.4)],
+        faults or [fault for fault in candidates if rng.random() < _PROBABILITIES.get(fault, 0.4)],
         operations or [name for name in _OPERATIONS if rng.random() < 0.6] + ["cached"],
     )
-    loop, breaker = VirtualTimeLoop(), tiers.Breaker
+    loop, breaker = VirtualTimeLoop(), tier.CircuitBreaker
     with (
-        _errors_logged_to(run.violations),
-        patch.object(tiers, "Breaker", lambda name, **options: breaker(name, **options | {"clock": loop.time})),
+        _capture_errors(run.violations),
+        patch.object(tier, "CircuitBreaker", lambda name, **options: breaker(name, **options | {"clock": loop.time})),
         patch("time.time", lambda: _EPOCH_MS / 1000 + loop.time()),
         patch("secrets.randbits", rng.getrandbits),
         asyncio.Runner(loop_factory=lambda: loop) as runner,

@@ -27,7 +27,7 @@ FAILED = "condition-failed"
 QUEUED = put("b", 1, accepted=True)
 
 # Each history begins with a stored put of "a" at time 0.
-ALWAYS: dict[str, list[Operation]] = {
+ALWAYS_VALID: dict[str, list[Operation]] = {
     "concurrent writes in either order": [put("b", 1, 3), put("c", 2, 4), get("b", 5)],
     "unknown write happens late": [put("b", 1, result="unknown"), put("c", 2), get("c", 3), get("b", 4)],
     "unknown write never happens": [put(None, 1, result="unknown"), get("a", 2, "final")],
@@ -37,14 +37,14 @@ ALWAYS: dict[str, list[Operation]] = {
     "cached reads disagree during a write": [put("b", 1, 5), get("b", 2, "cached"), get("a", 3, "cached")],
     "prefix deletion during a delete": [put(None, 1, 5), put(None, 2, by_prefix=True), get("a", 3, "cached")],
 }
-ONLY_WITH_FAULTS: dict[str, list[Operation]] = {
+VALID_WITH_FAULTS: dict[str, list[Operation]] = {
     "stale after a prefix deletion": [put(None, 2, by_prefix=True), get("a", 3, "cached")],
     "briefly stale": [put("b", 1), get("a", 6, "cached")],
     "unconfirmed": [put("b", 1), get("a", 60, "unconfirmed")],
     "cached read misses a queued write": [QUEUED, get("a", 60, "cached")],
     "condition misses a queued write": [QUEUED, put("c", 2, if_match="a"), get("b", 3, "final")],
 }
-NEVER: dict[str, list[Operation]] = {
+NEVER_VALID: dict[str, list[Operation]] = {
     "stale no-cache read": [put("b", 1), get("a", 2)],
     "no-cache reads disagree": [put("b", 1, 5), get("b", 2), get("a", 3)],
     "value from the future": [get("b", 1, "unconfirmed"), put("b", 2, condition="present")],
@@ -67,7 +67,7 @@ NEVER: dict[str, list[Operation]] = {
     "stale after a worker has stored": [QUEUED, get("b", 2), get("a", 8, "cached")],
     "one ETag for two values": [replace(put("b", 1), etag="a")],
 }
-HISTORIES = ALWAYS | ONLY_WITH_FAULTS | NEVER
+HISTORIES = ALWAYS_VALID | VALID_WITH_FAULTS | NEVER_VALID
 
 
 @pytest.mark.parametrize("faults", [False, True])
@@ -75,7 +75,7 @@ HISTORIES = ALWAYS | ONLY_WITH_FAULTS | NEVER
 def test_handmade_history(name: str, faults: bool) -> None:
     """Each history passes in exactly the modes that allow it."""
     violations = check([put("a", 0), *HISTORIES[name]], faults=faults).violations
-    assert (not violations) == (name in ALWAYS or (faults and name in ONLY_WITH_FAULTS)), violations
+    assert (not violations) == (name in ALWAYS_VALID or (faults and name in VALID_WITH_FAULTS)), violations
 
 
 @pytest.mark.parametrize("accepted", ["a", "b", "neither"])
@@ -99,20 +99,20 @@ def register_history(seed: int, length: int) -> list[Operation]:
     """Return overlapping operations on a real register. A third of the writes have an unknown outcome."""
     rng = random.Random(seed)
     history: list[Operation] = []
-    held = None
+    current = None
     for now in range(length):
         start, end = now - rng.uniform(0, 3), now + rng.uniform(0, 3)
         if rng.random() < 0.4:
-            history.append(Read(key="k", start=start, end=end, value=held))
+            history.append(Read(key="k", start=start, end=end, value=current))
             continue
         condition = rng.choice([None, None, "present", "absent"])
-        holds = condition is None or (held is None) == (condition == "absent")
+        holds = condition is None or (current is None) == (condition == "absent")
         write = put(rng.choice([None, str(now)]), start, end, condition=condition, result="ok" if holds else FAILED)
         if rng.random() < 1 / 3:
             write = replace(write, result="unknown", start=start - 20, end=start - 19)
             holds = holds and rng.random() < 0.5
         history.append(write)
-        held = write.value if holds else held
+        current = write.value if holds else current
     return history
 
 

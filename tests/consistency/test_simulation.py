@@ -74,10 +74,10 @@ def test_with_conditions_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if the queue has a copy of a conditional write, which can succeed after a refusal."""
     store = WritePath.store
 
-    async def store_and_queue(self: Any, writes: Any, until_s: float) -> Any:
-        outcomes = await store(self, writes, until_s)
-        await self._publish.many([write for write in writes if write.expected], until_s)
-        return outcomes
+    async def store_and_queue(self: Any, writes: Any, deadline_at: float) -> Any:
+        results = await store(self, writes, deadline_at)
+        await self._publish.many([write for write in writes if write.expected], deadline_at)
+        return results
 
     monkeypatch.setattr(WritePath, "store", store_and_queue)
     assert_checker_fails(monkeypatch, ["skew"], ["present", "absent"])

@@ -11,24 +11,24 @@ import pytest
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST
 from tests.deployment.fake_node import FakeNode
-from tests.fixtures import required
+from tests.support.fixtures import required
 
 
 @pytest.fixture(scope="session")
 def certificate(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Give a certificate for this machine, with its key beside it as key.pem."""
+    """Provide a certificate for this machine, with its key beside it as key.pem."""
     folder = tmp_path_factory.mktemp("tls")
     file = folder / "certificate.pem"
-    form = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=localhost"
+    openssl_args = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2 -subj /CN=localhost"
     files = ["-keyout", str(folder / "key.pem"), "-out", str(file)]
     openssl = required(lambda: find_executable("openssl", package="openssl"))
-    command = [openssl, *form.split(), "-addext", f"subjectAltName=DNS:localhost,IP:{HOST}", *files]
+    command = [openssl, *openssl_args.split(), "-addext", f"subjectAltName=DNS:localhost,IP:{HOST}", *files]
     subprocess.run(command, check=True, capture_output=True)
     return file
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[FakeNode]:
-    """Give a node that records and answers every request."""
+    """Provide a node that records every request and responds with 200."""
     with FakeNode() as node:
         yield node

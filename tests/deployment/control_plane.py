@@ -27,15 +27,15 @@ def install(folder: Path) -> Path:
     if micromamba is None:
         pytest.skip("micromamba is needed to install kube-apiserver and etcd")
     command = [micromamba, "create", "--quiet", "--yes", "--prefix", str(folder), "--channel", "conda-forge", *PACKAGES]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
-    if done.returncode:
-        pytest.skip(f"micromamba cannot install kube-apiserver and etcd: {done.stderr.strip()}")
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=600)
+    if result.returncode:
+        pytest.skip(f"micromamba cannot install kube-apiserver and etcd: {result.stderr.strip()}")
     return folder / "bin"
 
 
 @contextmanager
 def control_plane(programs: Path, folder: Path, certificate: Path) -> Iterator[dict[str, str]]:
-    """Run etcd, the API server and the controllers, and give an environment in which kubectl reaches only them."""
+    """Run etcd, the API server and the controllers, and yield an environment in which kubectl reaches only them."""
     etcd_port, api_port, token = free_port(), free_port(), secrets.token_hex(16)
     etcd_url, key, file = f"http://{HOST}:{etcd_port}", certificate.with_name("key.pem"), folder / "kubeconfig"
     cluster = {"server": f"https://{HOST}:{api_port}", "certificate-authority": str(certificate)}
@@ -86,7 +86,7 @@ def control_plane(programs: Path, folder: Path, certificate: Path) -> Iterator[d
             ),
         ):
             command = [str(programs / name), *options]
-            server = ServerProcess(name, command, folder=folder, port=port, is_ready=is_ready, start_within_s=120)
+            server = ServerProcess(name, command, folder=folder, port=port, is_ready=is_ready, start_timeout_s=120)
             stack.callback(server.kill)
             server.start()
         yield environment

@@ -9,16 +9,16 @@ from typing import Final, NamedTuple, Self
 
 from deploy.servers.ports import HOST, free_port
 
-__all__ = ("FakeNode", "Received")
+__all__ = ("FakeNode", "RecordedRequest")
 
-DONE: Final = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone"
+OK_RESPONSE: Final = b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone"
 
 
-class Received(NamedTuple):
-    """A request: its first line, its header fields and its body."""
+class RecordedRequest(NamedTuple):
+    """A request: its first line, its headers and its body."""
 
     line: bytes
-    fields: HTTPMessage
+    headers: HTTPMessage
     body: bytes
 
 
@@ -28,21 +28,21 @@ class Connection(StreamRequestHandler):
     server: FakeNode
 
     def handle(self) -> None:
-        """Answer requests."""
+        """Record each request and send the response."""
         self.server.connections += 1
         while line := self.rfile.readline():
-            fields = parse_headers(self.rfile)
-            body = self.rfile.read(int(fields["content-length"] or 0))
-            received = Received(line.rstrip(b"\r\n"), fields, body)
-            if received.line.startswith(b"OPTIONS /kv "):
-                self.server.questions.append(received)
-                self.wfile.write(self.server.answer)
+            headers = parse_headers(self.rfile)
+            body = self.rfile.read(int(headers["content-length"] or 0))
+            request = RecordedRequest(line.rstrip(b"\r\n"), headers, body)
+            if request.line.startswith(b"OPTIONS /kv "):
+                self.server.token_checks.append(request)
+                self.wfile.write(self.server.response)
                 continue
-            self.server.requests.append(received)
+            self.server.requests.append(request)
             if self.server.hangs:
                 self.server.released.wait()
-            self.wfile.write(self.server.answer)
-            if self.server.dies:
+            self.wfile.write(self.server.response)
+            if self.server.disconnects:
                 return
 
 
@@ -50,9 +50,9 @@ class FakeNode(ThreadingTCPServer):
     """A server that listens while it is entered.
 
     Args:
-        answer: What it sends for each request.
-        dies: Whether it closes the connection after that.
-        hangs: Whether it answers only once `released` is set.
+        response: What it sends for each request.
+        disconnects: Whether it closes the connection after that.
+        hangs: Whether it responds only once `released` is set.
     """
 
     daemon_threads = True
@@ -60,12 +60,12 @@ class FakeNode(ThreadingTCPServer):
     allow_reuse_address = True
     request_queue_size = 128
 
-    def __init__(self, answer: bytes = DONE, *, dies: bool = False, hangs: bool = False) -> None:
+    def __init__(self, response: bytes = OK_RESPONSE, *, disconnects: bool = False, hangs: bool = False) -> None:
         super().__init__((HOST, free_port()), Connection, bind_and_activate=False)
         self.address = f"{HOST}:{self.server_address[1]}"
-        self.answer, self.dies, self.hangs = answer, dies, hangs
-        self.requests: list[Received] = []
-        self.questions: list[Received] = []
+        self.response, self.disconnects, self.hangs = response, disconnects, hangs
+        self.requests: list[RecordedRequest] = []
+        self.token_checks: list[RecordedRequest] = []
         """The requests by which NGINX asks whether a token is known."""
         self.connections = 0
         self.released = Event()
@@ -82,4 +82,4 @@ class FakeNode(ThreadingTCPServer):
         self.server_close()
 
     def handle_error(self, *_: object) -> None:
-        """Ignore connections that the other side has broken off."""
+        """Ignore connections that the peer has closed."""

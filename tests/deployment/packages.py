@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 from deploy.servers.group import find_executable
-from tests.fixtures import do_without, required
+from tests.support.fixtures import required, skip_or_fail
 
 __all__ = ("fetch",)
 
@@ -15,8 +15,8 @@ def fetch(package: str, folder: Path) -> Path:
     """Download an npm package into an empty folder and return its archive. Without npm, skip the test, or fail it if `CI` is set."""
     npm = required(lambda: find_executable("npm", package="npm"))
     command = [npm, "pack", "--prefer-offline", "--pack-destination", str(folder), package]
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
-    if done.returncode:
-        do_without(f"npm cannot fetch {package}: {done.stderr.strip()}")
+    result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
+    if result.returncode:
+        skip_or_fail(f"npm cannot fetch {package}: {result.stderr.strip()}")
     (archive,) = folder.iterdir()
     return archive

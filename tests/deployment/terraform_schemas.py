@@ -53,59 +53,64 @@ class _Bindings:
 
     def block(self, name: str) -> protocol.Schema.Block:
         """Return the schema of the resource, or of a nested block."""
-        own = self._parts.get(name, "")
+        source = self._parts.get(name, "")
         writer = self._parts.get(f"{name[0].lower()}{name[1:]}ToHclTerraform", "")
-        blocks = set(_BLOCK.findall(own + writer))
+        blocks = set(_BLOCK.findall(source + writer))
         block = Schema.Block()
-        for found in _ATTRIBUTE.finditer(self._parts.get(f"{name}OutputReference", own)):
-            if found["name"] in blocks:
-                block.block_types.append(self._nested_block(found))
+        for match in _ATTRIBUTE.finditer(self._parts.get(f"{name}OutputReference", source)):
+            if match["name"] in blocks:
+                block.block_types.append(self._nested_block(match))
             else:
-                flags = {flag: found[flag] == "true" for flag in ("computed", "optional", "required")}
+                flags = {flag: match[flag] == "true" for flag in ("computed", "optional", "required")}
                 block.attributes.append(
-                    Schema.Attribute(name=found["name"], type=json.dumps(self._type(found)).encode(), **flags)
+                    Schema.Attribute(name=match["name"], type=json.dumps(self._type(match)).encode(), **flags)
                 )
         return block
 
-    def _nested_block(self, found: re.Match[str]) -> protocol.Schema.NestedBlock:
-        nesting = Schema.NestedBlock.SET if found["is_set"] == "true" else Schema.NestedBlock.LIST
-        is_single = found["kind"] == "OutputReference"
-        if found["name"] == "timeouts":
+    def _nested_block(self, match: re.Match[str]) -> protocol.Schema.NestedBlock:
+        nesting = Schema.NestedBlock.SET if match["is_set"] == "true" else Schema.NestedBlock.LIST
+        is_single = match["kind"] == "OutputReference"
+        if match["name"] == "timeouts":
             nesting, is_single = Schema.NestedBlock.SINGLE, False
         return Schema.NestedBlock(
-            type_name=found["name"],
-            block=self.block(found["nested"]),
+            type_name=match["name"],
+            block=self.block(match["nested"]),
             nesting=nesting,
-            min_items=int(found["required"] == "true"),
+            min_items=int(match["required"] == "true"),
             max_items=int(is_single),
         )
 
-    def _type(self, found: re.Match[str]) -> Any:
-        if found["nested"]:
-            inner = ["object", {one.name: json.loads(one.type) for one in self.block(found["nested"]).attributes}]
-            return ["map" if found["kind"] == "Map" else "set" if found["is_set"] == "true" else "list", inner]
-        getter = re.search(r"get(\w+)Attribute\(", found["getter"])
-        found_type = _TYPES[getter[1]] if getter else "dynamic"
-        return ["set", *found_type[1:]] if "tolist" in found["getter"] else found_type
+    def _type(self, match: re.Match[str]) -> Any:
+        if match["nested"]:
+            inner = [
+                "object",
+                {attribute.name: json.loads(attribute.type) for attribute in self.block(match["nested"]).attributes},
+            ]
+            return ["map" if match["kind"] == "Map" else "set" if match["is_set"] == "true" else "list", inner]
+        getter = re.search(r"get(\w+)Attribute\(", match["getter"])
+        attribute_type = _TYPES[getter[1]] if getter else "dynamic"
+        return ["set", *attribute_type[1:]] if "tolist" in match["getter"] else attribute_type
 
 
 class _Provider(ProviderServicer):  # type: ignore[misc]  # the base has no type
     """A provider that knows its schemas and accepts all values."""
 
-    def __init__(self, package: Path, name: str, used: set[tuple[str, str]]) -> None:
+    def __init__(self, package: Path, name: str, used_types: set[tuple[str, str]]) -> None:
         prefixes = {"resource": "", "data": f"data-{name}-"}
-        wanted = {prefixes[kind] + type_.partition("_")[2].replace("_", "-"): kind for kind, type_ in used}
+        kinds_by_folder = {
+            prefixes[kind] + type_.partition("_")[2].replace("_", "-"): kind for kind, type_ in used_types
+        }
         schemas: dict[str, dict[str, protocol.Schema]] = {"resource": {}, "data": {}}
         with tarfile.open(package) as archive:
             for member in archive:
                 folder, _, file = member.name.removeprefix("package/lib/").partition("/")
-                if file == "index.js" and folder in wanted and (source := archive.extractfile(member)):
+                if file == "index.js" and folder in kinds_by_folder and (source := archive.extractfile(member)):
                     text = source.read().decode()
                     (class_name,) = re.findall(
                         r"^class (\w+) extends cdktn\.Terraform(?:Resource|DataSource) ", text, re.MULTILINE
                     )
                     (type_,) = re.findall(r'tfResourceType = "(\w+)"', text)
-                    schemas[wanted[folder]][type_] = Schema(block=_Bindings(text).block(class_name))
+                    schemas[kinds_by_folder[folder]][type_] = Schema(block=_Bindings(text).block(class_name))
         tags = Schema.Attribute(name="tags", type=b'["map", "string"]', optional=True)
         region = Schema.Attribute(name="region", type=b'"string"', optional=True)
         default_tags = Schema.NestedBlock(
@@ -132,18 +137,18 @@ class _Provider(ProviderServicer):  # type: ignore[misc]  # the base has no type
 
 @contextmanager
 def providers(configuration: Path, packages: dict[str, Path]) -> Iterator[dict[str, str]]:
-    """Serve the schemas that a configuration uses, and give the environment in which Terraform finds them.
+    """Serve the schemas that a configuration uses, and yield the environment in which Terraform finds them.
 
     `packages` has the npm package with the bindings of each provider.
     """
     text = "".join(file.read_text(encoding="utf-8") for file in configuration.glob("*.tf"))
-    used = set(re.findall(r'^(resource|data) "(\w+)"', text, re.MULTILINE))
+    used_types = set(re.findall(r'^(resource|data) "(\w+)"', text, re.MULTILINE))
     addresses = {}
     with ExitStack() as stack:
         for name, package in packages.items():
             server = grpc.server(stack.enter_context(ThreadPoolExecutor()))
-            own = {(kind, type_) for kind, type_ in used if type_.startswith(f"{name}_")}
-            add_ProviderServicer_to_server(_Provider(package, name, own), server)
+            provider_types = {(kind, type_) for kind, type_ in used_types if type_.startswith(f"{name}_")}
+            add_ProviderServicer_to_server(_Provider(package, name, provider_types), server)
             port = server.add_insecure_port("127.0.0.1:0")
             server.start()
             stack.callback(server.stop, None)

@@ -17,8 +17,8 @@ import yaml
 from deploy.servers.group import find_executable
 from kvcore import __version__
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
-from tests.fixtures import required
+from kvcore.plugins import load_plugins
+from tests.support.fixtures import required
 
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "deploy/compose"
@@ -28,7 +28,7 @@ VARIABLES: Final = dict(re.findall(r"(?m)^(\w+)=(.*)$", (COMPOSE / ".env").read_
 def read(name: str) -> dict[str, Any]:
     """Return the content of a compose file, with the default values of the variables."""
     text = (COMPOSE / name).read_text(encoding="utf-8")
-    document: dict[str, Any] = yaml.safe_load(re.sub(r"(?<!\$)\$\{(\w+)\}", lambda found: VARIABLES[found[1]], text))
+    document: dict[str, Any] = yaml.safe_load(re.sub(r"(?<!\$)\$\{(\w+)\}", lambda match: VARIABLES[match[1]], text))
     return document
 
 
@@ -41,13 +41,13 @@ def merge(first: Any, second: Any) -> Any:
 
 @pytest.fixture(scope="module", params=["cockroach", "postgres"])
 def stack(request: pytest.FixtureRequest) -> Any:
-    """Give the compose file with each database."""
+    """Provide the compose file with each database."""
     return merge(read("docker-compose.yml"), read(f"docker-compose.{request.param}.yml"))
 
 
 @pytest.fixture
 def clone(tmp_path: Path) -> Path:
-    """Give a copy of the scripts, with a `docker` that prints a token and records its compose files."""
+    """Provide a copy of the scripts, with a `docker` that prints a token and records its compose files."""
     (tmp_path / "deploy/compose").mkdir(parents=True)
     for name in ("start.sh", "deploy/compose/production.sh", "deploy/compose/.env"):
         shutil.copy(ROOT / name, tmp_path / name)
@@ -67,25 +67,25 @@ def start(clone: Path, *arguments: str, **variables: str) -> subprocess.Complete
 def test_the_start_prints_addresses_and_warns_without_a_licence(clone: Path) -> None:
     """The script prints the consoles and the token, and the environment overrides .env, which overrides the defaults."""
     (clone / ".env").write_text("KVCORE_PORT=1\nRABBITMQ_CONSOLE_PORT=2\n")
-    done = start(clone, KVCORE_PORT="3")
-    assert re.findall(r"127.0.0.1:(\S+)", done.stdout) == ["3/", "3/docs", "2/", "8081/"]
-    assert (done.returncode, "kvc_test" in done.stdout, "7 days" in done.stderr) == (0, True, True)
+    result = start(clone, KVCORE_PORT="3")
+    assert re.findall(r"127.0.0.1:(\S+)", result.stdout) == ["3/", "3/docs", "2/", "8081/"]
+    assert (result.returncode, "kvc_test" in result.stdout, "7 days" in result.stderr) == (0, True, True)
     assert "7 days" not in start(clone, COCKROACH_LICENSE="key").stderr
 
 
 def test_the_choice_of_postgresql_is_kept(clone: Path) -> None:
     """A later start without the option uses the same database."""
     for arguments in (["--postgres"], []):
-        done = start(clone, *arguments)
-        assert (done.returncode, "Cockroach" in done.stdout + done.stderr) == (0, False)
+        result = start(clone, *arguments)
+        assert (result.returncode, "Cockroach" in result.stdout + result.stderr) == (0, False)
         assert "docker-compose.postgres.yml" in (clone / "files").read_text()
 
 
 @pytest.mark.parametrize(("argument", "advice"), [("up", "-m deploy.local up"), ("dwon", "usage")])
 def test_a_failed_start_says_what_to_do(clone: Path, argument: str, advice: str) -> None:
     """Without Docker the script names the alternative, and for an unknown argument it prints its usage."""
-    done = start(clone, argument, DOCKER_EXIT_CODE="1")
-    assert (done.returncode, advice in done.stderr) == (1, True)
+    result = start(clone, argument, DOCKER_EXIT_CODE="1")
+    assert (result.returncode, advice in result.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("transport", ["plain", "tls"])
@@ -107,8 +107,8 @@ def test_the_stack_has_its_clusters(stack: dict[str, Any]) -> None:
 @pytest.mark.parametrize("path", ["deploy/compose/Dockerfile", "deploy/terraform/Dockerfile"])
 def test_a_dockerfile_has_no_findings(path: str) -> None:
     """Hadolint accepts the file."""
-    done = subprocess.run(["hadolint", ROOT / path], capture_output=True, text=True, check=False, timeout=60)
-    assert done.returncode == 0, done.stdout
+    result = subprocess.run(["hadolint", ROOT / path], capture_output=True, text=True, check=False, timeout=60)
+    assert result.returncode == 0, result.stdout
 
 
 @pytest.mark.slow
@@ -116,15 +116,17 @@ def test_a_script_has_no_findings() -> None:
     """ShellCheck accepts the scripts."""
     shellcheck = required(lambda: find_executable("shellcheck", package="shellcheck"))
     scripts = [str(path) for path in (ROOT / "deploy").rglob("*.sh")]
-    done = subprocess.run([shellcheck, *scripts], capture_output=True, text=True, check=False, timeout=60)
-    assert done.returncode == 0, done.stdout
+    result = subprocess.run([shellcheck, *scripts], capture_output=True, text=True, check=False, timeout=60)
+    assert result.returncode == 0, result.stdout
 
 
 def test_secrets_and_ports_are_closed(stack: dict[str, Any]) -> None:
     """No container has a password in its environment or extra rights, and other machines can reach only NGINX."""
     for name, service in stack["services"].items():
         variables = service.get("environment", {})
-        assert not [one for one in variables if re.search(r"(PASSWORD|TOKEN|SECRET|COOKIE)(?!.*_FILE$)", one)], name
+        assert not [
+            variable for variable in variables if re.search(r"(PASSWORD|TOKEN|SECRET|COOKIE)(?!.*_FILE$)", variable)
+        ], name
         assert (service["cap_drop"], service["read_only"]) == (["ALL"], True), name
         assert name == "nginx" or all(port.startswith("127.0.0.1:") for port in service.get("ports", ())), name
 
@@ -141,8 +143,8 @@ def test_kvcore_accepts_the_settings(stack: dict[str, Any], tmp_path: Path) -> N
     environment = {name: str(value).replace("/run/secrets", str(tmp_path)) for name, value in variables.items()}
     backends: Any = resolve(load_plugins(), file=copy, environment=environment).backends
     assert (services["redis-1"]["environment"]["CACHE_MAX_MEMORY"], backends["cache"].max_keys) == ("100mb", 10_000)
-    named = [*backends["cache"].sentinels, *backends["queue"].hosts, *backends["store"].hosts]
-    assert {address.partition(":")[0] for address in named} <= services.keys()
+    addresses = [*backends["cache"].sentinels, *backends["queue"].hosts, *backends["store"].hosts]
+    assert {address.partition(":")[0] for address in addresses} <= services.keys()
 
 
 def test_versions_agree() -> None:
@@ -158,8 +160,8 @@ def test_an_earlier_installation_is_refused(clone: Path) -> None:
     """The new stack would not see its data."""
     (clone / "deploy/compose/secrets").mkdir()
     (clone / "deploy/compose/secrets/database_password").touch()
-    done = start(clone)
-    assert (done.returncode, "compose.md" in done.stderr) == (1, True)
+    result = start(clone)
+    assert (result.returncode, "compose.md" in result.stderr) == (1, True)
 
 
 def test_down_removes_the_volumes_of_both_databases(clone: Path) -> None:

@@ -19,15 +19,15 @@ import yaml
 
 from deploy.servers.group import find_executable
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
+from kvcore.plugins import load_plugins
 from tests.deployment.packages import fetch
-from tests.fixtures import required
+from tests.support.fixtures import required
 
 Resource = dict[str, Any]
 
 ROOT: Final = Path(__file__).parents[2]
 OVERLAYS: Final = ("production", "trial")
-OLDEST: Final = "1.30"
+MIN_VERSION: Final = "1.30"
 """The oldest Kubernetes that docs/deployment/kubernetes.md names."""
 MODELS: Final = {
     "gateway.networking.k8s.io": "@kubernetes-models/gateway-api@0.5.1",
@@ -38,7 +38,7 @@ MODELS: Final = {
 
 @pytest.fixture(scope="module", params=OVERLAYS)
 def overlay(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[Resource]:
-    """Give the resources of an installation."""
+    """Provide the resources of an installation."""
     return render(request.param, tmp_path_factory.mktemp("overlay"))
 
 
@@ -76,11 +76,11 @@ def pods(resources: list[Resource]) -> Iterator[Resource]:
 def test_kubernetes_accepts_the_resources(overlay: list[Resource], tmp_path: Path) -> None:
     """Each resource has only fields that the oldest and the newest Kubernetes know."""
     file = tmp_path / "all.yaml"
-    file.write_text(yaml.safe_dump_all(one for one in overlay if not is_custom(one)), encoding="utf-8")
-    for version in (["-k", OLDEST], []):
+    file.write_text(yaml.safe_dump_all(resource for resource in overlay if not is_custom(resource)), encoding="utf-8")
+    for version in (["-k", MIN_VERSION], []):
         command = [sys.executable, "-m", "kubernetes_validate", "--strict", "--quiet", "--no-warn", *version, str(file)]
-        done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=250)
-        assert done.returncode == 0, done.stdout + done.stderr
+        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=250)
+        assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.slow
@@ -90,7 +90,7 @@ def test_operators_accept_the_resources(tmp_path: Path) -> None:
     ((script,),) = [re.findall(r"^ *(\{ printf .*alerts\.yml; \}) \| kubectl", page, re.MULTILINE)]
     alerts = subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     resources = [*filter(is_custom, render("production", tmp_path)), yaml.safe_load(alerts)]
-    assert {one["kind"] for one in resources} == {"Gateway", "HTTPRoute", "PodMonitor", "PrometheusRule"}
+    assert {resource["kind"] for resource in resources} == {"Gateway", "HTTPRoute", "PodMonitor", "PrometheusRule"}
     for number, resource in enumerate(resources):
         group, _, version = resource["apiVersion"].partition("/")
         folder = tmp_path / str(number)
@@ -98,9 +98,9 @@ def test_operators_accept_the_resources(tmp_path: Path) -> None:
         with tarfile.open(fetch(MODELS[group], folder)) as archive:
             source = archive.extractfile(f"package/{group}/{version}/{resource['kind']}.js")
             assert source is not None
-            found = re.search(r"^const schema = (\{.*?^\});", source.read().decode(), re.MULTILINE | re.DOTALL)
-        assert found is not None
-        schema = json.loads(found[1])
+            match = re.search(r"^const schema = (\{.*?^\});", source.read().decode(), re.MULTILINE | re.DOTALL)
+        assert match is not None
+        schema = json.loads(match[1])
         schema["properties"]["metadata"] = {}  # the same for all resources
         forbid_unknown_fields(schema)
         jsonschema.validate(resource, schema)
@@ -117,7 +117,7 @@ def forbid_unknown_fields(schema: object) -> None:
 
 def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> None:
     """The settings in the Secret are valid, and a process listens on the port of its pod, and has time to stop."""
-    (secret,) = (one for one in overlay if "kvcore.toml" in one.get("data", {}))
+    (secret,) = (item for item in overlay if "kvcore.toml" in item.get("data", {}))
     for name, data in secret["data"].items():
         text = base64.b64decode(data).decode().replace("/etc/kvcore/", f"{tmp_path}/")
         (tmp_path / name).write_text(text, encoding="utf-8")
@@ -127,13 +127,13 @@ def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> Non
         "serve": (settings.http.port, settings.http.drain_s + settings.http.shutdown_s),
         "worker": (settings.worker.port, settings.worker.shutdown_s),
     }
-    found = [pod["spec"] for pod in pods(overlay) if pod["spec"]["containers"][0].get("args", [""])[0] in expected]
-    assert len(found) == 2
-    for pod in found:
+    pod_specs = [pod["spec"] for pod in pods(overlay) if pod["spec"]["containers"][0].get("args", [""])[0] in expected]
+    assert len(pod_specs) == 2
+    for pod in pod_specs:
         (container,) = pod["containers"]
-        port, stops_within_s = expected[container["args"][0]]
-        assert [one["containerPort"] for one in container["ports"]] == [port]
-        assert pod["terminationGracePeriodSeconds"] > stops_within_s
+        port, shutdown_s = expected[container["args"][0]]
+        assert [item["containerPort"] for item in container["ports"]] == [port]
+        assert pod["terminationGracePeriodSeconds"] > shutdown_s
 
 
 def test_the_settings_for_the_operators_are_valid(tmp_path: Path) -> None:
@@ -149,15 +149,15 @@ def test_the_settings_for_the_operators_are_valid(tmp_path: Path) -> None:
 def test_selectors_match_pods(overlay: list[Resource]) -> None:
     """Each Service, budget, policy and monitor selects at least one pod."""
     labels = [pod["metadata"]["labels"].items() for pod in pods(overlay)]
-    specs = [one["spec"] for one in overlay if "spec" in one]
+    specs = [item["spec"] for item in overlay if "spec" in item]
     selectors = [spec[name] for spec in specs for name in ("selector", "podSelector") if name in spec]
     assert selectors
-    assert [one for one in selectors if not any(one.get("matchLabels", one).items() <= pod for pod in labels)] == []
+    assert [item for item in selectors if not any(item.get("matchLabels", item).items() <= pod for pod in labels)] == []
 
 
 def test_the_gateway_routes_the_public_paths(tmp_path: Path) -> None:
     """All documented paths are routed, except /admin and /metrics."""
-    (route,) = (one for one in render("production", tmp_path) if one["kind"] == "HTTPRoute")
+    (route,) = (resource for resource in render("production", tmp_path) if resource["kind"] == "HTTPRoute")
     routed = {match["path"]["value"] for rule in route["spec"]["rules"] for match in rule["matches"]}
     page = (ROOT / "docs/http-api.md").read_text(encoding="utf-8")
     documented = set(re.findall(r"`(?:GET|PUT|POST|DELETE) (/[a-z-]+)", page))

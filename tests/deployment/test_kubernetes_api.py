@@ -68,7 +68,7 @@ def definition(kind: str) -> dict[str, Any]:
 
 @pytest.fixture
 def shell(tmp_path: Path, certificate: Path) -> Iterator[Shell]:
-    """Give a function that runs a script beside a copy of deploy/, with a new cluster."""
+    """Provide a function that runs a script beside a copy of deploy/, with a new cluster."""
     for name in ("deploy/kubernetes", "deploy/monitoring"):
         shutil.copytree(ROOT / name, tmp_path / name, ignore=shutil.ignore_patterns("secrets"))
     (tmp_path / "kinds.yaml").write_text(yaml.safe_dump_all(map(definition, CUSTOM_KINDS)), encoding="utf-8")
@@ -77,11 +77,11 @@ def shell(tmp_path: Path, certificate: Path) -> Iterator[Shell]:
 
         def run(script: str) -> str:
             command = ["bash", "-euxo", "pipefail", "-c", script]
-            done = subprocess.run(
+            result = subprocess.run(
                 command, cwd=tmp_path, env=environment, input="", capture_output=True, text=True, check=False
             )
-            assert done.returncode == 0, done.stderr
-            return done.stdout
+            assert result.returncode == 0, result.stderr
+            return result.stdout
 
         run("kubectl apply -f kinds.yaml; kubectl wait -f kinds.yaml --for=condition=Established")
         yield run
@@ -101,8 +101,8 @@ def test_the_guide_works_from_top_to_bottom(shell: Shell, certificate: Path) -> 
 
     trial = Counter({"kvcore-node": 3, "kvcore-worker": 2, "kvcore-migrate": 1})
     production = trial + Counter(["kvcore-backup"])
-    wait_until(lambda: pods("kvcore-trial") == trial, within_s=90, what="the pods of the trial exist")
-    wait_until(lambda: pods("kvcore") >= production, within_s=90, what="the pods of production exist")
+    wait_until(lambda: pods("kvcore-trial") == trial, timeout_s=90, what="the pods of the trial exist")
+    wait_until(lambda: pods("kvcore") >= production, timeout_s=90, what="the pods of production exist")
     shell(
         "kubectl -n kvcore get secret $(kubectl -n kvcore get pods,gateways -o jsonpath='{..secretName} {..certificateRefs[*].name}')"
     )

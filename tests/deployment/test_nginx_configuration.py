@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 
 
 @pytest.mark.parametrize(
-    ("settings", "named"),
+    ("settings", "expected_error"),
     [
         ({"nodes": ()}, "node"),
         ({"nodes": ("a:1", "a:1")}, "twice"),
@@ -48,9 +48,9 @@ ROOT = Path(__file__).parents[2]
         ({"burst": 5}, "rate"),
     ],
 )
-def test_an_invalid_option_is_refused(settings: dict[str, Any], named: str) -> None:
+def test_an_invalid_option_is_refused(settings: dict[str, Any], expected_error: str) -> None:
     """The error message names an option that is invalid or would add directives to the configuration."""
-    with pytest.raises(SettingsError, match=named):
+    with pytest.raises(SettingsError, match=expected_error):
         Proxy(**({"nodes": ("127.0.0.1:8000",)} | settings))
 
 
@@ -72,8 +72,8 @@ def test_all_options_work(tmp_path: Path) -> None:
         --key /k.pem --redirect-from 8080 --internal 10.0.0.0/8 --trusted-proxy 10.1.0.0/16 --rate 10 --burst 20
         --connections 5 --access-log /dev/stdout --maintenance-file /run/maintenance --limits {limits} --output {output}
     """
-    done = CliRunner().invoke(app, shlex.split(options))
-    assert (done.exit_code, done.output) == (0, "")
+    result = CliRunner().invoke(app, shlex.split(options))
+    assert (result.exit_code, result.output) == (0, "")
     assert output.read_text(encoding="utf-8") == render(
         Proxy(
             nodes=("10.0.0.1:8000", "[fd00::1]:8000"),
@@ -95,24 +95,24 @@ def test_all_options_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "listening"), [("", ["80"]), ("--certificate /c.pem --key /k.pem", ["80", "443 ssl http2"])]
+    ("options", "expected_ports"), [("", ["80"]), ("--certificate /c.pem --key /k.pem", ["80", "443 ssl http2"])]
 )
-def test_the_default_ports_are_those_of_http(options: str, listening: list[str]) -> None:
+def test_the_default_ports_are_those_of_http(options: str, expected_ports: list[str]) -> None:
     """NGINX listens on 80, and with a certificate on 443 as well."""
-    printed = CliRunner().invoke(app, ["--node", "a:8000", *options.split()]).stdout
-    assert re.findall(r"listen (.*);", printed) == listening
+    output = CliRunner().invoke(app, ["--node", "a:8000", *options.split()]).stdout
+    assert re.findall(r"listen (.*);", output) == expected_ports
 
 
 @pytest.mark.parametrize(
-    ("options", "named"),
+    ("options", "expected_error"),
     [
         ("--node a", "HOST:PORT"),
         ("--node a:8000 --limits /nowhere/kvcore.toml", "/nowhere/kvcore.toml"),
         ("--node a:8000 --output /nowhere/kvcore.conf", "/nowhere/kvcore.conf"),
     ],
 )
-def test_the_command_explains_an_error(options: str, named: str) -> None:
+def test_the_command_explains_an_error(options: str, expected_error: str) -> None:
     """After an error the exit code is 1, and standard output is empty."""
-    done = CliRunner().invoke(app, options.split())
-    assert (done.exit_code, done.stdout) == (1, "")
-    assert named in done.stderr
+    result = CliRunner().invoke(app, options.split())
+    assert (result.exit_code, result.stdout) == (1, "")
+    assert expected_error in result.stderr

@@ -13,116 +13,120 @@ from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
 from kvcore.config.settings import LimitSettings
 from tests.deployment.fake_node import FakeNode
-from tests.deployment.proxied import exchange, head, proxied
+from tests.deployment.proxy import request_head, running_proxy, send_raw
 
 pytestmark = pytest.mark.slow
 
 READS = ("GET", "HEAD", "OPTIONS")
 WRITES = ("PUT", "DELETE", "POST")
-LAST_WORDS = {
+BROKEN_RESPONSES = {
     "nothing": b"",
     "half a head": b"HTTP/1.1 200 OK\r\ncontent-",
     "nonsense": b"HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\0\r\n\r\n",
 }
-IMPATIENT = LimitSettings(read_deadline_s=0.1, write_deadline_s=0.1)
+SHORT_DEADLINES = LimitSettings(read_deadline_s=0.1, write_deadline_s=0.1)
 
-dying = pytest.mark.parametrize("last_words", LAST_WORDS.values(), ids=LAST_WORDS)
+with_broken_responses = pytest.mark.parametrize("broken_response", BROKEN_RESPONSES.values(), ids=BROKEN_RESPONSES)
 
 
-def nowhere() -> str:
+def unused_address() -> str:
     """Return an address where no node listens."""
     return f"{HOST}:{free_port()}"
 
 
-def ask(url: str, method: str, path: str = "/kv/a", **more: Any) -> httpx.Response:
+def send_request(url: str, method: str, path: str = "/kv/a", **options: Any) -> httpx.Response:
     """Send one request on a connection of its own."""
-    return httpx.request(method, f"{url}{path}", timeout=60, trust_env=False, **more)
+    return httpx.request(method, f"{url}{path}", timeout=60, trust_env=False, **options)
 
 
-def assert_unavailable(answer: httpx.Response, outcome: str) -> None:
-    """Check that the answer is 503 with this outcome."""
-    assert (answer.status_code, answer.headers["retry-after"]) == (503, "1")
-    if answer.request.method != "HEAD":
-        problem = answer.json()
+def assert_unavailable(response: httpx.Response, outcome: str) -> None:
+    """Check that the response is 503 with this outcome."""
+    assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+    if response.request.method != "HEAD":
+        problem = response.json()
         assert (problem["type"], problem["outcome"]) == ("/problems/unavailable", outcome)
 
 
 @pytest.mark.parametrize("method", [*READS, *WRITES])
-def test_a_request_moves_on_from_a_node_that_is_down(method: str) -> None:
-    """A request that a node never received is answered by another node, exactly once, whatever its method."""
-    with FakeNode() as node, proxied(nowhere(), nowhere(), node.address) as proxy:
-        assert [ask(proxy.url, method).status_code for _ in range(6)] == [200] * 6
+def test_a_request_fails_over_from_a_node_that_is_down(method: str) -> None:
+    """A request that a node never received is served by another node, exactly once, whatever its method."""
+    with FakeNode() as node, running_proxy(unused_address(), unused_address(), node.address) as proxy:
+        assert [send_request(proxy.url, method).status_code for _ in range(6)] == [200] * 6
         assert len(node.requests) == 6
 
 
 @pytest.mark.parametrize("size", [0, 1 << 20])
 @pytest.mark.parametrize("is_chunked", [False, True], ids=["whole", "chunked"])
-def test_a_write_that_moves_on_is_unchanged(size: int, is_chunked: bool) -> None:
+def test_a_write_is_unchanged_after_failover(size: int, is_chunked: bool) -> None:
     """The next node gets the path, the conditions and the whole body of a PUT."""
     body = bytes(range(256)) * (size // 256)
-    fields = {"if-match": '"019ab3f2c4d80000a1b2c3d4"', "idempotency-key": "once", "content-type": "image/png"}
-    with FakeNode() as node, proxied(nowhere(), nowhere(), node.address) as proxy:
+    headers = {"if-match": '"019ab3f2c4d80000a1b2c3d4"', "idempotency-key": "once", "content-type": "image/png"}
+    with FakeNode() as node, running_proxy(unused_address(), unused_address(), node.address) as proxy:
         content = iter([body[:1000], body[1000:]]) if is_chunked else body
-        ask(proxy.url, "PUT", "/kv/a//b%2F..%2e?ttl=60", content=content, headers=fields)
+        send_request(proxy.url, "PUT", "/kv/a//b%2F..%2e?ttl=60", content=content, headers=headers)
     (request,) = node.requests
     assert request.line == b"PUT /kv/a//b%2F..%2e?ttl=60 HTTP/1.1"
     assert request.body == body
-    assert fields.items() <= dict(request.fields.items()).items()
+    assert headers.items() <= dict(request.headers.items()).items()
 
 
 @pytest.mark.parametrize("method", WRITES)
-@dying
-def test_a_write_that_was_sent_is_never_repeated(method: str, last_words: bytes) -> None:
+@with_broken_responses
+def test_a_write_that_was_sent_is_never_repeated(method: str, broken_response: bytes) -> None:
     """When a node dies with a write, the outcome is unknown and no other node gets the write."""
-    with FakeNode(last_words, dies=True) as one, FakeNode(last_words, dies=True) as other:
-        with proxied(nowhere(), one.address, other.address) as proxy:
-            assert_unavailable(ask(proxy.url, method, content=b"x" * 1000), "unknown")
-        assert len(one.requests) + len(other.requests) == 1
+    with FakeNode(broken_response, disconnects=True) as first, FakeNode(broken_response, disconnects=True) as second:
+        with running_proxy(unused_address(), first.address, second.address) as proxy:
+            assert_unavailable(send_request(proxy.url, method, content=b"x" * 1000), "unknown")
+        assert len(first.requests) + len(second.requests) == 1
 
 
 @pytest.mark.parametrize("method", READS)
-@dying
-def test_a_read_is_repeated(method: str, last_words: bytes) -> None:
-    """When a node dies with a read, another node answers it."""
-    with FakeNode(last_words, dies=True) as bad, FakeNode() as good, proxied(bad.address, good.address) as proxy:
-        assert [ask(proxy.url, method).status_code for _ in range(3)] == [200] * 3
+@with_broken_responses
+def test_a_read_is_repeated(method: str, broken_response: bytes) -> None:
+    """When a node dies with a read, another node serves it."""
+    with (
+        FakeNode(broken_response, disconnects=True) as bad,
+        FakeNode() as good,
+        running_proxy(bad.address, good.address) as proxy,
+    ):
+        assert [send_request(proxy.url, method).status_code for _ in range(3)] == [200] * 3
         assert bad.requests
 
 
 @pytest.mark.parametrize("method", [*READS, *WRITES])
 @pytest.mark.parametrize("count", [1, 12])
 def test_without_any_node_nothing_is_applied(method: str, count: int) -> None:
-    """With all nodes down, whether few or many, the answer is 503 and says that nothing was applied."""
-    with proxied(*(nowhere() for _ in range(count))) as proxy:
+    """With all nodes down, whether few or many, the response is 503 and says that nothing was applied."""
+    with running_proxy(*(unused_address() for _ in range(count))) as proxy:
         for _ in range(2):
-            assert_unavailable(ask(proxy.url, method), "not-applied")
+            assert_unavailable(send_request(proxy.url, method), "not-applied")
 
 
 def test_a_read_that_fails_on_every_node_has_changed_nothing() -> None:
-    """A read is sent to each node once, and then answered as not applied."""
-    with FakeNode(b"", dies=True) as one, FakeNode(b"", dies=True) as other:
-        with proxied(one.address, other.address) as proxy:
-            assert_unavailable(ask(proxy.url, "GET"), "not-applied")
-        assert len(one.requests) == len(other.requests) == 1
+    """A read is sent to each node once, and then reported as not applied."""
+    with FakeNode(b"", disconnects=True) as first, FakeNode(b"", disconnects=True) as second:
+        with running_proxy(first.address, second.address) as proxy:
+            assert_unavailable(send_request(proxy.url, "GET"), "not-applied")
+        assert len(first.requests) == len(second.requests) == 1
 
 
-def test_a_node_that_hangs_is_given_up() -> None:
+def test_a_hung_node_times_out() -> None:
     """A read moves on to another node; a write was sent once, and its outcome is unknown."""
-    with FakeNode(hangs=True) as one, FakeNode(hangs=True) as other, FakeNode() as good:
-        with proxied(one.address, limits=IMPATIENT) as proxy:
-            assert_unavailable(ask(proxy.url, "PUT"), "unknown")
-        assert len(one.requests) == 1
-        with proxied(other.address, good.address, limits=IMPATIENT) as proxy:
-            assert [ask(proxy.url, "GET").status_code for _ in range(2)] == [200, 200]
-        assert len(other.requests) == 1
+    with FakeNode(hangs=True) as first, FakeNode(hangs=True) as second, FakeNode() as good:
+        with running_proxy(first.address, limits=SHORT_DEADLINES) as proxy:
+            assert_unavailable(send_request(proxy.url, "PUT"), "unknown")
+        assert len(first.requests) == 1
+        with running_proxy(second.address, good.address, limits=SHORT_DEADLINES) as proxy:
+            assert [send_request(proxy.url, "GET").status_code for _ in range(2)] == [200, 200]
+        assert len(second.requests) == 1
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-def test_an_answer_that_breaks_off_is_not_repeated(method: str) -> None:
-    """The client sees that the answer is incomplete, and the node is asked once."""
-    with FakeNode(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nhalf", dies=True) as node:
-        with proxied(node.address) as proxy, pytest.raises(httpx.RemoteProtocolError):
-            ask(proxy.url, method)
+def test_a_truncated_response_is_not_retried(method: str) -> None:
+    """The client sees that the response is incomplete, and the node is asked once."""
+    with FakeNode(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nhalf", disconnects=True) as node:
+        with running_proxy(node.address) as proxy, pytest.raises(httpx.RemoteProtocolError):
+            send_request(proxy.url, method)
         assert len(node.requests) == 1
 
 
@@ -136,20 +140,20 @@ def test_requests_that_may_wait_get_more_time() -> None:
     )
     with (
         FakeNode(hangs=True) as node,
-        proxied(node.address, limits=IMPATIENT) as proxy,
+        running_proxy(node.address, limits=SHORT_DEADLINES) as proxy,
         ThreadPoolExecutor(len(targets)) as pool,
     ):
-        patient = [pool.submit(exchange, proxy.port, head(b"GET %s HTTP/1.1" % target)) for target in targets]
-        wait_until(lambda: len(node.requests) == len(targets), within_s=60, what="all requests have arrived")
-        assert_unavailable(ask(proxy.url, "GET", "/kv?key=wait&min_version=1"), "not-applied")
+        futures = [pool.submit(send_raw, proxy.port, request_head(b"GET %s HTTP/1.1" % target)) for target in targets]
+        wait_until(lambda: len(node.requests) == len(targets), timeout_s=60, what="all requests have arrived")
+        assert_unavailable(send_request(proxy.url, "GET", "/kv?key=wait&min_version=1"), "not-applied")
         node.released.set()
-        assert [answer.result(60).status for answer in patient] == [200] * len(targets)
+        assert [future.result(60).status for future in futures] == [200] * len(targets)
 
 
-def test_a_node_that_refuses_a_body_is_not_taken_for_dead() -> None:
-    """When a real node refuses a request before it has read the body, its answer still reaches the client."""
+def test_a_node_that_refuses_a_body_is_not_marked_down() -> None:
+    """When a real node refuses a request before it has read the body, its response still reaches the client."""
     line = b"PUT /kv/../batch HTTP/1.1"  # for NGINX a batch, for the node a value that is too large
-    request = head(line, b"Content-Length: 8000000") + bytes(8_000_000)
+    request = request_head(line, b"Content-Length: 8000000") + bytes(8_000_000)
     hosts = {"http.hosts": '["kv.example.com"]'}
-    with running_node({"profile": "memory"} | hosts) as node, proxied(node.url.removeprefix("http://")) as proxy:
-        assert [exchange(proxy.port, request).status for _ in range(5)] == [413] * 5
+    with running_node({"profile": "memory"} | hosts) as node, running_proxy(node.url.removeprefix("http://")) as proxy:
+        assert [send_raw(proxy.port, request).status for _ in range(5)] == [413] * 5

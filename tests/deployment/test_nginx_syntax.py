@@ -8,7 +8,7 @@ from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from deploy.servers import NginxProxy
 from deploy.servers.ports import HOST, free_port
-from tests.fixtures import required
+from tests.support.fixtures import required
 
 
 def test_nginx_accepts_the_configuration(certificate: Path) -> None:

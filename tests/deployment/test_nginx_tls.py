@@ -14,8 +14,8 @@ from deploy.servers import NginxProxy
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from tests.deployment.fake_node import FakeNode
-from tests.deployment.proxied import exchange, head, proxied
-from tests.fixtures import required
+from tests.deployment.proxy import request_head, running_proxy, send_raw
+from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
 
@@ -28,9 +28,9 @@ def plain_port() -> int:
 
 @pytest.fixture(scope="module")
 def proxy(node: FakeNode, certificate: Path, plain_port: int) -> Iterator[NginxProxy]:
-    """Give an NGINX that speaks TLS and treats every client as external."""
+    """Provide an NGINX that speaks TLS and treats every client as external."""
     files = {"certificate": str(certificate), "key": str(certificate.with_name("key.pem"))}
-    with proxied(node.address, internal=(), redirect_from=(f"{HOST}:{plain_port}",), **files) as proxy:
+    with running_proxy(node.address, internal=(), redirect_from=(f"{HOST}:{plain_port}",), **files) as proxy:
         yield proxy
 
 
@@ -71,15 +71,15 @@ def test_only_current_tls_is_accepted(
 def test_requests_have_the_same_rules_over_tls(
     node: FakeNode, proxy: NginxProxy, certificate: Path, version: str, path: str, status: str
 ) -> None:
-    """A node gets path and body as they were sent, /admin is closed, and browsers are told to keep to TLS."""
+    """A node gets path and body as they were sent, /admin is closed, and browsers get the HSTS header."""
     before = len(node.requests)
     curl = required(lambda: find_executable("curl", package="curl"))
     options = ["--silent", "--include", "--path-as-is", f"--http{version}", "--cacert", str(certificate)]
     options += ["--write-out", "\n%{http_version} %{http_code}", "--request", "PUT", "--data-binary", "x" * 100_000]
     command = [curl, *options, f"https://{HOST}:{proxy.port}{path}"]
-    answer = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
-    assert answer.endswith(f"\n{version} {status}")
-    assert "strict-transport-security: max-age=63072000" in answer.lower()
+    response = subprocess.run(command, check=True, capture_output=True, text=True, timeout=60).stdout
+    assert response.endswith(f"\n{version} {status}")
+    assert "strict-transport-security: max-age=63072000" in response.lower()
     assert [(request.line.decode(), len(request.body)) for request in node.requests[before:]] == (
         [(f"PUT {path} HTTP/1.1", 100_000)] if status == "200" else []
     )
@@ -88,9 +88,9 @@ def test_requests_have_the_same_rules_over_tls(
 def test_plain_http_is_redirected(node: FakeNode, proxy: NginxProxy, plain_port: int) -> None:
     """Plain HTTP is redirected on the port for that, refused on the port for TLS, and never reaches a node."""
     before = len(node.requests)
-    request = head(b"PUT /kv/a//b%2F?ttl=60 HTTP/1.1", b"Content-Length: 0")
-    redirected = exchange(plain_port, request)
+    request = request_head(b"PUT /kv/a//b%2F?ttl=60 HTTP/1.1", b"Content-Length: 0")
+    redirected = send_raw(plain_port, request)
     assert redirected.status == 308
-    assert redirected.fields["location"] == "https://kv.example.com/kv/a//b%2F?ttl=60"
-    assert exchange(proxy.port, request).problem == "malformed-http"
+    assert redirected.headers["location"] == "https://kv.example.com/kv/a//b%2F?ttl=60"
+    assert send_raw(proxy.port, request).problem == "malformed-http"
     assert len(node.requests) == before

@@ -16,9 +16,9 @@ import pytest
 from deploy.servers.group import find_executable
 from deploy.servers.ports import free_port
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
 from kvcore.http.server.system import notify_ready
-from tests.fixtures import required
+from kvcore.plugins import load_plugins
+from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
 
@@ -31,7 +31,7 @@ cache.redis.url = "redis://127.0.0.1:1"
 queue.rabbitmq.hosts = ["127.0.0.1:1"]
 store.cockroach.hosts = ["127.0.0.1:1"]
 """
-"""Settings whose servers do not answer. Nodes and workers start anyway."""
+"""Settings whose servers do not respond. Nodes and workers start anyway."""
 
 
 def values(unit: str, name: str) -> list[str]:
@@ -54,9 +54,9 @@ def test_systemd_accepts_the_units(is_embedded: bool, tmp_path: Path) -> None:
     units = sorted(map(str, tmp_path.glob("*.service")))
     assert len(units) == 3
     for command in (["verify", "--man=no"], ["security", "--offline=true", "--no-pager", "--threshold=15"]):
-        done = subprocess.run([tool, *command, *units], capture_output=True, text=True, check=False, timeout=60)
-        assert done.returncode == 0, done.stdout + done.stderr
-        assert "verify" not in command or not done.stderr
+        result = subprocess.run([tool, *command, *units], capture_output=True, text=True, check=False, timeout=60)
+        assert result.returncode == 0, result.stdout + result.stderr
+        assert "verify" not in command or not result.stderr
 
 
 def test_each_password_reaches_a_setting(tmp_path: Path) -> None:
@@ -71,10 +71,10 @@ def test_each_password_reaches_a_setting(tmp_path: Path) -> None:
     settings = resolve(
         load_plugins(), environment=environment | {"KVCORE_CONFIG": str(tmp_path / "kvcore.toml")}
     ).settings
-    (node_stops_s,) = values("kvcore-node@.service", "TimeoutStopSec")
-    (worker_stops_s,) = values("kvcore-worker@.service", "TimeoutStopSec")
-    assert int(node_stops_s) > settings.http.drain_s + settings.http.shutdown_s
-    assert int(worker_stops_s) > settings.worker.shutdown_s
+    (node_timeout_s,) = values("kvcore-node@.service", "TimeoutStopSec")
+    (worker_timeout_s,) = values("kvcore-worker@.service", "TimeoutStopSec")
+    assert int(node_timeout_s) > settings.http.drain_s + settings.http.shutdown_s
+    assert int(worker_timeout_s) > settings.worker.shutdown_s
 
 
 @pytest.mark.parametrize(
@@ -95,8 +95,8 @@ def test_a_process_notifies_systemd_when_it_is_ready(name: str, options: str, tm
         process = subprocess.Popen([*command.split(), *options.split()], env=os.environ | environment)
         try:
             assert manager.recv(100) == b"READY=1"
-            with urllib.request.urlopen(f"http://127.0.0.1:{port}/health/ready", timeout=60) as answer:
-                assert answer.status == 200
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/health/ready", timeout=60) as response:
+                assert response.status == 200
             process.send_signal(signal.SIGTERM)
             assert process.wait(60) == 0
         finally:

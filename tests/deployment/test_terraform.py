@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
+from kvcore.plugins import load_plugins
 from tests.deployment.packages import fetch
 from tests.deployment.terraform_schemas import providers
 
@@ -28,7 +28,7 @@ Terraform = Callable[..., str]
 
 @pytest.fixture(scope="module")
 def terraform(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terraform]:
-    """Give a function that runs Terraform on a copy of the configuration."""
+    """Provide a function that runs Terraform on a copy of the configuration."""
     executable = shutil.which("terraform")
     if executable is None:
         pytest.skip("terraform is not installed, and no package has it")
@@ -38,9 +38,9 @@ def terraform(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terraform]:
     with providers(copy, packages) as addresses:
         environment = os.environ | addresses | {"CHECKPOINT_DISABLE": "1", "TF_CLI_CONFIG_FILE": os.devnull}
 
-        def run(*words: str) -> str:
-            done = subprocess.run(
-                [executable, *words],
+        def run(*arguments: str) -> str:
+            result = subprocess.run(
+                [executable, *arguments],
                 cwd=copy,
                 env=environment,
                 capture_output=True,
@@ -48,8 +48,8 @@ def terraform(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terraform]:
                 check=False,
                 timeout=200,
             )
-            assert done.returncode == 0, done.stdout + done.stderr
-            return done.stdout
+            assert result.returncode == 0, result.stdout + result.stderr
+            return result.stdout
 
         run("init", "-backend=false", "-input=false")
         yield run
@@ -66,12 +66,12 @@ def test_tasks_get_valid_settings(terraform: Terraform) -> None:
     lines = terraform("test", "-json", "-verbose", "-var-file=terraform.tfvars.example").splitlines()
     states = [message["test_state"] for message in map(json.loads, lines) if message["type"] == "test_state"]
     resources: list[dict[str, Any]] = [resource for state in states for resource in state["root_module"]["resources"]]
-    definitions = [one["values"] for one in resources if one["type"] == "aws_ecs_task_definition"]
+    definitions = [item["values"] for item in resources if item["type"] == "aws_ecs_task_definition"]
     assert {task["family"] for task in definitions} == {"kvcore-node", "kvcore-worker", "kvcore-migrate"}
     for definition in definitions:
         (container,) = json.loads(definition["container_definitions"])
-        environment = {one["name"]: one["value"] for one in container["environment"]}
-        environment |= {one["name"]: "secret" for one in container["secrets"]}
+        environment = {item["name"]: item["value"] for item in container["environment"]}
+        environment |= {item["name"]: "secret" for item in container["secrets"]}
         settings = resolve(load_plugins(), environment=environment).settings
         assert settings.store.backend == "postgres"
         assert container["stopTimeout"] > settings.http.drain_s + settings.http.shutdown_s

@@ -26,18 +26,29 @@ pytestmark = pytest.mark.timeout(900)
 def checkout(tmp_path: Path) -> Path:
     """A clean copy of the repository, in a folder with a space in its name."""
     folder = tmp_path / "a checkout"
-    made = (".git", ".venv*", ".tox", ".test", ".*_cache", ".hypothesis", "__pycache__", "*.egg-info", "build", "data")
-    shutil.copytree(ROOT, folder, ignore=shutil.ignore_patterns(*made))
+    generated_files = (
+        ".git",
+        ".venv*",
+        ".tox",
+        ".test",
+        ".*_cache",
+        ".hypothesis",
+        "__pycache__",
+        "*.egg-info",
+        "build",
+        "data",
+    )
+    shutil.copytree(ROOT, folder, ignore=shutil.ignore_patterns(*generated_files))
     return folder
 
 
 def run(*command: str, cwd: Path, **variables: str) -> str:
     """Run a command that must succeed, and return what it prints."""
-    done = subprocess.run(
+    result = subprocess.run(
         command, cwd=cwd, env=ENVIRONMENT | variables, capture_output=True, text=True, check=False, timeout=800
     )
-    assert done.returncode == 0, f"{command}: {done.stdout}{done.stderr}"
-    return done.stdout
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    return result.stdout
 
 
 def test_the_wheels_work_without_the_source(tmp_path: Path) -> None:
@@ -47,12 +58,12 @@ def test_the_wheels_work_without_the_source(tmp_path: Path) -> None:
         run("uv", "build", "--quiet", "--wheel", "--no-build-isolation", f"--python={sys.executable}",
             f"--out-dir={wheels}", str(project), cwd=ROOT)  # fmt: skip
     run("uv", "venv", "--quiet", f"--python={sys.executable}", str(environment), cwd=tmp_path)
-    found = [str(wheel) for wheel in wheels.glob("*.whl")]
+    wheel_paths = [str(wheel) for wheel in wheels.glob("*.whl")]
     python = str(environment / "bin" / "python")
     run("uv", "pip", "install", "--quiet", f"--python={python}", f"--constraint={ROOT / 'constraints.txt'}",
-        "pytest", "hypothesis", *found, cwd=tmp_path)  # fmt: skip
+        "pytest", "hypothesis", *wheel_paths, cwd=tmp_path)  # fmt: skip
     kvctl = str(environment / "bin" / "kvctl")
-    with started(kvctl, "serve", "--set", f"store.sqlite.path={tmp_path / 'kvcore.db'}") as url:
+    with running_node(kvctl, "serve", "--set", f"store.sqlite.path={tmp_path / 'kvcore.db'}") as url:
         run(kvctl, "put", "greeting", "hello", "--url", url, cwd=tmp_path)
         assert run(kvctl, "get", "greeting", "--url", url, cwd=tmp_path) == "hello\n"
     shutil.copy(ROOT / "tests" / "plugins" / "store_memory" / "test_store.py", tmp_path)
@@ -60,8 +71,8 @@ def test_the_wheels_work_without_the_source(tmp_path: Path) -> None:
 
 
 @contextmanager
-def started(*command: str) -> Iterator[str]:
-    """Run a node until it is ready, give its URL, and stop it with Ctrl-C."""
+def running_node(*command: str) -> Iterator[str]:
+    """Run a node until it is ready, yield its URL, and stop it with Ctrl-C."""
     environment = ENVIRONMENT | {"KVCORE_HTTP__PORT": "0"}
     with subprocess.Popen(command, cwd="/", env=environment, stderr=subprocess.PIPE, text=True) as node:
         assert node.stderr is not None
@@ -82,10 +93,10 @@ def started(*command: str) -> Iterator[str]:
 @pytest.mark.slow
 def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
     """It works in a clean checkout, started from any folder, and the data is there the next time."""
-    with started(str(checkout / "start.sh")) as url:
+    with running_node(str(checkout / "start.sh")) as url:
         assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
     assert (checkout / "data" / "kvcore.db").exists()
-    with started(str(checkout / "start.sh")) as url:
+    with running_node(str(checkout / "start.sh")) as url:
         assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
 
 
@@ -96,7 +107,7 @@ def test_the_commands_of_contributing_work(checkout: Path) -> None:
     (commands,) = re.findall(r"## Set up.*?```console\n(.*?)```", text, re.DOTALL)
     assert len(commands.splitlines()) == 2
     run("sh", "-ec", commands, cwd=checkout)
-    run("sh", "-ec", ".venv/bin/python -m pytest tests/unit/core/test_clock.py", cwd=checkout)
+    run("sh", "-ec", ".venv/bin/python -m pytest tests/unit/node/test_clock.py", cwd=checkout)
 
 
 def test_an_old_python_is_refused(checkout: Path, tmp_path: Path) -> None:
@@ -106,9 +117,9 @@ def test_an_old_python_is_refused(checkout: Path, tmp_path: Path) -> None:
     old.chmod(0o755)
     for tool in ("sh", "dirname", "cat", "cksum", "rm", "mkdir"):
         (tmp_path / tool).symlink_to(str(shutil.which(tool)))
-    done = subprocess.run(
+    result = subprocess.run(
         [checkout / "start.sh"], env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False, timeout=60
     )
-    assert done.returncode != 0
-    assert "3.11" in done.stderr
+    assert result.returncode != 0
+    assert "3.11" in result.stderr
     assert not (checkout / ".venv").exists()

@@ -2,7 +2,7 @@
 
 The actors are writers (through the queue, straight to the store, or both when a confirm is lost), readers, workers,
 invalidators, an evictor, an outage of the cache, and crashes of nodes and workers, whose messages are delivered again. `kvcore.slots`
-decides about the slot, `kvcore.model.judge` about the store, and `kvcore.node.applying.refreshes` what the cache is told.
+decides about the slot, `kvcore.model.evaluate_mutation` about the store, and `kvcore.node.apply.build_refreshes` what the cache is told.
 Versions are assigned beforehand, so clocks need not agree.
 
 At rest, the store has the newest acknowledged version, and the slot is absent, a lease, or the version in the store.
@@ -19,16 +19,38 @@ from functools import cache
 from typing import Literal, NamedTuple, TypeVar
 
 from kvcore import slots
-from kvcore.backends import Refresh
+from kvcore.backends import RefreshRequest
 from kvcore.config.settings import CacheSettings
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, judge, version_at, version_base, version_ms
-from kvcore.node.applying import Lifetimes, refreshes
+from kvcore.model import (
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Mutation,
+    Version,
+    evaluate_mutation,
+    version_at,
+    version_base,
+    version_ms,
+)
+from kvcore.node.apply import TtlPolicy, build_refreshes
 from kvcore.slots import Reservation, Slot
 
-__all__ = ("ACCEPTED", "AMBIGUOUS", "DIRECT", "EARLY", "PROMPT", "QUEUED", "Fault", "Rules", "Setting", "explore")
+__all__ = (
+    "ACCEPTED",
+    "AMBIGUOUS",
+    "ATOMIC_INSTALL",
+    "DIRECT",
+    "EARLY_INSTALL",
+    "QUEUED",
+    "Rules",
+    "Scenario",
+    "Violation",
+    "explore",
+)
 
-Act = Literal["reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes"]
-Path = tuple[Act, ...]
+Action = Literal["reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes"]
+Path = tuple[Action, ...]
 
 ACCEPTED: Path = ("reserves", "publishes", "installs", "commits", "refreshes")
 """The writer responds after the install if the slot shows its write. Otherwise it goes to the store too."""
@@ -37,9 +59,9 @@ QUEUED: Path = ("reserves", "publishes", "installs")
 DIRECT: Path = ("reserves", "commits", "refreshes")
 AMBIGUOUS: Path = ("reserves", "publishes", "commits", "refreshes")
 """The queue's confirm is lost, so the writer goes to the store too."""
-PROMPT: Path = ("reserves", "publishes and installs")
+ATOMIC_INSTALL: Path = ("reserves", "publishes and installs")
 """Nothing happens between the confirm and the install."""
-EARLY: Path = ("reserves", "installs", "publishes")
+EARLY_INSTALL: Path = ("reserves", "installs", "publishes")
 """Not a path of the product. It shows why the install comes last."""
 
 _ACCEPTING = frozenset({"publishes", "publishes and installs", "commits"})
@@ -52,16 +74,16 @@ class Rules:
     reserve: Callable[..., tuple[Slot, Reservation]] = slots.reserve
     install: Callable[[Slot, Entry, str], Slot] = slots.install
     refresh: Callable[[Slot, Version, Entry | None, str], Slot] = slots.refresh
-    judge: Callable[[Mutation, Entry | None, int], Outcome] = judge
-    refreshes: Callable[..., list[Refresh]] = refreshes
+    evaluate: Callable[[Mutation, Entry | None, int], ApplyResult] = evaluate_mutation
+    refreshes: Callable[..., list[RefreshRequest]] = build_refreshes
     repair: Callable[[Slot, Version, Entry | None, str], Slot] = slots.refresh
     """The invalidator's refresh."""
-    reads_ends_first: bool = True
+    reads_watermarks_first: bool = True
     clears: bool = True
 
 
 @dataclass(frozen=True)
-class Setting:
+class Scenario:
     """Who takes part, and how often each fault may happen."""
 
     writers: tuple[Path, ...] = (QUEUED, QUEUED)
@@ -70,7 +92,7 @@ class Setting:
     evictions: int = 0
     api_crashes: int = 0
     worker_crashes: int = 0
-    put_off: int = 0
+    deferred: int = 0
     """Refreshes that go to the channel "refreshes" because the worker cannot reach the cache, unless the log covers them."""
     lost: int = 0
     """Refreshes that a worker forgets. The product's workers never do."""
@@ -83,26 +105,26 @@ class Setting:
     """Also check that a read sees every acknowledged write. For that, clocks agree and only leases are evicted."""
 
 
-class Fault(NamedTuple):
+class Violation(NamedTuple):
     """What is wrong, and the shortest way there."""
 
-    what: str
+    message: str
     trace: tuple[str, ...]
 
 
 class Writer(NamedTuple):
-    """`done` counts the acts of its path; `stored` is the store's version after its commit."""
+    """`steps_done` counts the actions of its path; `stored` is the store's version after its commit."""
 
-    done: int = 0
+    steps_done: int = 0
     stored: int = 0
     crashed: bool = False
 
 
 class Reader(NamedTuple):
-    """A reader that is not granted the lease leaves at once; `found` is the version it read."""
+    """A reader that is not granted the lease leaves at once; `version` is the version it read."""
 
-    at: Literal["starts", "leased", "read", "left"]
-    found: int = 0
+    phase: Literal["starts", "leased", "read", "left"]
+    version: int = 0
 
 
 class Job(NamedTuple):
@@ -115,18 +137,18 @@ class Job(NamedTuple):
 class Round(NamedTuple):
     """A round of an invalidator, with the end of the log and the checkpoint that it has read."""
 
-    at: Literal["starts", "has the end", "has the checkpoint", "saves"] = "starts"
+    phase: Literal["starts", "has the end", "has the checkpoint", "saves"] = "starts"
     end: int = 0
     checkpoint: int | None = None
 
 
-class Chances(NamedTuple):
+class FaultBudget(NamedTuple):
     """The faults that may still happen."""
 
     evictions: int
     api_crashes: int
     worker_crashes: int
-    put_off: int
+    deferred: int
     lost: int
     resets: int
 
@@ -141,7 +163,7 @@ class State(NamedTuple):
     writers: tuple[Writer, ...]
     readers: tuple[Reader, ...]
     jobs: tuple[Job, ...]
-    chances: Chances
+    budget: FaultBudget
     rounds: tuple[Round, ...]
     checkpoint: int | None = 0
     confirmed: int = 0
@@ -150,7 +172,7 @@ class State(NamedTuple):
 
 Step = tuple[str, State]
 
-_LIFETIMES = Lifetimes(CacheSettings(backend="none"))
+_TTL_POLICY = TtlPolicy(CacheSettings(backend="none"))
 
 
 def _version(number: int) -> Version:
@@ -166,27 +188,27 @@ def _entry(number: int) -> Entry:
     return Entry(_version(number), b"value") if number else Entry(ZERO)
 
 
-def explore(setting: Setting, rules: Rules) -> Fault | None:
+def explore(scenario: Scenario, rules: Rules) -> Violation | None:
     """Visit every reachable state, nearest first, until one is wrong."""
-    model = _Model(setting, rules)
+    model = _Model(scenario, rules)
     first = model.first()
-    came_from: dict[State, Step | None] = {first: None}
+    parents: dict[State, Step | None] = {first: None}
     waiting = deque([first])
     while waiting:
         state = waiting.popleft()
-        if what := model.fault(state):
-            return Fault(what, _trace(came_from, state))
-        for label, following in model.steps(state):
-            if following not in came_from:
-                came_from[following] = (label, state)
-                waiting.append(following)
+        if message := model.find_violation(state):
+            return Violation(message, _trace(parents, state))
+        for label, next_state in model.steps(state):
+            if next_state not in parents:
+                parents[next_state] = (label, state)
+                waiting.append(next_state)
     return None
 
 
-def _trace(came_from: dict[State, Step | None], state: State) -> tuple[str, ...]:
+def _trace(parents: dict[State, Step | None], state: State) -> tuple[str, ...]:
     labels: list[str] = []
-    while came := came_from[state]:
-        label, state = came
+    while step := parents[state]:
+        label, state = step
         labels.append(label)
     return tuple(reversed(labels))
 
@@ -194,21 +216,28 @@ def _trace(came_from: dict[State, Step | None], state: State) -> tuple[str, ...]
 class _Model:
     """The steps that the actors can take. The product's functions are pure, so their results are cached."""
 
-    def __init__(self, setting: Setting, rules: Rules) -> None:
-        self._setting = setting
+    def __init__(self, scenario: Scenario, rules: Rules) -> None:
+        self._scenario = scenario
         self._rules = rules
         self._reserve = cache(rules.reserve)
         self._install = cache(rules.install)
-        self._commit = cache(self._committed)
-        self._told = cache(self._what_is_told)
-        self._refreshed = cache(self._slot_refreshed)
+        self._commit = cache(self._apply_commit)
+        self._refresh_request = cache(self._build_refresh)
+        self._refresh = cache(self._apply_refresh)
 
     def first(self) -> State:
         """Return the state in which nothing has happened."""
-        of = self._setting
-        chances = Chances(of.evictions, of.api_crashes, of.worker_crashes, of.put_off, of.lost, of.resets)
-        writers, readers = (Writer(),) * len(of.writers), (Reader("starts"),) * of.readers
-        return State(0, (), (), None, writers, readers, (), chances, (Round(),) * of.invalidators)
+        scenario = self._scenario
+        budget = FaultBudget(
+            scenario.evictions,
+            scenario.api_crashes,
+            scenario.worker_crashes,
+            scenario.deferred,
+            scenario.lost,
+            scenario.resets,
+        )
+        writers, readers = (Writer(),) * len(scenario.writers), (Reader("starts"),) * scenario.readers
+        return State(0, (), (), None, writers, readers, (), budget, (Round(),) * scenario.invalidators)
 
     def steps(self, state: State) -> Iterator[Step]:
         """Yield what can happen next, by name, and the state after it."""
@@ -216,7 +245,7 @@ class _Model:
             yield from self._writer(state, number)
         for i in range(len(state.readers)):
             yield from self._reader(state, i)
-        if len(state.jobs) < self._setting.workers:
+        if len(state.jobs) < self._scenario.workers:
             for number in dict.fromkeys(state.queue):
                 jobs = _with(state.jobs, Job(number))
                 yield f"K takes v{number}", state._replace(queue=_without(state.queue, number), jobs=jobs)
@@ -226,188 +255,192 @@ class _Model:
             yield from self._late_refresh(state, version)
         for i in range(len(state.rounds)):
             yield from self._invalidator(state, i)
-        if left := _less(state.chances, "resets"):
-            yield "the cache restarts", state._replace(slot=None, checkpoint=None, chances=left)
-        is_kept = self._setting.reads_own_writes and isinstance(state.slot, Entry)
-        if state.slot is not None and not is_kept and (left := _less(state.chances, "evictions")):
-            yield "eviction", state._replace(slot=None, chances=left)
+        if remaining := _spend(state.budget, "resets"):
+            yield "the cache restarts", state._replace(slot=None, checkpoint=None, budget=remaining)
+        is_kept = self._scenario.reads_own_writes and isinstance(state.slot, Entry)
+        if state.slot is not None and not is_kept and (remaining := _spend(state.budget, "evictions")):
+            yield "eviction", state._replace(slot=None, budget=remaining)
 
-    def fault(self, state: State) -> str | None:
+    def find_violation(self, state: State) -> str | None:
         """Say what is wrong with a state, if anything is."""
         cached = _number(state.slot.version) if isinstance(state.slot, Entry) else None
-        if cached and not self._accepted(state, cached):
+        if cached and not self._is_accepted(state, cached):
             return f"a reader can see v{cached}, which was not accepted"
         if cached is not None and cached < state.confirmed and not _is_pending(state, cached):
             return f"stale: the cache has v{cached}, although v{state.confirmed} was confirmed"
-        if self._setting.reads_own_writes:
+        if self._scenario.reads_own_writes:
             seen = state.store if cached is None else cached
-            if any(self._answered(state, n) for n in range(seen + 1, len(state.writers) + 1)):
+            if any(self._is_acknowledged(state, n) for n in range(seen + 1, len(state.writers) + 1)):
                 return f"a read misses an acknowledged write, and gets v{seen}"
-        if not self._at_rest(state):
+        if not self._is_quiescent(state):
             return None
-        answered = (n for n in range(1, len(state.writers) + 1) if self._answered(state, n))
-        newest = max((n for n in answered if n != self._setting.rejected), default=0)
+        acknowledged = (n for n in range(1, len(state.writers) + 1) if self._is_acknowledged(state, n))
+        newest = max((n for n in acknowledged if n != self._scenario.rejected), default=0)
         if state.store < newest:
             return f"the acknowledged v{newest} is lost: the store has v{state.store}"
         if cached is not None and cached != state.store:
             return f"stale: the cache has v{cached}, the store v{state.store}"
         return None
 
-    def _accepted(self, state: State, number: int) -> bool:
-        return not _ACCEPTING.isdisjoint(self._setting.writers[number - 1][: state.writers[number - 1].done])
+    def _is_accepted(self, state: State, number: int) -> bool:
+        return not _ACCEPTING.isdisjoint(self._scenario.writers[number - 1][: state.writers[number - 1].steps_done])
 
-    def _answered(self, state: State, number: int) -> bool:
-        return state.writers[number - 1].done == len(self._setting.writers[number - 1])
+    def _is_acknowledged(self, state: State, number: int) -> bool:
+        return state.writers[number - 1].steps_done == len(self._scenario.writers[number - 1])
 
-    def _at_rest(self, state: State) -> bool:
-        if state.queue or state.jobs or state.channel or any(reader.at != "left" for reader in state.readers):
+    def _is_quiescent(self, state: State) -> bool:
+        if state.queue or state.jobs or state.channel or any(reader.phase != "left" for reader in state.readers):
             return False
         if state.rounds and state.checkpoint != state.store:
             return False
-        return all(writer.crashed or self._answered(state, n) for n, writer in enumerate(state.writers, 1))
+        return all(writer.crashed or self._is_acknowledged(state, n) for n, writer in enumerate(state.writers, 1))
 
     # --- writers ------------------------------------------------------------------------------------------------------
 
     def _writer(self, state: State, number: int) -> Iterator[Step]:
         writer = state.writers[number - 1]
-        if writer.crashed or self._answered(state, number):
+        if writer.crashed or self._is_acknowledged(state, number):
             return
-        act = self._setting.writers[number - 1][writer.done]
-        if self._setting.reads_own_writes and writer.done and not all(w.done for w in state.writers[:number]):
+        action = self._scenario.writers[number - 1][writer.steps_done]
+        if (
+            self._scenario.reads_own_writes
+            and writer.steps_done
+            and not all(w.steps_done for w in state.writers[:number])
+        ):
             return  # a writer takes its version after its lease, so the older ones have reserved by now
-        yield f"W{number} {act}", self._after(act, state, number, writer)
-        if writer.done and (left := _less(state.chances, "api_crashes")):
-            writers = _put(state.writers, number - 1, Writer(writer.done, crashed=True))
-            yield f"W{number} crashes", state._replace(writers=writers, chances=left)
+        yield f"W{number} {action}", self._perform(action, state, number, writer)
+        if writer.steps_done and (remaining := _spend(state.budget, "api_crashes")):
+            writers = _put(state.writers, number - 1, Writer(writer.steps_done, crashed=True))
+            yield f"W{number} crashes", state._replace(writers=writers, budget=remaining)
 
-    def _after(self, act: Act, state: State, number: int, writer: Writer) -> State:
+    def _perform(self, action: Action, state: State, number: int, writer: Writer) -> State:
         store, queue, slot, token, stored = state.store, state.queue, state.slot, f"w{number}", 0
-        done = writer.done + 1
-        match act:
+        steps_done = writer.steps_done + 1
+        match action:
             case "reserves":
                 slot, _ = self._reserve(slot, token, reader=False)
             case "publishes":
                 queue = _with(queue, number)
             case "installs":
                 slot = self._install(slot, _entry(number), token)
-                if self._setting.writers[number - 1] == ACCEPTED and slots.shows(slot, _version(number)):
-                    done = len(ACCEPTED)
+                if self._scenario.writers[number - 1] == ACCEPTED and slots.has_at_least(slot, _version(number)):
+                    steps_done = len(ACCEPTED)
             case "publishes and installs":
                 queue, slot = _with(queue, number), self._install(slot, _entry(number), token)
             case "commits":
                 store, stored = self._commit(store, number)
             case "refreshes":
-                slot = self._refreshed(slot, number, writer.stored, token)
-        writers = _put(state.writers, number - 1, Writer(done, stored))
+                slot = self._refresh(slot, number, writer.stored, token)
+        writers = _put(state.writers, number - 1, Writer(steps_done, stored))
         return state._replace(store=store, queue=queue, slot=slot, writers=writers)
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
     def _reader(self, state: State, i: int) -> Iterator[Step]:
         reader, token = state.readers[i], f"r{i}"
-        if reader.at == "starts":
+        if reader.phase == "starts":
             slot, lease = self._reserve(state.slot, token, reader=True)
             name = "hits" if slots.read(state.slot) else "misses"
-            yield f"R{i + 1} {name}", _moved(state, i, Reader("leased" if lease.granted else "left"), slot)
-        elif reader.at == "leased":
-            found = state.store
-            yield f"R{i + 1} reads v{found}", _moved(state, i, Reader("read", found), state.slot)
-        elif reader.at == "read":
-            slot = self._install(state.slot, _entry(reader.found), token)
-            yield f"R{i + 1} fills v{reader.found}", _moved(state, i, Reader("left"), slot)
-        if reader.at in ("leased", "read") and (left := _less(state.chances, "api_crashes")):
-            yield f"R{i + 1} crashes", _moved(state._replace(chances=left), i, Reader("left"), state.slot)
+            yield f"R{i + 1} {name}", _with_reader(state, i, Reader("leased" if lease.granted else "left"), slot)
+        elif reader.phase == "leased":
+            version = state.store
+            yield f"R{i + 1} reads v{version}", _with_reader(state, i, Reader("read", version), state.slot)
+        elif reader.phase == "read":
+            slot = self._install(state.slot, _entry(reader.version), token)
+            yield f"R{i + 1} fills v{reader.version}", _with_reader(state, i, Reader("left"), slot)
+        if reader.phase in ("leased", "read") and (remaining := _spend(state.budget, "api_crashes")):
+            yield f"R{i + 1} crashes", _with_reader(state._replace(budget=remaining), i, Reader("left"), state.slot)
 
     # --- workers ------------------------------------------------------------------------------------------------------
 
     def _worker(self, state: State, job: Job) -> Iterator[Step]:
         name, others = f"v{job.number}", _without(state.jobs, job)
-        without = state._replace(jobs=others)
+        released = state._replace(jobs=others)
         if job.stored < 0:
             store, stored = self._commit(state.store, job.number)
             yield f"K commits {name}", state._replace(store=store, jobs=_with(others, Job(job.number, stored)))
         else:
             for token in ("", f"w{job.number}"):  # a writer that got no response to its reserve sends none
-                slot = self._refreshed(state.slot, job.number, job.stored, token)
-                yield f"K refreshes {name}, acknowledges", without._replace(slot=slot)
-                if left := _less(state.chances, "worker_crashes"):
+                slot = self._refresh(state.slot, job.number, job.stored, token)
+                yield f"K refreshes {name}, acknowledges", released._replace(slot=slot)
+                if remaining := _spend(state.budget, "worker_crashes"):
                     queue = _with(state.queue, job.number)
-                    yield f"K refreshes {name}, crashes", without._replace(slot=slot, queue=queue, chances=left)
-            if left := _less(state.chances, "put_off"):
+                    yield f"K refreshes {name}, crashes", released._replace(slot=slot, queue=queue, budget=remaining)
+            if remaining := _spend(state.budget, "deferred"):
                 is_logged = bool(state.rounds) and job.stored == job.number
-                version = self._told(job.number, job.stored, "").version
+                version = self._refresh_request(job.number, job.stored, "").version
                 channel = state.channel if is_logged else _with(state.channel, version)
-                yield f"K puts {name}'s refresh off, acknowledges", without._replace(channel=channel, chances=left)
-            if left := _less(state.chances, "lost"):
-                yield f"K forgets {name}'s refresh, acknowledges", without._replace(chances=left)
-        if left := _less(state.chances, "worker_crashes"):
-            yield f"K crashes with {name}", without._replace(queue=_with(state.queue, job.number), chances=left)
+                yield f"K defers {name}'s refresh, acknowledges", released._replace(channel=channel, budget=remaining)
+            if remaining := _spend(state.budget, "lost"):
+                yield f"K forgets {name}'s refresh, acknowledges", released._replace(budget=remaining)
+        if remaining := _spend(state.budget, "worker_crashes"):
+            yield f"K crashes with {name}", released._replace(queue=_with(state.queue, job.number), budget=remaining)
 
     def _late_refresh(self, state: State, version: Version) -> Iterator[Step]:
         slot = self._rules.refresh(state.slot, version, None, "")
         name = f"the refresh of v{_number(version)} comes"
         yield name, state._replace(slot=slot, channel=_without(state.channel, version))
-        if left := _less(state.chances, "worker_crashes"):
-            yield f"{name}, and will come again", state._replace(slot=slot, chances=left)
+        if remaining := _spend(state.budget, "worker_crashes"):
+            yield f"{name}, and will come again", state._replace(slot=slot, budget=remaining)
 
     # --- invalidators -------------------------------------------------------------------------------------------------
 
     def _invalidator(self, state: State, i: int) -> Iterator[Step]:
-        at, end, checkpoint = state.rounds[i]
-        if at == "starts":
+        phase, end, checkpoint = state.rounds[i]
+        if phase == "starts":
             if state.checkpoint == state.store:
                 return
-            name, following = f"reads the end v{state.store}", Round("has the end", state.store)
-        elif at == "has the end":
+            name, next_round = f"reads the end v{state.store}", Round("has the end", state.store)
+        elif phase == "has the end":
             is_done = state.checkpoint is not None and state.checkpoint >= end
             name = "reads the checkpoint"
-            following = Round() if is_done else Round("has the checkpoint", end, state.checkpoint)
-        elif at == "has the checkpoint":
+            next_round = Round() if is_done else Round("has the checkpoint", end, state.checkpoint)
+        elif phase == "has the checkpoint":
             if checkpoint is None:
                 name, slot = "clears", None if self._rules.clears else state.slot
             else:
                 name, slot = "repairs", self._rules.repair(state.slot, _version(end), None, "")
-            state, following = state._replace(slot=slot), Round("saves", end, checkpoint)
+            state, next_round = state._replace(slot=slot), Round("saves", end, checkpoint)
         else:
-            end = end if self._rules.reads_ends_first else state.store
-            name, following = f"tries to save v{end}", Round()
+            end = end if self._rules.reads_watermarks_first else state.store
+            name, next_round = f"tries to save v{end}", Round()
             if state.checkpoint == checkpoint:
                 state = state._replace(checkpoint=end, confirmed=max(state.confirmed, end))
-        yield f"I{i + 1} {name}", state._replace(rounds=_put(state.rounds, i, following))
+        yield f"I{i + 1} {name}", state._replace(rounds=_put(state.rounds, i, next_round))
 
     # --- the product's functions, by number -----------------------------------------------------------------------------
 
-    def _committed(self, store: int, number: int) -> tuple[int, int]:
-        """Return what the store holds after an apply, and what it answers that it holds."""
-        if number == self._setting.rejected:
+    def _apply_commit(self, store: int, number: int) -> tuple[int, int]:
+        """Return what the store holds after an apply, and the version that it reports."""
+        if number == self._scenario.rejected:
             return store, store
-        outcome = self._rules.judge(Mutation("key", _entry(number)), _entry(store) if store else None, 0)
-        return number if outcome.verdict is Verdict.APPLIED else store, _number(outcome.version)
+        result = self._rules.evaluate(Mutation("key", _entry(number)), _entry(store) if store else None, 0)
+        return number if result.status is ApplyStatus.APPLIED else store, _number(result.version)
 
-    def _what_is_told(self, number: int, stored: int, token: str) -> Refresh:
-        verdict = Verdict.REJECTED if number == self._setting.rejected else Verdict.APPLIED
+    def _build_refresh(self, number: int, stored: int, token: str) -> RefreshRequest:
+        status = ApplyStatus.REJECTED if number == self._scenario.rejected else ApplyStatus.APPLIED
         write = Mutation("key", _entry(number), token=token)
-        (refresh,) = self._rules.refreshes([write], [Outcome(verdict, _version(stored))], _LIFETIMES)
+        (refresh,) = self._rules.refreshes([write], [ApplyResult(status, _version(stored))], _TTL_POLICY)
         return refresh
 
-    def _slot_refreshed(self, slot: Slot, number: int, stored: int, token: str) -> Slot:
-        told = self._told(number, stored, token)
-        return self._rules.refresh(slot, told.version, told.entry, told.token)
+    def _apply_refresh(self, slot: Slot, number: int, stored: int, token: str) -> Slot:
+        request = self._refresh_request(number, stored, token)
+        return self._rules.refresh(slot, request.version, request.entry, request.token)
 
 
 def _is_pending(state: State, number: int) -> bool:
     """Return True if the workers have not finished an accepted write."""
-    is_put_off = any(version > _version(number) for version in state.channel)
-    return is_put_off or number in state.queue or any(job.number == number for job in state.jobs)
+    is_deferred = any(version > _version(number) for version in state.channel)
+    return is_deferred or number in state.queue or any(job.number == number for job in state.jobs)
 
 
-def _less(chances: Chances, what: str) -> Chances | None:
-    """Use up one chance; return None if there is none left."""
-    left: int = getattr(chances, what)
-    return chances._replace(**{what: left - 1}) if left else None
+def _spend(budget: FaultBudget, kind: str) -> FaultBudget | None:
+    """Use up one fault of this kind; return None if there is none left."""
+    remaining: int = getattr(budget, kind)
+    return budget._replace(**{kind: remaining - 1}) if remaining else None
 
 
-def _moved(state: State, i: int, reader: Reader, slot: Slot) -> State:
+def _with_reader(state: State, i: int, reader: Reader, slot: Slot) -> State:
     return state._replace(readers=_put(state.readers, i, reader), slot=slot)
 
 

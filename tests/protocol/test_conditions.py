@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 
-from kvcore.model import ZERO, Entry, Mutation, Verdict, Version, judge, successor, version_at
+from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, successor, version_at
 
 FIRST = Entry(version_at(1), b"first")
 
@@ -43,13 +43,13 @@ class System:
         self.stored = self.cached = FIRST
         self.history: list[Operation] = []
 
-    def apply(self, entry: Entry, expected: Version | None = None) -> Verdict:
+    def apply(self, entry: Entry, expected: Version | None = None) -> ApplyStatus:
         """Send a write to the store, and refresh the cache."""
-        verdict = judge(Mutation("key", entry, expected), self.stored, 0).verdict
-        if verdict is Verdict.APPLIED:
+        status = evaluate_mutation(Mutation("key", entry, expected), self.stored, 0).status
+        if status is ApplyStatus.APPLIED:
             self.stored = entry
             self.cached = max(self.cached, entry, key=lambda entry: entry.version)
-        return verdict
+        return status
 
     def read(self) -> Entry:
         """Read the key for a client."""
@@ -89,12 +89,14 @@ class System:
             self.apply(self.cached)
         yield "prepared"
         entry = Entry(self.rules.version(self.stored.version, version_at(self.now)), b"%d" % self.now)
-        holds = self.apply(entry, expected) is Verdict.APPLIED
+        is_applied = self.apply(entry, expected) is ApplyStatus.APPLIED
         self.history.append(
-            Operation(start, self.now, lambda value: (value == expected_value) == holds, entry if holds else None)
+            Operation(
+                start, self.now, lambda value: (value == expected_value) == is_applied, entry if is_applied else None
+            )
         )
         if self.rules.is_queued:
-            yield "answered"
+            yield "acknowledged"
             self.apply(entry, expected)  # the queue delivers it again
 
     def expire(self) -> Iterator[str]:
@@ -110,13 +112,13 @@ Writer = Callable[[System], Iterator[str]]
 def is_linearizable(history: Sequence[Operation], value: bytes | None = FIRST.value) -> bool:
     """Return True if a serial order that respects real time explains all responses."""
     return not history or any(
-        is_linearizable([*history[:at], *history[at + 1 :]], first.written.value if first.written else value)
-        for at, first in enumerate(history)
+        is_linearizable([*history[:index], *history[index + 1 :]], first.written.value if first.written else value)
+        for index, first in enumerate(history)
         if first.allows(value) and all(other.end >= first.start for other in history)
     )
 
 
-def violation(writers: Sequence[Writer], rules: Rules) -> list[str] | None:
+def find_violation(writers: Sequence[Writer], rules: Rules) -> list[str] | None:
     """Try every order of the writers' steps. Return the steps of one that is not linearizable."""
     orders: list[tuple[int, ...]] = [()]
     while orders:
@@ -143,7 +145,7 @@ RACES: dict[str, Sequence[Writer]] = {
     "a creation and two plain writes": (System.create, System.put, System.delete),
     "two creations and an expiry": (System.create, System.create, System.expire),
 }
-BREAKS = {
+BROKEN_RULES = {
     "it sorts directly after what it replaces": ("two updates and a delete", Rules(version=lambda _, stamp: stamp)),
     "it first applies the cached entry": ("an update and two plain writes", Rules(applies_cached=False)),
     "it does not use the queue": ("two creations and an expiry", Rules(is_queued=True)),
@@ -153,11 +155,11 @@ BREAKS = {
 @pytest.mark.parametrize("race", RACES)
 def test_conditional_writes_are_linearizable(race: str) -> None:
     """No write is lost, and a refused write never happens."""
-    assert violation(RACES[race], Rules()) is None
+    assert find_violation(RACES[race], Rules()) is None
 
 
-@pytest.mark.parametrize("name", BREAKS)
+@pytest.mark.parametrize("name", BROKEN_RULES)
 def test_each_rule_of_a_conditional_write_is_needed(name: str) -> None:
     """Without it, no serial order explains what the clients saw."""
-    race, rules = BREAKS[name]
-    assert violation(RACES[race], rules) is not None
+    race, rules = BROKEN_RULES[name]
+    assert find_violation(RACES[race], rules) is not None

@@ -8,16 +8,16 @@ from itertools import pairwise
 
 import msgspec
 
-from tests.servers.history import Fate, History, Read, Write
+from tests.servers.history import History, Read, Write, WriteStatus
 
-__all__ = ("Availability", "Service", "availability", "is_served", "service_of")
+__all__ = ("Availability", "Service", "availability", "get_service", "is_served")
 
 WARM = "/warm/"
 """Part of the names of keys that were read into the cache before anything failed."""
 
 
 class Service(StrEnum):
-    """What clients ask for."""
+    """A kind of client operation."""
 
     WRITES = "writes"
     CONDITIONAL = "conditional"
@@ -38,7 +38,7 @@ class Availability(msgspec.Struct, frozen=True):
     gap_s: float
 
 
-def service_of(operation: Write | Read) -> Service:
+def get_service(operation: Write | Read) -> Service:
     """Return which service an operation belongs to."""
     if isinstance(operation, Write):
         return Service.WRITES if operation.expected is None else Service.CONDITIONAL
@@ -48,24 +48,26 @@ def service_of(operation: Write | Read) -> Service:
 
 
 def is_served(operation: Write | Read) -> bool:
-    """Tell whether an operation was answered in its own terms: a condition that does not hold is an answer."""
+    """Return True if an operation got a definite result. A failed condition counts as one."""
     if isinstance(operation, Write):
-        return operation.fate in (Fate.ACKNOWLEDGED, Fate.CONFLICT)
-    return operation.found is not None
+        return operation.status in (WriteStatus.ACKNOWLEDGED, WriteStatus.CONFLICT)
+    return operation.state is not None
 
 
 def availability(history: History, *, since_s: float) -> list[Availability]:
-    """Return what was served of what began or ended at `since_s` or later, a time of the history's clock."""
+    """Return the availability of each service from `since_s` on, in the history's clock."""
     return list(_availability(history.operations, since_s))
 
 
 def _availability(operations: list[Write | Read], since_s: float) -> Iterator[Availability]:
-    ends_s = max((operation.ended_s for operation in operations), default=since_s)
+    end_s = max((operation.ended_at for operation in operations), default=since_s)
     for service in Service:
-        asked = [one for one in operations if service_of(one) is service and one.ended_s >= since_s]
-        served = [one.ended_s for one in asked if is_served(one)]
-        yield Availability(service, len(served), len(asked) - len(served), _longest_gap(served, since_s, ends_s))
+        requests = [
+            operation for operation in operations if get_service(operation) is service and operation.ended_at >= since_s
+        ]
+        served = [operation.ended_at for operation in requests if is_served(operation)]
+        yield Availability(service, len(served), len(requests) - len(served), _max_gap(served, since_s, end_s))
 
 
-def _longest_gap(moments: Iterable[float], since_s: float, until_s: float) -> float:
-    return max(later - earlier for earlier, later in pairwise(sorted([since_s, *moments, max(since_s, until_s)])))
+def _max_gap(timestamps: Iterable[float], since_s: float, until_s: float) -> float:
+    return max(later - earlier for earlier, later in pairwise(sorted([since_s, *timestamps, max(since_s, until_s)])))

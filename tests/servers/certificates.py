@@ -7,7 +7,7 @@ from pathlib import Path
 
 __all__ = ("make_certificates",)
 
-_NEW = ("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-noenc")
+_NEW_KEY_ARGS = ("req", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-noenc")
 
 
 def make_certificates(folder: Path) -> Path:
@@ -18,10 +18,10 @@ def make_certificates(folder: Path) -> Path:
     usage = ("-addext", "keyUsage=critical,keyCertSign,cRLSign")  # Python 3.13 trusts no authority without it
     for name in ("ca", "other"):
         files = ("-keyout", f"{name}.key", "-out", f"{name}.crt")
-        _openssl(folder, *_NEW, "-x509", "-days", "2", *usage, "-subj", f"/CN=kvcore test {name}", *files)
+        _openssl(folder, *_NEW_KEY_ARGS, "-x509", "-days", "2", *usage, "-subj", f"/CN=kvcore test {name}", *files)
     for name, authority in (("server", "ca"), ("client", "ca"), ("stranger", "other")):
         files = ("-keyout", f"{name}.key", "-out", f"{name}.csr")
-        _openssl(folder, *_NEW, "-subj", f"/CN={name}", "-addext", "subjectAltName=IP:127.0.0.1", *files)
+        _openssl(folder, *_NEW_KEY_ARGS, "-subj", f"/CN={name}", "-addext", "subjectAltName=IP:127.0.0.1", *files)
         request = ("x509", "-req", "-in", f"{name}.csr", "-copy_extensions", "copyall", "-days", "2")
         signer = ("-CA", f"{authority}.crt", "-CAkey", f"{authority}.key", "-CAcreateserial")
         _openssl(folder, *request, *signer, "-out", f"{name}.crt")

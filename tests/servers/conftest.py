@@ -10,12 +10,12 @@ from random import SystemRandom
 import pytest
 
 from deploy.servers import Database, RabbitCluster, RedisServers
-from tests.fixtures import required
 from tests.servers.availability import Service
-from tests.servers.endurance import Verdict
+from tests.servers.fault_runner import FaultReport
 from tests.servers.links import LinkedTopology
+from tests.support.fixtures import required
 
-_VERDICTS = pytest.StashKey[list[Verdict]]()
+_FAULT_REPORTS = pytest.StashKey[list[FaultReport]]()
 
 
 @pytest.fixture
@@ -44,16 +44,16 @@ def linked(linked_topology: LinkedTopology) -> Iterator[LinkedTopology]:
 
 
 @pytest.fixture
-def verdicts(pytestconfig: pytest.Config) -> list[Verdict]:
+def fault_reports(pytestconfig: pytest.Config) -> list[FaultReport]:
     """The rows of the table."""
-    return pytestconfig.stash.setdefault(_VERDICTS, [])
+    return pytestconfig.stash.setdefault(_FAULT_REPORTS, [])
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
     """Print the table."""
-    if verdicts := config.stash.get(_VERDICTS, []):
+    if fault_reports := config.stash.get(_FAULT_REPORTS, []):
         terminalreporter.write_sep("=", "longest time without service, in s (failed requests)")
         terminalreporter.write_line(f"{'fault':36}{'server':>8}" + "".join(f"{service:>14}" for service in Service))
-        for verdict in verdicts:
-            figures = "".join(f"{f'{one.gap_s:.2f} ({one.failed})':>14}" for one in verdict.services)
-            terminalreporter.write_line(f"{verdict.fault:36}{verdict.server_s:8.2f}{figures}")
+        for report in fault_reports:
+            figures = "".join(f"{f'{stats.gap_s:.2f} ({stats.failed})':>14}" for stats in report.services)
+            terminalreporter.write_line(f"{report.fault:36}{report.server_downtime_s:8.2f}{figures}")

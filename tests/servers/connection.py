@@ -1,4 +1,4 @@
-"""HTTP/1.1 clients that know whether a request without an answer may have been sent."""
+"""HTTP/1.1 clients that know whether a request without a response may have been sent."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-__all__ = ("Answer", "Connection", "NoAnswerError", "ProxyConnection")
+__all__ = ("Connection", "NoResponseError", "ProxyConnection", "Response")
 
-_LIMIT_S: Final = 30.0
+_TIMEOUT_S: Final = 30.0
 
 _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
-class Answer(NamedTuple):
+class Response(NamedTuple):
     """`headers` by lowercase name."""
 
     status: int
@@ -39,8 +39,8 @@ class Answer(NamedTuple):
         return json.loads(self.body)
 
 
-class NoAnswerError(Exception):
-    """There was no answer; `sent` tells whether the server may have received the request."""
+class NoResponseError(Exception):
+    """There was no response; `sent` tells whether the server may have received the request."""
 
     def __init__(self, message: str, *, sent: bool) -> None:
         super().__init__(message)
@@ -57,26 +57,26 @@ class Connection:
 
     async def request(
         self, method: str, target: str, headers: Mapping[str, str] | None = None, body: bytes = b""
-    ) -> Answer:
-        """Send a request and return the answer.
+    ) -> Response:
+        """Send a request and return the response.
 
         Raises:
-            NoAnswerError: there was none within 30 s.
+            NoResponseError: there was none within 30 s.
         """
         sent = False
         try:
-            async with asyncio.timeout(_LIMIT_S):
+            async with asyncio.timeout(_TIMEOUT_S):
                 await self._open()
                 sent = True
-                answer = await self._exchange(_wire(method, target, headers or {}, body))
+                response = await self._exchange(_encode_request(method, target, headers or {}, body))
         except (OSError, EOFError, TimeoutError) as error:
             self.close()
             self._urls = [*self._urls[1:], self._urls[0]]
-            raise NoAnswerError(f"{type(error).__name__}: {error}", sent=sent) from error
+            raise NoResponseError(f"{type(error).__name__}: {error}", sent=sent) from error
         self._was_used = True
-        if answer.headers.get("connection") == "close":
+        if response.headers.get("connection") == "close":
             self.close()
-        return answer
+        return response
 
     def close(self) -> None:
         """Close the connection without waiting."""
@@ -90,32 +90,34 @@ class Connection:
             self._streams = await asyncio.open_connection(url.hostname, url.port)
             self._was_used = False
 
-    async def _exchange(self, message: bytes) -> Answer:
+    async def _exchange(self, message: bytes) -> Response:
         assert self._streams is not None
         reader, writer = self._streams
         writer.write(message)
-        first, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").rstrip().split("\r\n")
+        status_line, *lines = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").rstrip().split("\r\n")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        return Answer(int(first.split()[1]), headers, await reader.readexactly(int(headers.get("content-length", "0"))))
+        return Response(
+            int(status_line.split()[1]), headers, await reader.readexactly(int(headers.get("content-length", "0")))
+        )
 
 
 class ProxyConnection(Connection):
     """A connection to NGINX, used as ordinary clients do.
 
     NGINX may close an idle connection while a request is on its way. So a request on a connection that was used before is sent
-    again if the connection ends before the answer begins (RFC 9112, section 9.3.1). Conditional writes carry an
+    again if the connection ends before the response begins (RFC 9112, section 9.3.1). Conditional writes carry an
     Idempotency-Key, as those of `kvcore.client` do.
     """
 
     async def request(
         self, method: str, target: str, headers: Mapping[str, str] | None = None, body: bytes = b""
-    ) -> Answer:
+    ) -> Response:
         headers = dict(headers or {})
         if headers.keys() & {"If-Match", "If-None-Match"}:
             headers["Idempotency-Key"] = secrets.token_hex(16)
         return await super().request(method, target, headers, body)
 
-    async def _exchange(self, message: bytes) -> Answer:
+    async def _exchange(self, message: bytes) -> Response:
         try:
             return await super()._exchange(message)
         except (ConnectionError, EOFError) as error:
@@ -127,7 +129,7 @@ class ProxyConnection(Connection):
             return await super()._exchange(message)
 
 
-def _wire(method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
+def _encode_request(method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
     lines = [f"{method} {target} HTTP/1.1", "Host: 127.0.0.1", *(f"{name}: {value}" for name, value in headers.items())]
     lines.append(f"Content-Length: {len(body)}")
     return "\r\n".join([*lines, "", ""]).encode() + body

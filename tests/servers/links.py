@@ -14,7 +14,7 @@ from anyio.from_thread import start_blocking_portal
 
 from deploy.servers import Database, RabbitCluster, RedisServers, ServerProcess
 from deploy.servers.ports import HOST, free_port
-from tests.topology import Topology
+from tests.support.topology import Topology
 
 __all__ = ("Direction", "Link", "LinkedTopology")
 
@@ -51,7 +51,7 @@ class Link:
         self._cut = Direction.NONE
 
     @asynccontextmanager
-    async def serving(self) -> AsyncIterator[None]:
+    async def serve(self) -> AsyncIterator[None]:
         """Relay connections while the block runs."""
         relays: set[asyncio.Task[None]] = set()
 
@@ -59,7 +59,10 @@ class Link:
             relays.add(relay := asyncio.create_task(self._relay(port, reader, writer)))
             relay.add_done_callback(relays.discard)
 
-        listeners = [await asyncio.start_server(partial(accept, far), HOST, near) for far, near in self._ports.items()]
+        listeners = [
+            await asyncio.start_server(partial(accept, server_port), HOST, relay_port)
+            for server_port, relay_port in self._ports.items()
+        ]
         try:
             yield
         finally:
@@ -88,14 +91,14 @@ class Link:
                     await asyncio.sleep(0.05)
                 if not data or drops != self._drops:
                     break
-                sink.write(self._redirected(data) if redirect else data)
+                sink.write(self._rewrite_ports(data) if redirect else data)
                 await sink.drain()
         sink.close()
 
-    def _redirected(self, response: bytes) -> bytes:
+    def _rewrite_ports(self, response: bytes) -> bytes:
         """Make a Sentinel name the relay of the master. All ports have five digits, so lengths stay valid."""
-        for far, near in self._ports.items():
-            response = response.replace(b"\r\n%d\r\n" % far, b"\r\n%d\r\n" % near)
+        for server_port, relay_port in self._ports.items():
+            response = response.replace(b"\r\n%d\r\n" % server_port, b"\r\n%d\r\n" % relay_port)
         return response
 
 
@@ -111,7 +114,7 @@ class LinkedTopology(Topology):
         with ExitStack() as stack:
             portal = stack.enter_context(start_blocking_portal())
             for link in self.links.values():
-                stack.enter_context(portal.wrap_async_context_manager(link.serving()))
+                stack.enter_context(portal.wrap_async_context_manager(link.serve()))
             self._relays = stack.pop_all()
         return super().__enter__()
 

@@ -13,40 +13,40 @@ from aio_pika.exceptions import AMQPError
 from pamqp.common import FieldValue
 
 from deploy.servers import Database, RabbitCluster, RedisServers, ServerError, ServerProcess
-from deploy.servers.resp import ask
+from deploy.servers.resp import redis_command
 
-__all__ = ("database_answers", "leader_is_elected", "redis_master_answers", "take_over")
+__all__ = ("database_is_up", "leader_is_elected", "master_was_replaced", "redis_master_is_up")
 
-_ANSWERS_WITHIN_S: Final = 2.0
-_numbers = count(1)
+_TIMEOUT_S: Final = 2.0
+_queue_ids = count(1)
 
 
-def redis_master_answers(redis: RedisServers) -> Callable[[], bool]:
+def redis_master_is_up(redis: RedisServers) -> Callable[[], bool]:
     """Return a condition: the server that the sentinels call the master is one."""
 
-    def answers() -> bool:
-        role = ask(redis.current_master().port, "ROLE", password=redis.password)
+    def is_up() -> bool:
+        role = redis_command(redis.current_master().port, "ROLE", password=redis.password)
         return isinstance(role, list) and role[0] == "master"
 
-    return answers
+    return is_up
 
 
-def take_over(redis: RedisServers, master: ServerProcess) -> Callable[[], bool]:
+def master_was_replaced(redis: RedisServers, master: ServerProcess) -> Callable[[], bool]:
     """Return a condition: another server has become the master."""
-    answers = redis_master_answers(redis)
-    return lambda: redis.current_master() is not master and answers()
+    is_up = redis_master_is_up(redis)
+    return lambda: redis.current_master() is not master and is_up()
 
 
-def database_answers(database: Database) -> Callable[[], bool]:
+def database_is_up(database: Database) -> Callable[[], bool]:
     """Return a condition: the database runs a statement."""
     return lambda: database.execute("SELECT 1") == "1"
 
 
 def leader_is_elected(rabbit: RabbitCluster, node: ServerProcess) -> Callable[[], bool]:
     """Return a condition: a quorum queue, whose leader is on that node now, takes messages."""
-    queue = f"probe-{next(_numbers)}"
+    queue = f"probe-{next(_queue_ids)}"
     asyncio.run(_declare(rabbit, node, queue))
-    return lambda: asyncio.run(_publishes(rabbit, queue))
+    return lambda: asyncio.run(_can_publish(rabbit, queue))
 
 
 async def _declare(rabbit: RabbitCluster, node: ServerProcess, queue: str) -> None:
@@ -56,12 +56,12 @@ async def _declare(rabbit: RabbitCluster, node: ServerProcess, queue: str) -> No
         await channel.declare_queue(queue, durable=True, arguments=arguments)
 
 
-async def _publishes(rabbit: RabbitCluster, queue: str) -> bool:
-    living = [node for node in rabbit.nodes if node.is_running and not node.is_paused]
-    if not living:
+async def _can_publish(rabbit: RabbitCluster, queue: str) -> bool:
+    live_nodes = [node for node in rabbit.nodes if node.is_running and not node.is_paused]
+    if not live_nodes:
         return False
     try:
-        async with asyncio.timeout(_ANSWERS_WITHIN_S), await _connect(rabbit, living[0]) as connection:
+        async with asyncio.timeout(_TIMEOUT_S), await _connect(rabbit, live_nodes[0]) as connection:
             channel = await connection.channel()
             await channel.default_exchange.publish(aio_pika.Message(b"probe"), queue)
     except (AMQPError, OSError, TimeoutError) as error:
@@ -71,5 +71,5 @@ async def _publishes(rabbit: RabbitCluster, queue: str) -> bool:
 
 async def _connect(rabbit: RabbitCluster, node: ServerProcess) -> AbstractConnection:
     return await aio_pika.connect(
-        host=node.host, port=node.port, login=rabbit.username, password=rabbit.password, timeout=_ANSWERS_WITHIN_S
+        host=node.host, port=node.port, login=rabbit.username, password=rabbit.password, timeout=_TIMEOUT_S
     )

@@ -11,21 +11,21 @@ import pytest
 
 from deploy.servers import ServerProcess, Service
 from kvcore.testing.waiting import eventually
-from tests.servers.connection import Answer, Connection, NoAnswerError
-from tests.topology import Topology
+from tests.servers.connection import Connection, NoResponseError, Response
+from tests.support.topology import Topology
 
 JSON = {"Content-Type": "application/json"}
-PAUSE_S = 0.05
+RETRY_DELAY_S = 0.05
 
 
-async def test_while_nodes_are_killed(harmed: Topology) -> None:
+async def test_while_nodes_are_killed(fault_topology: Topology) -> None:
     """The other node knows the outcome of a write whose node has died."""
-    await count_while_killing(harmed.urls, harmed.service.nodes, clients=50)
+    await count_while_killing(fault_topology.urls, fault_topology.service.nodes, clients=50)
 
 
 @pytest.mark.slow
 async def test_while_an_embedded_node_is_killed(tmp_path: Path) -> None:
-    """Stored increments and remembered answers survive the process."""
+    """Stored increments and idempotency records survive the process."""
     with Service({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as service:
         await count_while_killing(service.urls, service.nodes * 3, clients=200)
 
@@ -44,49 +44,49 @@ async def count_while_killing(urls: list[str], processes: Sequence[ServerProcess
                 versions.append(version)
         connection.close()
 
-    async def grows() -> None:
-        wanted = len(versions) + 10
+    async def wait_for_increments() -> None:
+        target = len(versions) + 10
 
         async def has_grown() -> bool:
-            return len(versions) >= wanted
+            return len(versions) >= target
 
-        await eventually(has_grown, within_s=90, what="the counter grows")
+        await eventually(has_grown, timeout_s=90, what="the counter grows")
 
     connection = Connection(urls)
-    await answered(connection, "PUT", "/kv/counter?ack=stored", JSON, b"0")
+    await request_with_retries(connection, "PUT", "/kv/counter?ack=stored", JSON, b"0")
     async with asyncio.TaskGroup() as group:
         for number in range(clients):
             group.create_task(count(number))
         for process in processes:
-            await grows()
+            await wait_for_increments()
             await asyncio.to_thread(process.kill)
             await asyncio.to_thread(process.start)
-        await grows()
+        await wait_for_increments()
         stopped.set()
-    final = await answered(connection, "GET", "/kv/counter", {"Cache-Control": "no-cache"})
+    final = await request_with_retries(connection, "GET", "/kv/counter", {"Cache-Control": "no-cache"})
     connection.close()
     assert int(final.body) == len(versions) == len(set(versions))
 
 
 async def increment(connection: Connection, request: str) -> str:
     """Read the counter and replace it by the next number; return the new version, or "" if another client was faster."""
-    seen = await answered(connection, "GET", "/kv/counter")
-    headers = JSON | {"If-Match": f'"{seen.version}"', "Idempotency-Key": request}
-    answer = await answered(connection, "PUT", "/kv/counter", headers, b"%d" % (int(seen.body) + 1))
-    assert answer.status in (200, 412), answer
-    return answer.version if answer.status == 200 else ""
+    current = await request_with_retries(connection, "GET", "/kv/counter")
+    headers = JSON | {"If-Match": f'"{current.version}"', "Idempotency-Key": request}
+    response = await request_with_retries(connection, "PUT", "/kv/counter", headers, b"%d" % (int(current.body) + 1))
+    assert response.status in (200, 412), response
+    return response.version if response.status == 200 else ""
 
 
-async def answered(
+async def request_with_retries(
     connection: Connection, method: str, target: str, headers: dict[str, str] | None = None, body: bytes = b""
-) -> Answer:
-    """Send a request until it gets another answer than 503."""
+) -> Response:
+    """Send a request until it gets a status other than 503."""
     while True:
         try:
-            answer = await connection.request(method, target, headers, body)
-        except NoAnswerError:
-            await asyncio.sleep(PAUSE_S)  # a client's pause before it tries again
+            response = await connection.request(method, target, headers, body)
+        except NoResponseError:
+            await asyncio.sleep(RETRY_DELAY_S)  # a client's pause before it tries again
             continue
-        if answer.status != 503:
-            return answer
-        await asyncio.sleep(PAUSE_S)  # the same
+        if response.status != 503:
+            return response
+        await asyncio.sleep(RETRY_DELAY_S)  # the same

@@ -14,5 +14,5 @@ PUTS = 3000
 def test_a_killed_node_has_every_acknowledged_write_after_its_restart(seed: int) -> None:
     """Each key has its acknowledged version or a newer one."""
     ledger = crash(seed, PUTS)
-    assert ledger.faults == {}
+    assert ledger.errors == {}
     assert 0 < ledger.acknowledged < PUTS, "the node was not killed in the middle"

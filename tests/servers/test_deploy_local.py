@@ -17,8 +17,8 @@ import pytest
 from deploy.local.status import Status
 from deploy.local.topology import Topology
 from deploy.servers.process import wait_until
-from deploy.servers.process_tree import Member, is_alive, members
-from tests.fixtures import required
+from deploy.servers.process_tree import ProcessId, is_alive, list_process_tree
+from tests.support.fixtures import required
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -36,7 +36,7 @@ def folder() -> Iterator[Path]:
 
 
 @pytest.fixture
-def running(folder: Path) -> Iterator[Path]:
+def running_folder(folder: Path) -> Iterator[Path]:
     """The folder of a running topology."""
     try:
         assert run(folder, "up", "--detach").returncode == 0
@@ -45,9 +45,9 @@ def running(folder: Path) -> Iterator[Path]:
         run(folder, "down")
 
 
-def run(folder: Path, *words: str) -> subprocess.CompletedProcess[str]:
+def run(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """Run a command to its end."""
-    command = [*COMMAND, *words, f"--folder={folder}"]
+    command = [*COMMAND, *arguments, f"--folder={folder}"]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False, timeout=280)
 
 
@@ -56,49 +56,49 @@ def status(folder: Path) -> Status:
     return msgspec.json.decode(run(folder, "status", "--json").stdout, type=Status)
 
 
-def has_ended(family: list[Member]) -> bool:
-    """Tell whether all these processes have ended."""
-    return not any(map(is_alive, family))
+def have_exited(processes: list[ProcessId]) -> bool:
+    """Return whether all these processes have ended."""
+    return not any(map(is_alive, processes))
 
 
-def test_processes_can_be_killed_paused_and_restarted(running: Path) -> None:
+def test_processes_can_be_killed_paused_and_restarted(running_folder: Path) -> None:
     """`status` follows, and the service goes on."""
 
     def state(name: str) -> str:
-        return next(found.state for found in status(running).processes if found.name == name)
+        return next(process.state for process in status(running_folder).processes if process.name == name)
 
-    found = status(running)
-    assert {process.state for process in found.processes} == {"running"}
+    initial_status = status(running_folder)
+    assert {process.state for process in initial_status.processes} == {"running"}
     for command, name, expected in (
         ("kill", "node-1", "dead"),
         ("restart", "node-1", "running"),
         ("pause", "worker-2", "paused"),
         ("resume", "worker-2", "running"),
     ):
-        assert run(running, command, name).returncode == 0
+        assert run(running_folder, command, name).returncode == 0
         assert state(name) == expected
-        assert httpx.put(f"{found.url}/kv/greeting", json=command, timeout=60).is_success
-    assert "node-9" in run(running, "kill", "node-9").stderr
-    assert "node-1" in run(running, "logs").stdout
+        assert httpx.put(f"{initial_status.url}/kv/greeting", json=command, timeout=60).is_success
+    assert "node-9" in run(running_folder, "kill", "node-9").stderr
+    assert "node-1" in run(running_folder, "logs").stdout
 
 
-def test_down_leaves_nothing(running: Path) -> None:
+def test_down_leaves_nothing(running_folder: Path) -> None:
     """All processes have ended, and the folder is removed."""
-    family = members(status(running).supervisor)
-    assert run(running, "down").returncode == 0
-    assert has_ended(family)
-    assert not running.exists()
+    processes = list_process_tree(status(running_folder).supervisor)
+    assert run(running_folder, "down").returncode == 0
+    assert have_exited(processes)
+    assert not running_folder.exists()
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
 def test_an_interrupted_start_leaves_nothing(folder: Path, number: signal.Signals) -> None:
     """The same holds if the command is stopped or killed while it starts the servers."""
     command = [*COMMAND, "up", f"--folder={folder}"]
-    with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True, start_new_session=True) as starting:
-        assert starting.stderr is not None
-        next(line for line in starting.stderr if "Redis with Sentinel" in line)
-        family = members(starting.pid)
-        os.killpg(starting.pid, number)
-        starting.stderr.read()
-    wait_until(lambda: has_ended(family), within_s=60, what="all processes have ended")
-    wait_until(lambda: not folder.exists(), within_s=60, what="the folder is removed")
+    with subprocess.Popen(command, cwd=ROOT, stderr=subprocess.PIPE, text=True, start_new_session=True) as process:
+        assert process.stderr is not None
+        next(line for line in process.stderr if "Redis with Sentinel" in line)
+        processes = list_process_tree(process.pid)
+        os.killpg(process.pid, number)
+        process.stderr.read()
+    wait_until(lambda: have_exited(processes), timeout_s=60, what="all processes have ended")
+    wait_until(lambda: not folder.exists(), timeout_s=60, what="the folder is removed")

@@ -10,14 +10,14 @@ import pytest
 from typer.testing import CliRunner
 
 from kvcore.cli._app import app
-from tests.topology import Topology
+from tests.support.topology import Topology
 
 NOWHERE = '["127.0.0.1:1"]'
 
 
 def doctor(topology: Topology, *changes: str) -> tuple[int, set[str]]:
     """Run it with changed settings; return the exit code, and the tiers with an error."""
-    flags = [word for change in changes for word in ("--set", change)]
+    flags = [argument for change in changes for argument in ("--set", change)]
     result = CliRunner().invoke(app, ["doctor", "--json", f"--config={topology.service.config}", *flags])
     errors = set()
     for part in json.loads(result.stdout):
@@ -53,14 +53,14 @@ def test_a_wrong_setting_is_found(topology: Topology, changes: Sequence[str], ti
 @pytest.mark.slow
 def test_a_wrong_clock_is_found(topology: Topology, monkeypatch: pytest.MonkeyPatch) -> None:
     """This machine is two minutes behind its servers."""
-    right = time.time
-    monkeypatch.setattr(time, "time", lambda: right() - 120)
+    real_time = time.time
+    monkeypatch.setattr(time, "time", lambda: real_time() - 120)
     assert doctor(topology) == (1, {"machine"})
 
 
 @pytest.mark.slow
-def test_a_queue_without_a_majority_is_found(harmed: Topology) -> None:
+def test_a_queue_without_a_majority_is_found(fault_topology: Topology) -> None:
     """Two of three RabbitMQ nodes are dead."""
-    for node in harmed.rabbit.nodes[1:]:
+    for node in fault_topology.rabbit.nodes[1:]:
         node.kill()
-    assert doctor(harmed) == (1, {"queue"})
+    assert doctor(fault_topology) == (1, {"queue"})

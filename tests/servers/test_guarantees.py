@@ -18,16 +18,16 @@ from deploy.servers import Database, PostgresServer, RabbitCluster, RedisServers
 from deploy.servers.nodes import running_node, running_worker
 from deploy.servers.process import wait_until
 from deploy.servers.production import production_settings
-from tests.fixtures import required
 from tests.servers.consistency.rounds import MAX_STALENESS_S
 from tests.servers.feed.database import Sql
 from tests.servers.links import LinkedTopology
-from tests.topology import Topology
+from tests.support.fixtures import required
+from tests.support.topology import Topology
 
-STORE = {"Cache-Control": "no-cache"}
+NO_CACHE = {"Cache-Control": "no-cache"}
 CREATE = {"If-None-Match": "*"}
 HIT = "kvcore; hit"
-PATIENT = {f"{name}deadline_s": "4" for name in ("cache.", "queue.", "store.", "limits.read_", "limits.write_")}
+LONG_TIMEOUTS = {f"{name}deadline_s": "4" for name in ("cache.", "queue.", "store.", "limits.read_", "limits.write_")}
 """Timeouts for a machine whose cores are all busy."""
 
 
@@ -44,21 +44,21 @@ def key() -> str:
     return f"guarantees/{secrets.token_hex(8)}"
 
 
-def until(condition: Callable[[], bool], what: str) -> None:
+def wait_for(condition: Callable[[], bool], what: str) -> None:
     """Wait for a condition."""
-    wait_until(condition, within_s=60, what=what)
+    wait_until(condition, timeout_s=60, what=what)
 
 
-def cached(http: httpx.Client, url: str, value: str = "old") -> str:
+def put_and_cache(http: httpx.Client, url: str, value: str = "old") -> str:
     """Store a value, wait until it is read from the cache, and return its ETag."""
-    until(lambda: http.put(f"{url}?ack=stored", json=value).status_code == 200, "the value is stored")
-    until(lambda: http.get(url).headers.get("cache-status") == HIT, "the value is cached")
+    wait_for(lambda: http.put(f"{url}?ack=stored", json=value).status_code == 200, "the value is stored")
+    wait_for(lambda: http.get(url).headers.get("cache-status") == HIT, "the value is cached")
     return http.get(url).headers["etag"]
 
 
-def stored(http: httpx.Client, url: str, write: httpx.Response) -> httpx.Response:
+def read_from_store(http: httpx.Client, url: str, write: httpx.Response) -> httpx.Response:
     """Read a key from the store, once that has the version of a write or a newer one."""
-    return http.get(url, params={"min_version": write.json()["data"]["version"], "wait": 10_000}, headers=STORE)
+    return http.get(url, params={"min_version": write.json()["data"]["version"], "wait": 10_000}, headers=NO_CACHE)
 
 
 def kill_workers(topology: Topology) -> None:
@@ -70,7 +70,7 @@ def kill_workers(topology: Topology) -> None:
 def drain(http: httpx.Client, topology: Topology) -> None:
     """Apply the queued writes after `kill_workers`. With a single worker, the probe cannot overtake them."""
     topology.service.workers[0].start()
-    until(lambda: http.get(f"{topology.urls[0]}/admin/queue/lag").is_success, "the queue is drained")
+    wait_for(lambda: http.get(f"{topology.urls[0]}/admin/queue/lag").is_success, "the queue is drained")
 
 
 @pytest.mark.parametrize("races", [15, pytest.param(200, marks=pytest.mark.slow)])
@@ -82,11 +82,11 @@ def test_a_delete_that_races_a_conditional_write_is_not_lost(
     with ThreadPoolExecutor(2) as pool:
         for number in range(races):
             url, other = (f"{node}/kv/{key}/{number}" for node in topology.urls)
-            condition = {"If-Match": cached(http, url)}
+            condition = {"If-Match": put_and_cache(http, url)}
             delete = pool.submit(http.delete, f"{url}?ack={ack}")
             renewal = pool.submit(http.put, (url, other)[number % 2], json="renewed", headers=condition)
             assert renewal.result().status_code in (200, 412)
-            assert stored(http, url, delete.result()).status_code == 404
+            assert read_from_store(http, url, delete.result()).status_code == 404
 
 
 def test_deleting_a_prefix_covers_a_write_that_was_just_accepted(
@@ -100,7 +100,7 @@ def test_deleting_a_prefix_covers_a_write_that_was_just_accepted(
         page = http.delete(f"{deleter}/keys", params={"prefix": f"{key}/{number}/", "ack": "stored"})
         assert (write.status_code, page.json()["cursor"]) == (202, None)
         assert http.get(url).status_code == 404
-        assert stored(http, url, write).status_code == 404
+        assert read_from_store(http, url, write).status_code == 404
 
 
 @pytest.mark.slow
@@ -111,17 +111,17 @@ def test_deleting_a_prefix_covers_writes_that_are_still_queued(
     """Earlier writes stay deleted when the workers return, and later writes and other prefixes are stored."""
     node = linked.urls[0]
     replaced, created, later, outside = (f"{node}/kv/{key}{end}" for end in ("/replaced", "/created", "/later", "0"))
-    cached(http, replaced)
+    put_and_cache(http, replaced)
     kill_workers(linked)
     assert [http.put(url, json="queued").status_code for url in (replaced, created, outside)] == [202] * 3
-    assert http.get(created, headers=STORE).status_code == 404
+    assert http.get(created, headers=NO_CACHE).status_code == 404
     if cache == "cleared":
         http.post(f"{node}/admin/cache/clear", json={}).raise_for_status()
     assert http.delete(f"{linked.urls[1]}/keys", params={"prefix": f"{key}/", "ack": "stored"}).json()["cursor"] is None
     assert [http.get(url).status_code for url in (replaced, created)] == [404, 404]
     assert http.put(later, json="new").status_code == 202
     drain(http, linked)
-    for headers in ({}, STORE):
+    for headers in ({}, NO_CACHE):
         statuses = [http.get(url, headers=headers).status_code for url in (replaced, created, later, outside)]
         assert statuses == [404, 404, 200, 200]
 
@@ -130,19 +130,19 @@ def test_deleting_a_prefix_covers_writes_that_are_still_queued(
 def test_a_delete_that_misses_the_cache_is_not_undone(linked: LinkedTopology, http: httpx.Client, key: str) -> None:
     """While the workers are behind, the old value leaves the cache, and a condition on it fails."""
     url, other = (f"{node}/kv/{key}" for node in linked.urls)
-    condition = {"If-Match": cached(http, url)}
+    condition = {"If-Match": put_and_cache(http, url)}
     kill_workers(linked)
     link = linked.links["node-1", "cache"]
     link.cut()
     http.get(f"{url}/slow")
     http.delete(url).raise_for_status()
-    deleted_s = time.monotonic()
+    deleted_at = time.monotonic()
     link.heal(drop=True)
     assert http.get(url).status_code == 404
     assert http.put(other, json="renewed", headers=condition).status_code == 412
-    assert_gone_in_time(http, other, since_s=deleted_s)
+    assert_gone_in_time(http, other, since_s=deleted_at)
     drain(http, linked)
-    assert http.get(url, headers=STORE).status_code == 404
+    assert http.get(url, headers=NO_CACHE).status_code == 404
 
 
 @pytest.mark.slow
@@ -152,13 +152,13 @@ def test_the_cache_is_repaired_if_a_node_ends_before_its_refresh(
 ) -> None:
     """The other node stops serving the deleted value, and serves the key from the cache again."""
     url, other = (f"{node}/kv/{key}" for node in linked.urls)
-    cached(http, other)
+    put_and_cache(http, other)
     for tier in ("cache", "queue"):
         linked.links["node-1", tier].cut()
-    until(lambda: http.delete(f"{url}?ack=stored").status_code == 200, "the delete is stored")
-    deleted_s = time.monotonic()
+    wait_for(lambda: http.delete(f"{url}?ack=stored").status_code == 200, "the delete is stored")
+    deleted_at = time.monotonic()
     end(linked.service.nodes[0])
-    assert_gone_in_time(http, other, since_s=deleted_s)
+    assert_gone_in_time(http, other, since_s=deleted_at)
 
 
 @pytest.mark.slow
@@ -168,17 +168,17 @@ def test_the_cache_is_repaired_if_the_workers_are_cut_off_from_it(
     """An old value that was cached while its delete was queued is dropped, although no worker can refresh it."""
     node = linked.urls[0]
     url = f"{node}/kv/{key}"
-    cached(http, url)
+    put_and_cache(http, url)
     for worker in linked.service.workers:
         linked.links[worker.name, "cache"].cut()
         linked.links[worker.name, "store"].cut()
     delete = http.delete(url)
     http.post(f"{node}/admin/cache/clear", json={}).raise_for_status()
-    until(lambda: http.get(url).headers["cache-status"] == HIT, "the key is cached again")
+    wait_for(lambda: http.get(url).headers["cache-status"] == HIT, "the key is cached again")
     assert http.get(url).json() == "old"
     for worker in linked.service.workers:
         linked.links[worker.name, "store"].heal()
-    assert stored(http, url, delete).status_code == 404
+    assert read_from_store(http, url, delete).status_code == 404
     assert_gone_in_time(http, url, since_s=time.monotonic())
 
 
@@ -188,7 +188,7 @@ def test_a_rejected_write_leaves_the_cache_if_the_workers_are_cut_off_from_it(
 ) -> None:
     """The change log has no record of such a write, so the worker passes its refresh to the nodes."""
     url = f"{linked.urls[0]}/kv/{key}/rejected"
-    cached(http, f"{url}/warm")
+    put_and_cache(http, f"{url}/warm")
     sql = Sql(linked.database, linked.database_name)
     asyncio.run(sql.execute("ALTER TABLE kv ADD CONSTRAINT rejects CHECK (key NOT LIKE '%/rejected')"))
     for worker in linked.service.workers:
@@ -198,7 +198,7 @@ def test_a_rejected_write_leaves_the_cache_if_the_workers_are_cut_off_from_it(
     assert http.get(url).json() == "rejected"
     for worker in linked.service.workers:
         linked.links[worker.name, "store"].heal()
-    until(lambda: http.get(url).status_code == 404, "the rejected value is gone")
+    wait_for(lambda: http.get(url).status_code == 404, "the rejected value is gone")
 
 
 def assert_gone_in_time(http: httpx.Client, url: str, *, since_s: float) -> None:
@@ -210,7 +210,7 @@ def assert_gone_in_time(http: httpx.Client, url: str, *, since_s: float) -> None
         assert response.status_code == 404 or age_s <= MAX_STALENESS_S
         return (response.status_code, response.headers["cache-status"]) == (404, HIT)
 
-    until(is_gone, "the cache has the deletion")
+    wait_for(is_gone, "the cache has the deletion")
 
 
 @pytest.mark.slow
@@ -248,10 +248,10 @@ def test_a_refused_write_is_never_applied(
 ) -> None:
     """Conditions are decided without workers and with a full queue, and a worker applies nothing that was refused."""
     settings = production_settings(redis_servers, rabbitmq_cluster, database, name="refusals")
-    settings |= {"queue.rabbitmq.max_length": "10", **PATIENT}
+    settings |= {"queue.rabbitmq.max_length": "10", **LONG_TIMEOUTS}
     with running_node(settings) as node:
         kv = f"{node.url}/kv"
-        cached(http, f"{kv}/warm")
+        put_and_cache(http, f"{kv}/warm")
         assert http.put(f"{kv}/lease", json="first", headers=CREATE).status_code == 201
         assert http.put(f"{kv}/lease", json="refused", headers=CREATE).status_code == 412
         assert http.delete(f"{kv}/lease?ack=stored").status_code == 200
@@ -261,8 +261,8 @@ def test_a_refused_write_is_never_applied(
         assert refused, "the queue is not full"
         assert http.put(f"{kv}/order", json="second", headers=condition).status_code == 200
         with running_worker(settings):
-            until(lambda: http.get(f"{node.url}/admin/queue/lag").is_success, "the queue is drained")
-        for headers in ({}, STORE):
+            wait_for(lambda: http.get(f"{node.url}/admin/queue/lag").is_success, "the queue is drained")
+        for headers in ({}, NO_CACHE):
             assert {http.get(f"{kv}/{name}", headers=headers).status_code for name in ("lease", *refused)} == {404}
             assert http.get(f"{kv}/order", headers=headers).json() == "second"
 
@@ -276,13 +276,13 @@ def test_the_cache_follows_a_store_that_has_lost_writes_in_a_failover(
         settings = production_settings(redis_servers, rabbitmq_cluster, postgres, name="failover")
         (server,) = postgres.nodes
         data, standby = server.folder / "data", server.folder / "standby"
-        with running_node(settings | PATIENT | {"queue.backend": "none"}) as node:
+        with running_node(settings | LONG_TIMEOUTS | {"queue.backend": "none"}) as node:
             url = f"{node.url}/kv/counter"
-            kept = cached(http, url, "kept")
+            kept_etag = put_and_cache(http, url, "kept")
             server.stop()
             subprocess.run(["cp", "-a", data, standby], check=True)  # unlike copytree, it keeps the owner
             server.start()
-            cached(http, url, "lost")
+            put_and_cache(http, url, "lost")
             server.kill()
             shutil.rmtree(data)
             standby.rename(data)
@@ -290,9 +290,11 @@ def test_the_cache_follows_a_store_that_has_lost_writes_in_a_failover(
             (data / "standby.signal").chmod(0o666)
             server.start()
             postgres.execute("SELECT pg_promote()")
-            cached(http, f"{node.url}/kv/other")
-            wait_until(lambda: http.get(url).headers.get("etag") == kept, within_s=20, what="the lost value is gone")
-            assert http.put(url, json="next", headers={"If-Match": kept}).status_code == 200
+            put_and_cache(http, f"{node.url}/kv/other")
+            wait_until(
+                lambda: http.get(url).headers.get("etag") == kept_etag, timeout_s=20, what="the lost value is gone"
+            )
+            assert http.put(url, json="next", headers={"If-Match": kept_etag}).status_code == 200
             assert http.get(url).json() == "next"
 
 

@@ -11,10 +11,10 @@ import pytest
 from deploy.servers import ServerProcess
 from tests.servers.availability import is_served
 from tests.servers.connection import ProxyConnection
-from tests.servers.history import Fate, History, check
+from tests.servers.history import History, WriteStatus, check
 from tests.servers.load import running_load
-from tests.servers.rest import read_back
-from tests.topology import Topology
+from tests.servers.read_back import read_back
+from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow
 
@@ -38,37 +38,41 @@ def reload_nginx(topology: Topology) -> None:
 
 
 @pytest.mark.parametrize("restart", [restart_nodes, restart_workers, reload_nginx])
-async def test_no_request_fails_during(restart: Callable[[Topology], None], harmed: Topology, seed: int) -> None:
+async def test_no_request_fails_during(
+    restart: Callable[[Topology], None], fault_topology: Topology, seed: int
+) -> None:
     """Every request is served, and no guarantee is broken."""
-    history = await _history(harmed, lambda: restart(harmed), name=restart.__name__, seed=seed)
+    history = await _record_history(fault_topology, lambda: restart(fault_topology), name=restart.__name__, seed=seed)
     assert [operation for operation in history.operations if not is_served(operation)] == []
     assert check(history) == []
 
 
-async def test_a_killed_node_costs_only_the_requests_that_it_had(harmed: Topology, seed: int) -> None:
-    """What fails was under way when the node was killed. NGINX repeats reads that have no answer yet."""
-    struck_s: list[float] = []
+async def test_a_killed_node_costs_only_the_requests_that_it_had(fault_topology: Topology, seed: int) -> None:
+    """What fails was under way when the node was killed. NGINX repeats reads that have no response yet."""
+    kill_times: list[float] = []
 
     def kill() -> None:
-        struck_s.append(time.monotonic())
-        harmed.service.nodes[1].kill()
-        struck_s.append(time.monotonic())
+        kill_times.append(time.monotonic())
+        fault_topology.service.nodes[1].kill()
+        kill_times.append(time.monotonic())
 
-    history = await _history(harmed, kill, name="kill_node", seed=seed)
-    began_s, ended_s = struck_s
+    history = await _record_history(fault_topology, kill, name="kill_node", seed=seed)
+    started_at, ended_at = kill_times
     failed = [operation for operation in history.operations if not is_served(operation)]
-    assert [one for one in failed if one.began_s > ended_s or one.ended_s < began_s] == []
-    assert [write for write in history.writes if write.fate is Fate.REFUSED] == []
+    assert [
+        operation for operation in failed if operation.started_at > ended_at or operation.ended_at < started_at
+    ] == []
+    assert [write for write in history.writes if write.status is WriteStatus.REFUSED] == []
     assert check(history) == []
 
 
-async def _history(topology: Topology, act: Callable[[], None], *, name: str, seed: int) -> History:
-    """Run a load through NGINX while `act` runs, and read everything back."""
+async def _record_history(topology: Topology, action: Callable[[], None], *, name: str, seed: int) -> History:
+    """Run a load through NGINX while `action` runs, and read everything back."""
     urls = [topology.proxy.url]
     async with running_load(urls, prefix=f"{name}/{seed}", seed=seed, connect=ProxyConnection) as load:
-        await load.does(OPERATIONS)
-        await asyncio.to_thread(act)
-        await load.does(OPERATIONS)
+        await load.wait_for_operations(OPERATIONS)
+        await asyncio.to_thread(action)
+        await load.wait_for_operations(OPERATIONS)
     await asyncio.to_thread(topology.restore)
     await read_back(urls, load.history)
     return load.history

@@ -17,21 +17,21 @@ import pytest
 
 from deploy.servers.group import find_executable
 from deploy.servers.process import wait_until
-from kvcore.backends import Ability, DeadLetters, require
+from kvcore.backends import Capability, DeadLetters, require
 from kvcore.client import Client
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
-from kvcore.logs import hashed
+from kvcore.logs import hash_key
 from kvcore.model import Entry, Mutation
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node
-from kvcore.node.service import Found
+from kvcore.node.service import ReadResult
+from kvcore.plugins import load_plugins
 from kvcore.testing.waiting import eventually
 from kvcore_store_cockroach.store import CockroachStore
-from tests.fixtures import required
-from tests.topology import Topology
+from tests.support.fixtures import required
+from tests.support.topology import Topology
 
-CALLER = f"00-{'a1' * 16}-{'b2' * 8}-01"
+TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
 
 
 @pytest.fixture(scope="module")
@@ -61,8 +61,8 @@ def test_the_documented_curl_commands_work(topology: Topology) -> None:
     required(lambda: find_executable("curl", package="curl"))
     url = f"{topology.proxy.url}/kv"
 
-    def curl(*words: str) -> tuple[int, Any]:
-        command = ["curl", "-sS", "-w", "\n%{http_code}", *words]
+    def curl(*arguments: str) -> tuple[int, Any]:
+        command = ["curl", "-sS", "-w", "\n%{http_code}", *arguments]
         body, _, status = subprocess.run(command, capture_output=True, text=True, check=True).stdout.rpartition("\n")
         return int(status), json.loads(body)
 
@@ -79,8 +79,8 @@ def test_large_values_are_read_in_both_forms(proxy: httpx.Client, key: str, size
     assert proxy.put("/kv", params={"ack": "stored"}, json={"data": {"key": key, "value": value}}).status_code == 200
     assert proxy.get(f"/kv/{key}").json() == value
     content = secrets.token_bytes(size)
-    written = proxy.put(f"/kv/{key}", content=content, headers={"Content-Type": "application/octet-stream"})
-    assert written.status_code == 202
+    response = proxy.put(f"/kv/{key}", content=content, headers={"Content-Type": "application/octet-stream"})
+    assert response.status_code == 202
     assert proxy.get(f"/kv/{key}").content == content
 
 
@@ -108,45 +108,45 @@ def test_a_deleted_key_does_not_come_back(nodes: list[httpx.Client], key: str) -
 def test_one_of_many_conditional_writes_wins(nodes: list[httpx.Client], key: str) -> None:
     """A condition on a version holds once, whichever node is asked."""
     version = nodes[0].put(f"/kv/{key}", params={"ack": "stored"}, json=0).headers["etag"]
-    answers = [node.put(f"/kv/{key}", headers={"If-Match": version}, json=1).status_code for node in nodes * 3]
-    assert sorted(answers) == [200, *[412] * 5]
+    statuses = [node.put(f"/kv/{key}", headers={"If-Match": version}, json=1).status_code for node in nodes * 3]
+    assert sorted(statuses) == [200, *[412] * 5]
 
 
-def test_a_repeated_request_gets_its_first_answer(nodes: list[httpx.Client], key: str) -> None:
+def test_a_repeated_request_gets_its_first_response(nodes: list[httpx.Client], key: str) -> None:
     """With the same Idempotency-Key a write happens once, even if it is repeated on another node."""
     headers = {"If-None-Match": "*", "Idempotency-Key": secrets.token_hex(8)}
-    first, again = (node.put(f"/kv/{key}", headers=headers, json=1) for node in nodes)
-    assert (first.status_code, again.status_code) == (201, 201)
-    assert first.headers["etag"] == again.headers["etag"]
+    first, retry = (node.put(f"/kv/{key}", headers=headers, json=1) for node in nodes)
+    assert (first.status_code, retry.status_code) == (201, 201)
+    assert first.headers["etag"] == retry.headers["etag"]
 
 
 def test_batches_and_listings_pass_nginx(proxy: httpx.Client, key: str) -> None:
-    """Several operations are answered in their order, and stored keys are listed."""
+    """Several operations return their results in order, and stored keys are listed."""
     puts = [{"op": "put", "key": f"{key}/{number}", "value": number} for number in range(5)]
-    answer = proxy.post("/batch", params={"ack": "stored"}, json={"operations": [*puts, {"op": "get", "key": key}]})
-    assert [result["status"] for result in answer.json()["data"]] == [200, 200, 200, 200, 200, 404]
-    listed = proxy.get("/keys", params={"prefix": f"{key}/", "limit": 3}).json()
-    assert [line["key"] for line in listed["data"]] == [f"{key}/{number}" for number in range(3)]
+    response = proxy.post("/batch", params={"ack": "stored"}, json={"operations": [*puts, {"op": "get", "key": key}]})
+    assert [result["status"] for result in response.json()["data"]] == [200, 200, 200, 200, 200, 404]
+    page = proxy.get("/keys", params={"prefix": f"{key}/", "limit": 3}).json()
+    assert [line["key"] for line in page["data"]] == [f"{key}/{number}" for number in range(3)]
 
 
 def test_a_value_expires_on_every_tier(proxy: httpx.Client, key: str) -> None:
-    """After its lifetime a value is neither in the cache nor in the store."""
+    """After its TTL a value is neither in the cache nor in the store."""
     assert proxy.put(f"/kv/{key}", params={"ttl": 1, "ack": "stored"}, json=1).is_success
 
     def is_gone_from(headers: dict[str, str]) -> bool:
         return proxy.get(f"/kv/{key}", headers=headers).status_code == 404
 
-    wait_until(lambda: is_gone_from({}), within_s=60, what="the value is gone from the cache")
+    wait_until(lambda: is_gone_from({}), timeout_s=60, what="the value is gone from the cache")
     wait_until(
-        lambda: is_gone_from({"Cache-Control": "no-cache"}), within_s=60, what="the value is gone from the store"
+        lambda: is_gone_from({"Cache-Control": "no-cache"}), timeout_s=60, what="the value is gone from the store"
     )
 
 
 def test_a_key_that_the_store_cannot_take_is_refused(proxy: httpx.Client) -> None:
     """A node names the limit of its store; a key of that length works."""
-    longest = proxy.get("/health").json()["limits"]["max_key_bytes"]
-    assert proxy.put("/kv?ack=stored", json={"data": {"key": "k" * longest, "value": 1}}).status_code == 200
-    too_long = proxy.put("/kv", json={"data": {"key": "k" * (longest + 1), "value": 1}})
+    max_key_bytes = proxy.get("/health").json()["limits"]["max_key_bytes"]
+    assert proxy.put("/kv?ack=stored", json={"data": {"key": "k" * max_key_bytes, "value": 1}}).status_code == 200
+    too_long = proxy.put("/kv", json={"data": {"key": "k" * (max_key_bytes + 1), "value": 1}})
     assert too_long.json()["type"] == "/problems/key-too-long"
 
 
@@ -154,51 +154,55 @@ def test_every_node_is_healthy_and_takes_part(topology: Topology, proxy: httpx.C
     """NGINX spreads requests over all nodes, and each finds its three servers."""
     seen: set[str] = set()
 
-    def all_have_answered() -> bool:
+    def all_have_responded() -> bool:
         health = proxy.get("/health").json()
         assert health["status"] == "healthy"
         assert health["components"].keys() == {"cache", "queue", "store"}
         seen.add(health["node"])
         return len(seen) == len(topology.urls)
 
-    wait_until(all_have_answered, within_s=60, what="each node has answered")
+    wait_until(all_have_responded, timeout_s=60, what="each node has responded")
 
 
 # --- one request in all logs -------------------------------------------------------------------------------------------
 
 
-def logged(logs: Sequence[Path], **members: object) -> dict[str, Any]:
+def wait_for_log_line(logs: Sequence[Path], **members: object) -> dict[str, Any]:
     """Wait until one of these logs has a JSON line with these members, and return it."""
-    found: list[dict[str, Any]] = []
+    matches: list[dict[str, Any]] = []
 
-    def is_there() -> bool:
-        texts = (text for log in logs for text in log.read_text().splitlines() if text.startswith("{"))
-        found[:] = [line for line in map(json.loads, texts) if members.items() <= line.items()]
-        return bool(found)
+    def has_match() -> bool:
+        lines = (text for log in logs for text in log.read_text().splitlines() if text.startswith("{"))
+        matches[:] = [line for line in map(json.loads, lines) if members.items() <= line.items()]
+        return bool(matches)
 
-    wait_until(is_there, within_s=60, what=f"a line with {members}")
-    return found[0]
+    wait_until(has_match, timeout_s=60, what=f"a line with {members}")
+    return matches[0]
 
 
 def test_a_write_is_followed_from_nginx_to_the_worker(topology: Topology, proxy: httpx.Client) -> None:
     """The logs of NGINX, the node and the worker share a trace id, and none of them shows the key."""
     key = 'customer:7 \r\n{"level":"forged"}'
     request_id = proxy.delete("/kv", params={"key": key, "ack": "accepted"}).headers["x-request-id"]
-    passed = logged([topology.proxy.access_log], request_id=request_id)
-    answered = logged([node.log for node in topology.service.nodes], request_id=request_id)
-    applied = logged([worker.log for worker in topology.service.workers], trace_id=passed["trace_id"])
-    assert passed["trace_id"] == answered["trace_id"] == request_id
-    assert answered["key"] == applied["key"] == hashed(key)
+    nginx_line = wait_for_log_line([topology.proxy.access_log], request_id=request_id)
+    node_line = wait_for_log_line([node.log for node in topology.service.nodes], request_id=request_id)
+    worker_line = wait_for_log_line(
+        [worker.log for worker in topology.service.workers], trace_id=nginx_line["trace_id"]
+    )
+    assert nginx_line["trace_id"] == node_line["trace_id"] == request_id
+    assert node_line["key"] == worker_line["key"] == hash_key(key)
     logs = [topology.proxy.access_log, *(process.log for process in topology.service.processes)]
     assert [log for log in logs if "customer" in log.read_text()] == []
 
 
-@pytest.mark.parametrize(("sent", "is_used"), [(CALLER, True), (f"{CALLER}-more", False), ('"}{"', False)])
-def test_a_valid_trace_of_the_caller_goes_on(topology: Topology, proxy: httpx.Client, sent: str, is_used: bool) -> None:
+@pytest.mark.parametrize(("sent", "is_used"), [(TRACEPARENT, True), (f"{TRACEPARENT}-more", False), ('"}{"', False)])
+def test_a_valid_trace_of_the_caller_is_continued(
+    topology: Topology, proxy: httpx.Client, sent: str, is_used: bool
+) -> None:
     """A caller may name the trace. NGINX starts a new one if the header is malformed."""
     request_id = proxy.get("/kv/traced", headers={"traceparent": sent}).headers["x-request-id"]
     expected = "a1" * 16 if is_used else request_id
-    assert logged([topology.proxy.access_log], request_id=request_id)["trace_id"] == expected
+    assert wait_for_log_line([topology.proxy.access_log], request_id=request_id)["trace_id"] == expected
 
 
 # --- what only the core sees -------------------------------------------------------------------------------------------
@@ -208,23 +212,25 @@ async def test_a_thousand_readers_of_a_missing_key_cost_one_read_of_the_database
     topology: Topology, key: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Readers on two nodes that miss a key wait for the one that holds the lease."""
-    asked: list[str] = []
+    requested_keys: list[str] = []
     get = CockroachStore.get
 
-    async def counted(store: CockroachStore, keys: Sequence[str]) -> Sequence[Entry | None]:
-        asked.extend(keys)
+    async def recording_get(store: CockroachStore, keys: Sequence[str]) -> Sequence[Entry | None]:
+        requested_keys.extend(keys)
         return await get(store, keys)
 
-    monkeypatch.setattr(CockroachStore, "get", counted)
-    monkeypatch.setattr("kvcore.node.read_path._FOLLOW_S", 60.0)  # however slow the store is
+    monkeypatch.setattr(CockroachStore, "get", recording_get)
+    monkeypatch.setattr("kvcore.node.read_path._FILL_WAIT_S", 60.0)  # however slow the store is
     plugins = load_plugins()
     resolved = resolve(plugins, file=topology.service.config, environment={})
-    async with open_node(resolved, plugins) as one, open_node(resolved, plugins) as two:
-        await asyncio.gather(one.service.read(["warm"]), two.service.read(["warm"]))
-        asked.clear()
-        found = await asyncio.gather(*((one, two)[number % 2].service.read([key]) for number in range(1000)))
-    assert found == [[Found(None, "miss")]] * 1000
-    assert asked == [key]
+    async with open_node(resolved, plugins) as first_node, open_node(resolved, plugins) as second_node:
+        await asyncio.gather(first_node.service.read(["warm"]), second_node.service.read(["warm"]))
+        requested_keys.clear()
+        results = await asyncio.gather(
+            *((first_node, second_node)[number % 2].service.read([key]) for number in range(1000))
+        )
+    assert results == [[ReadResult(None, "miss")]] * 1000
+    assert requested_keys == [key]
 
 
 async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(topology: Topology, key: str) -> None:
@@ -234,7 +240,7 @@ async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(to
     poison = batch[25]
     constraint = f"CHECK (key <> '{poison.key}')"
     async with topology.queue() as queue, _database(topology) as database:
-        letters: DeadLetters = require(queue, Ability.DEAD_LETTERS)
+        letters: DeadLetters = require(queue, Capability.DEAD_LETTERS)
         await database.execute(f"ALTER TABLE kv ADD CONSTRAINT no_poison {constraint}")
         try:
             await queue.publish("writes", batch)
@@ -245,7 +251,7 @@ async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(to
         assert "no_poison" in letter.reason
         with Client(topology.urls[0]) as client:
             others = [mutation for mutation in batch if mutation is not poison]
-            assert all(client.get(one.key, min_version=one.version, wait_s=10) is not None for one in others)
+            assert all(client.get(other.key, min_version=other.version, wait_s=10) is not None for other in others)
             assert client.get(poison.key) is None
             assert await letters.replay([letter.id]) == 1
             assert client.get(poison.key, min_version=poison.version, wait_s=10) is not None

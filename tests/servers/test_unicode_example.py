@@ -11,7 +11,7 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from kvcore.client import Client
-from tests.topology import Topology
+from tests.support.topology import Topology
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -20,9 +20,9 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "unicode_names.py"
 
 def run_example(url: str) -> None:
     """Write and read every named character, delete a block, and expect no difference."""
-    done = subprocess.run([sys.executable, str(EXAMPLE), "--url", url], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert " 0 differences" in done.stdout
+    result = subprocess.run([sys.executable, str(EXAMPLE), "--url", url], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert " 0 differences" in result.stdout
 
 
 def test_on_an_embedded_node(tmp_path: Path) -> None:

@@ -6,9 +6,9 @@ import pytest
 
 from kvcore.secret import Secret
 from kvcore_cache_redis import RedisSettings
-from kvcore_cache_redis.connections import Connector
+from kvcore_cache_redis.connection import Connector
 from kvcore_cache_redis.settings import Address
-from tests.unit.answering import kvctl
+from tests.support.fake_node import kvctl
 
 
 @pytest.mark.parametrize("url", ["valkeys://word@h?", "redis://word@h?ssl=true&"])
@@ -21,8 +21,8 @@ def test_urls_of_other_redis_clients(url: str) -> None:
 
 def test_settings_of_the_other_database_are_refused() -> None:
     """They would be ignored."""
-    done = kvctl("config", "show", "--store=postgres://h/d", "--set=store.cockroach.tls=verify-full")
-    assert "has no effect with the store postgres" in done.output
+    result = kvctl("config", "show", "--store=postgres://h/d", "--set=store.cockroach.tls=verify-full")
+    assert "has no effect with the store postgres" in result.output
 
 
 def test_variables_of_compose_are_not_settings(monkeypatch: pytest.MonkeyPatch) -> None:

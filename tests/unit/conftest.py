@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from tests.unit.answering import FakeNode, connect_kvctl
+from tests.support.fake_node import FakeNode, connect_kvctl
 
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> FakeNode:
-    """Give a node that also answers kvctl."""
+    """Return a node that also serves kvctl."""
     node = FakeNode()
     connect_kvctl(monkeypatch, node)
     return node

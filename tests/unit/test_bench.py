@@ -12,15 +12,15 @@ from random import Random
 import pytest
 
 from bench import guard, report
-from bench.client import Tally, drive, percentile, request, send
+from bench.client import LoadStats, percentile, request, run_load, send
 from bench.goals import Goal
 from bench.measure import Sample
 from bench.results import Result
 from bench.ycsb import Zipfian
 
 
-def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> Tally:
-    """Send 100 requests per second to a server that stalls on the first, answers with these statuses and disconnects."""
+def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> LoadStats:
+    """Send 100 requests per second to a server that stalls on the first, responds with these statuses and disconnects."""
 
     def serve() -> None:
         with listener.accept()[0] as connection:
@@ -32,14 +32,14 @@ def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> Tall
 
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor() as pool:
         pool.submit(serve)
-        return drive(listener.getsockname()[1], map(send, [request("GET", "/")] * requests), connections=1, rate=100)
+        return run_load(listener.getsockname()[1], map(send, [request("GET", "/")] * requests), connections=1, rate=100)
 
 
 def test_latency_counts_from_the_scheduled_time() -> None:
     """A stall adds to the latency of every request that was due meanwhile, and is not blamed on the generator."""
-    tally = open_loop([200] * 10, requests=10, stall_s=0.3)
-    assert tally.succeeded == 10
-    for number, (latency_s, delay_s) in enumerate(zip(tally.latencies_s, tally.delays_s, strict=True)):
+    stats = open_loop([200] * 10, requests=10, stall_s=0.3)
+    assert stats.succeeded == 10
+    for number, (latency_s, delay_s) in enumerate(zip(stats.latencies_s, stats.delays_s, strict=True)):
         assert latency_s - delay_s >= 0.3 - number / 100
 
 
@@ -50,8 +50,8 @@ def test_requests_are_not_sent_early() -> None:
 
 def test_wrong_statuses_and_lost_responses_are_errors() -> None:
     """Only the expected status is a success."""
-    tally = open_loop([200, 202, 503], requests=4)
-    assert (tally.succeeded, tally.errors, len(tally.latencies_s)) == (1, 3, 4)
+    stats = open_loop([200, 202, 503], requests=4)
+    assert (stats.succeeded, stats.errors, len(stats.latencies_s)) == (1, 3, 4)
 
 
 def test_percentiles_use_the_nearest_rank() -> None:
@@ -87,7 +87,7 @@ def test_only_a_measurement_without_errors_meets_a_goal() -> None:
     """Fast refusals and skipped cases are not successes."""
     goal = Goal("GET", "p99_ms", 5, is_maximum=True)
     runs = [[Sample({"p99_ms": 4})], [Sample({"p99_ms": 6})], [Sample({"p99_ms": 4}, errors=1)], []]
-    assert list(map(goal.verdict, runs)) == ["met", "not met", "not met (errors)", "not measured"]
+    assert list(map(goal.evaluate, runs)) == ["met", "not met", "not met (errors)", "not measured"]
 
 
 def test_publishing_keeps_handwritten_text(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""`deploy.local`: it uses no folder of anybody else, and commands reach its supervisor."""
+"""`deploy.local`: it never uses another user's folder, and commands reach its supervisor."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from typing import Any
 
 import pytest
 
-from deploy.local.control import NotRunningError, RefusedError, Request, ask, serving
-from deploy.local.place import PID_FILE, PlaceError, claimed, opened
-from deploy.local.progress import Say
+from deploy.local.control import CommandError, NotRunningError, Request, send_command, serve_commands
+from deploy.local.progress import ProgressCallback
+from deploy.local.workdir import PID_FILE, WorkdirError, claim_workdir, open_workdir
 from deploy.servers import ports
 
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """Give a folder that does not exist yet; its path is too long for the address of a socket."""
-    with tempfile.TemporaryDirectory(prefix="kvcore-place-") as above:
-        Path(above).chmod(0o711)
-        yield Path(above).resolve() / ("topology-" * 12)
+    """Provide a folder that does not exist yet; its path is too long for the address of a socket."""
+    with tempfile.TemporaryDirectory(prefix="kvcore-place-") as parent:
+        Path(parent).chmod(0o711)
+        yield Path(parent).resolve() / ("topology-" * 12)
 
 
 def crash(folder: Path) -> None:
@@ -39,7 +39,7 @@ def test_the_remains_of_a_crash_are_removed(folder: Path) -> None:
     crash(folder)
     with subprocess.Popen([sys.executable, "-c", "import time; time.sleep(600)"], cwd=folder) as process:
         try:
-            with claimed(folder):
+            with claim_workdir(folder):
                 assert list(folder.iterdir()) == []
                 assert process.wait(60) == -9
         finally:
@@ -47,28 +47,28 @@ def test_the_remains_of_a_crash_are_removed(folder: Path) -> None:
 
 
 def test_a_supervisor_waits_until_another_has_removed_the_remains(folder: Path) -> None:
-    """A lock without a living supervisor means that the folder is being cleared."""
+    """A lock without a running supervisor means that the folder is being cleared."""
     crash(folder)
-    moved_in = threading.Event()
+    acquired = threading.Event()
 
-    def move_in() -> None:
-        with claimed(folder):
-            moved_in.set()
+    def acquire() -> None:
+        with claim_workdir(folder):
+            acquired.set()
 
-    with opened(folder) as lock:
+    with open_workdir(folder) as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        thread = threading.Thread(target=move_in)
+        thread = threading.Thread(target=acquire)
         thread.start()
-        assert not moved_in.wait(0.5)
+        assert not acquired.wait(0.5)
     thread.join(60)
-    assert moved_in.is_set()
+    assert acquired.is_set()
 
 
 def test_a_folder_with_other_files_is_not_touched(folder: Path) -> None:
-    """Nobody loses files by a wrong --folder."""
+    """A wrong --folder does not delete files."""
     folder.mkdir()
     (folder / "thesis.txt").write_text("important")
-    with pytest.raises(PlaceError), claimed(folder):
+    with pytest.raises(WorkdirError), claim_workdir(folder):
         pass
     assert (folder / "thesis.txt").read_text() == "important"
 
@@ -76,41 +76,41 @@ def test_a_folder_with_other_files_is_not_touched(folder: Path) -> None:
 def test_a_folder_that_is_not_safe_is_refused(folder: Path, tmp_path: Path) -> None:
     """It may be a link, belong to another user, or have a path that some server cannot use."""
     folder.symlink_to(tmp_path)
-    theirs = Path("/usr")
+    foreign_folder = Path("/usr")
     if os.geteuid() == 0:
-        theirs = folder.with_name("theirs")
-        theirs.mkdir()
-        os.chown(theirs, 65534, -1)
-    for place in (folder, theirs, folder.with_name("a name"), folder.with_name("not") / "there"):
-        with pytest.raises(PlaceError), claimed(place):
+        foreign_folder = folder.with_name("theirs")
+        foreign_folder.mkdir()
+        os.chown(foreign_folder, 65534, -1)
+    for path in (folder, foreign_folder, folder.with_name("a name"), folder.with_name("not") / "there"):
+        with pytest.raises(WorkdirError), claim_workdir(path):
             pass
     if os.geteuid() == 0:  # PostgreSQL then runs as another user
         folder.parent.chmod(0o700)
-        with pytest.raises(PlaceError), claimed(folder.with_name("closed")):
+        with pytest.raises(WorkdirError), claim_workdir(folder.with_name("closed")):
             pass
 
 
 def test_commands_reach_the_supervisor(folder: Path) -> None:
     """They get its progress and a result or an error; no other user can connect."""
 
-    def answer(request: Request, say: Say) -> Any:
-        if request.do == "pause":
+    def handle_command(request: Request, report: ProgressCallback) -> Any:
+        if request.command == "pause":
             raise ValueError("there is no x")
-        say(request.do)
+        report(request.command)
         return list(request.names)
 
-    said: list[str] = []
-    with claimed(folder), serving(folder, answer):
-        with pytest.raises(PlaceError, match=str(os.getpid())), claimed(folder):
+    messages: list[str] = []
+    with claim_workdir(folder), serve_commands(folder, handle_command):
+        with pytest.raises(WorkdirError, match=str(os.getpid())), claim_workdir(folder):
             pass  # it belongs to one supervisor at a time
-        with pytest.raises(RefusedError, match="there is no x"):
-            ask(folder, Request("pause", ("x",)))
-        assert ask(folder, Request("kill", ("a", "b")), said.append) == ["a", "b"]
+        with pytest.raises(CommandError, match="there is no x"):
+            send_command(folder, Request("pause", ("x",)))
+        assert send_command(folder, Request("kill", ("a", "b")), messages.append) == ["a", "b"]
         assert (folder / "control").stat().st_mode & 0o777 == 0o700
-    assert said == ["kill"]
+    assert messages == ["kill"]
     assert not folder.exists()
     with pytest.raises(NotRunningError):
-        ask(folder, Request("status"))
+        send_command(folder, Request("status"))
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 
 from kvcore import cli
 from kvcore.logs import LineHandler
-from kvcore.secret import Secret, has_password, redact, remember
-from tests.unit.answering import kvctl
+from kvcore.secret import Secret, has_password, redact, register_secrets
+from tests.support.fake_node import kvctl
 
 TEXTS = (
     "postgres://shop:sword-fish@127.0.0.1:1/shop?sslmode=require",
@@ -25,7 +25,7 @@ TEXTS = (
 
 
 def leaks(text: str) -> bool:
-    """Return True if a text has a part of the password."""
+    """Return True if a string has a part of the password."""
     return "sword" in text.lower().replace("password", "") or "fish" in text
 
 
@@ -35,9 +35,9 @@ def leaks(text: str) -> bool:
 )
 def test_an_argument_is_not_repeated(line: str, text: str) -> None:
     """The command fails without showing the password."""
-    done = kvctl(*(word.format(text) for word in line.split()))
-    assert isinstance(done.exception, SystemExit)
-    assert not leaks(done.output), done.output
+    result = kvctl(*(word.format(text) for word in line.split()))
+    assert isinstance(result.exception, SystemExit)
+    assert not leaks(result.output), result.output
 
 
 @pytest.mark.parametrize("text", TEXTS)
@@ -57,9 +57,9 @@ def test_a_setting_is_not_repeated(tmp_path: Path, line: str, text: str) -> None
     """The setting is refused, or shown without the password."""
     file = tmp_path / "kvcore.toml"
     file.write_text(line.format(json.dumps(text)))
-    done = kvctl("config", "show", "--config", file)
-    assert done.output
-    assert not leaks(done.output), done.output
+    result = kvctl("config", "show", "--config", file)
+    assert result.output
+    assert not leaks(result.output), result.output
 
 
 def test_a_password_in_place_of_its_file_is_not_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,7 +72,7 @@ def test_a_password_in_place_of_its_file_is_not_repeated(monkeypatch: pytest.Mon
 
 def test_the_log_hides_what_a_driver_quotes() -> None:
     """A driver may take a part of a password for the host."""
-    remember(Secret("postgres://shop:sword@fish@db/shop"))
+    register_secrets(Secret("postgres://shop:sword@fish@db/shop"))
     error = OSError("cannot resolve 'fish@db'")
     record = logging.LogRecord("driver", logging.ERROR, "", 0, "%s", (error,), (OSError, error, None))
     assert LineHandler(2, is_json=True).format(record).count("cannot resolve '******@db'") == 2
@@ -97,7 +97,7 @@ def test_a_traceback_has_no_password(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_other_text_is_left_alone(text: str) -> None:
     """A password that is a common word is not hidden in sentences."""
-    remember(Secret("postgres://postgres:postgres@db"))
+    register_secrets(Secret("postgres://postgres:postgres@db"))
     assert (redact(text), has_password(text)) == (text, False)
 
 

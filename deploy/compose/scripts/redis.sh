@@ -5,11 +5,11 @@ umask 077
 password=$(cat /run/secrets/redis_password)
 export REDISCLI_AUTH="$password"
 
-address_of() {
+resolve_host() {
     getent ahostsv4 "$1" | sed 's/ .*//;q'
 }
 
-ask_for_master() {
+find_master() {
     for host in sentinel-1 sentinel-2 sentinel-3; do
         timeout 2 redis-cli -h "$host" -p 26379 sentinel get-master-addr-by-name kvcore | grep -E '^([0-9]+\.){3}[0-9]+$' && return
     done
@@ -17,7 +17,7 @@ ask_for_master() {
 
 # A server saves nothing, not even its role: there may have been a failover while it was down.
 server() {
-    until master=$(ask_for_master); do
+    until master=$(find_master); do
         sleep 1
     done
     cat >/tmp/redis.conf <<END
@@ -33,14 +33,14 @@ dir /tmp
 repl-diskless-load swapdb
 repl-diskless-sync-delay 0
 END
-    [ "$master" = "$(address_of "$(uname -n)")" ] || echo "replicaof $master 6379" >>/tmp/redis.conf
+    [ "$master" = "$(resolve_host "$(uname -n)")" ] || echo "replicaof $master 6379" >>/tmp/redis.conf
     exec redis-server /tmp/redis.conf
 }
 
 # Sentinel adds its id, its votes and the current master to its file, so the file is kept until these settings change.
 sentinel() {
     settings="requirepass $password
-sentinel monitor kvcore $(address_of redis-1) 6379 2
+sentinel monitor kvcore $(resolve_host redis-1) 6379 2
 sentinel auth-pass kvcore $password
 sentinel down-after-milliseconds kvcore 1500
 sentinel failover-timeout kvcore 10000"

@@ -21,7 +21,7 @@ class Audit:
     @hookimpl
     def kvcore_applied(self) -> Callable[[Sequence[Mutation]], None]:
         """Register a callback for applied mutations."""
-        return self._note
+        return self._record
 
     @hookimpl
     def kvcore_routes(self) -> Sequence[Any]:
@@ -34,7 +34,7 @@ class Audit:
 
         return [audit]
 
-    def _note(self, mutations: Sequence[Mutation]) -> None:
+    def _record(self, mutations: Sequence[Mutation]) -> None:
         for mutation in mutations:
             operation = "delete" if mutation.entry.value is None else "put"
             self._latest.append({"operation": operation, "key": mutation.key, "version": mutation.version})

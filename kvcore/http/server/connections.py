@@ -1,4 +1,4 @@
-"""How many connections there are, how much they hold, and how long clients may keep the node waiting."""
+"""How many connections there are, how much they buffer, and how long clients may keep the node waiting."""
 
 from __future__ import annotations
 
@@ -12,24 +12,28 @@ from uvicorn.server import ServerState
 
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError
-from kvcore.http.answers import Answer
-from kvcore.http.bulk import BulkPath
-from kvcore.http.problems import problem, problem_of
-from kvcore.http.server.system import connections_allowed
+from kvcore.http.problems import problem, problem_response
+from kvcore.http.responses import Response
+from kvcore.http.server.fast_path import FastPath
+from kvcore.http.server.system import raise_file_limit
 from kvcore.node.metrics import Limit, Metrics
 
-__all__ = ("Awaited", "Connection", "Connections")
+__all__ = ("Connection", "ConnectionManager", "WaitState")
 
 logger = logging.getLogger(__name__)
 
-Awaited = Literal["request", "head", "body", "answer", "close"]
-"""What a client can keep the node waiting for: its next request, the rest of one, reading the answer, closing."""
+WaitState = Literal["request", "head", "body", "response", "close"]
+"""What a client can keep the node waiting for: its next request, the rest of one, reading the response, closing."""
 
-_TIMEOUTS: Final[dict[Awaited, Limit]] = {"head": "head-timeout", "body": "body-timeout", "answer": "send-timeout"}
-_NEXT_REQUEST_S: Final = 1.0
-"""For this time after an answer, the client may be sending its next request."""
-_MOMENT_S: Final = 0.01
-"""Added to how long bytes are held, so that their number decides among those that have just arrived."""
+_TIMEOUT_LABELS: Final[dict[WaitState, Limit]] = {
+    "head": "head-timeout",
+    "body": "body-timeout",
+    "response": "send-timeout",
+}
+_EVICTION_GRACE_S: Final = 1.0
+"""For this time after a response, the client may be sending its next request."""
+_MIN_AGE_S: Final = 0.01
+"""Added to how long bytes are buffered, so that their number decides among those that have just arrived."""
 
 
 class Connection(ABC):
@@ -37,68 +41,72 @@ class Connection(ABC):
 
     loop: asyncio.AbstractEventLoop
     transport: asyncio.Transport
-    shared: Connections
+    manager: ConnectionManager
     is_new: bool
-    """It has had no answer."""
-    received: int
-    """Bytes of requests without an answer."""
-    unread: int
-    """Bytes of answers that the client has not read."""
-    since: float
+    """It has had no response."""
+    received_bytes: int
+    """Bytes of requests without a response."""
+    unread_bytes: int
+    """Bytes of responses that the client has not read."""
+    waiting_since: float
     """When the client began to keep the node waiting. Progress moves it forward. In seconds of the event loop's clock."""
 
     @abstractmethod
-    def awaited(self) -> Awaited | None:
+    def wait_state(self) -> WaitState | None:
         """Return what the client keeps the node waiting for. None: the node works on a request."""
 
     @abstractmethod
-    def refuse(self, answer: Answer, limit: Limit | None = None) -> None:
-        """Answer the request that is arriving, and close the connection."""
+    def refuse(self, response: Response, limit: Limit | None = None) -> None:
+        """Respond to the incoming request, and close the connection."""
 
-    def hold(self, received: int, unread: int) -> None:
-        """Set how many bytes this connection holds."""
-        self.shared.held += received + unread - self.received - self.unread
-        self.received, self.unread = received, unread
+    def set_buffered(self, received_bytes: int, unread_bytes: int) -> None:
+        """Set how many bytes this connection buffers."""
+        self.manager.buffered_bytes += received_bytes + unread_bytes - self.received_bytes - self.unread_bytes
+        self.received_bytes, self.unread_bytes = received_bytes, unread_bytes
 
-    def progressed(self, size: int) -> None:
-        """Give the client the time that these bytes may take. It cannot save up any."""
-        self.since = min(self.loop.time(), self.since + size / self.shared.min_bytes_per_s)
+    def record_progress(self, size: int) -> None:
+        """Extend the timeout by the time that `size` bytes take at the minimum rate. Credit does not accumulate."""
+        self.waiting_since = min(self.loop.time(), self.waiting_since + size / self.manager.min_bytes_per_s)
 
     def check(self, now: float) -> None:
         """End the connection if the client has kept the node waiting for too long."""
-        awaited, before, unread = self.awaited(), self.unread, self.transport.get_write_buffer_size()
-        self.hold(self.received, unread)
-        if awaited is None or unread > before or (before and not unread):
-            self.since = now  # the client does not keep the node waiting, or has just begun to
+        state, previous_unread, unread_bytes = (
+            self.wait_state(),
+            self.unread_bytes,
+            self.transport.get_write_buffer_size(),
+        )
+        self.set_buffered(self.received_bytes, unread_bytes)
+        if state is None or unread_bytes > previous_unread or (previous_unread and not unread_bytes):
+            self.waiting_since = now  # the client does not keep the node waiting, or has just begun to
             return
-        self.progressed(before - unread)
-        if now - self.since >= self.shared.timeouts_s[awaited]:
-            answer = problem("request-timeout", f"the {awaited} of the request takes too long")
-            self._cut_off(answer, _TIMEOUTS.get(awaited))
+        self.record_progress(previous_unread - unread_bytes)
+        if now - self.waiting_since >= self.manager.timeouts_s[state]:
+            response = problem("request-timeout", f"the {state} of the request takes too long")
+            self._terminate(response, _TIMEOUT_LABELS.get(state))
 
-    def may_give_way(self, now: float) -> bool:
+    def is_evictable(self, now: float) -> bool:
         """Return True if the client keeps the node waiting, and is not likely to be sending its next request."""
-        awaited = self.awaited()
-        if awaited == "request" and not self.is_new:
-            return now - self.since > _NEXT_REQUEST_S
-        return awaited is not None
+        state = self.wait_state()
+        if state == "request" and not self.is_new:
+            return now - self.waiting_since > _EVICTION_GRACE_S
+        return state is not None
 
-    def give_way(self, limit: Limit) -> None:
-        """End the connection because others need its place."""
+    def evict(self, limit: Limit) -> None:
+        """Close the connection to free capacity for others."""
         detail = "other clients needed the room, and this request took the longest to arrive: try again"
-        self._cut_off(problem_of(OverloadedError(detail)), limit)
+        self._terminate(problem_response(OverloadedError(detail)), limit)
 
-    def _cut_off(self, answer: Answer, limit: Limit | None) -> None:
-        if self.awaited() in ("head", "body"):
-            self.refuse(answer, limit)
+    def _terminate(self, response: Response, limit: Limit | None) -> None:
+        if self.wait_state() in ("head", "body"):
+            self.refuse(response, limit)
             return
         if limit is not None:
-            self.shared.metrics.limited(limit)
-        self.hold(0, 0)
+            self.manager.metrics.count_limit_hit(limit)
+        self.set_buffered(0, 0)
         self.transport.abort()
 
 
-class Connections(ServerState):
+class ConnectionManager(ServerState):
     """All connections of a server. uvicorn keeps them in `connections`, and gives this object to each of them."""
 
     def __init__(self, settings: Settings, metrics: Metrics) -> None:
@@ -107,60 +115,72 @@ class Connections(ServerState):
         self.metrics = metrics.http
         self._crashes = metrics.task_crashes.labels("connections")
         self.min_bytes_per_s = http.min_bytes_per_s
-        self.timeouts_s: dict[Awaited, float] = {
+        self.timeouts_s: dict[WaitState, float] = {
             "request": http.keep_alive_s,
             "head": http.head_timeout_s,
             "body": http.body_timeout_s,
-            "answer": http.send_timeout_s,
+            "response": http.send_timeout_s,
             "close": 1.0,
         }
-        self.is_draining = False  # each connection ends with its next answer
-        self.bulk: BulkPath | None = None  # without it, the application gets all requests
-        self.held = 0
-        self.max_held = settings.limits.buffered_bytes
-        self._max_connections = connections_allowed(settings.limits.connections)
+        self.is_draining = False  # each connection ends with its next response
+        self.fast_path: FastPath | None = None  # without it, the application gets all requests
+        self.buffered_bytes = 0
+        self.max_buffered_bytes = settings.limits.buffered_bytes
+        self._max_connections = raise_file_limit(settings.limits.connections)
         self._by_activity: OrderedDict[Connection, None] = OrderedDict()
         self.metrics.connections.set_function(lambda: len(self.connections))
-        self.metrics.buffered.set_function(lambda: self.held)
+        self.metrics.buffered.set_function(lambda: self.buffered_bytes)
 
-    def note(self, connection: Connection) -> None:
-        """Note that a connection is new, or begins a request."""
+    def mark_active(self, connection: Connection) -> None:
+        """Mark a connection as the most recently active."""
         self._by_activity[connection] = None
         self._by_activity.move_to_end(connection)
 
-    def forget(self, connection: Connection) -> None:
-        """Note that a connection has ended."""
+    def remove(self, connection: Connection) -> None:
+        """Stop tracking a closed connection."""
         self._by_activity.pop(connection, None)
 
-    def make_place(self, now: float) -> bool:
+    def reserve_connection(self, now: float) -> bool:
         """Return True if there may be one more connection.
 
-        If there are too many, end the one that has begun no request for the longest. Return False if all are in use.
+        If there are too many, evict the least recently active one. Return False if all are in use.
         """
         if len(self.connections) < self._max_connections:
             return True
-        connection = next((one for one in self._by_activity if one.may_give_way(now)), None)
+        connection = next((candidate for candidate in self._by_activity if candidate.is_evictable(now)), None)
         if connection is None:
             return False
-        self.forget(connection)
-        connection.give_way("connections")
+        self.remove(connection)
+        connection.evict("connections")
         return True
 
-    def make_room(self, connection: Connection, now: float) -> bool:
-        """Return True if there is room for what a connection holds now.
+    def reserve_bytes(self, connection: Connection, now: float) -> bool:
+        """Return True if there is room for what a connection buffers now.
 
-        If all hold too many bytes, end those that have held the most for the longest. Return False if that is not enough.
+        If too many bytes are buffered, evict those that have buffered the most for the longest. Return False if that is not enough.
         There is always room for a single large request, even if the limit is lower.
         """
-        while self.held > self.max_held and self.held - connection.received - connection.unread > self.max_held // 2:
-            waiting = [one for one in self._by_activity if one.received + one.unread and one.may_give_way(now)]
-            if not waiting:
+        while (
+            self.buffered_bytes > self.max_buffered_bytes
+            and self.buffered_bytes - connection.received_bytes - connection.unread_bytes > self.max_buffered_bytes // 2
+        ):
+            evictable = [
+                candidate
+                for candidate in self._by_activity
+                if candidate.received_bytes + candidate.unread_bytes and candidate.is_evictable(now)
+            ]
+            if not evictable:
                 return False
-            largest = max(waiting, key=lambda one: (one.received + one.unread) * (now - one.since + _MOMENT_S))
-            largest.give_way("buffered-bytes")
+            largest = max(
+                evictable,
+                key=lambda candidate: (
+                    (candidate.received_bytes + candidate.unread_bytes) * (now - candidate.waiting_since + _MIN_AGE_S)
+                ),
+            )
+            largest.evict("buffered-bytes")
         return True
 
-    async def watch(self) -> None:
+    async def enforce_timeouts(self) -> None:
         """Check every connection once a second. One timer for all costs less than one for each request."""
         while True:
             await asyncio.sleep(1)  # limits of time are accurate to a second

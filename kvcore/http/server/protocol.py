@@ -1,4 +1,4 @@
-"""HTTP/1.1: uvicorn's protocol, with limits on what a client may send, how much it may hold, and how slow it may be."""
+"""HTTP/1.1: uvicorn's protocol, with limits on what a client may send, how much is buffered for it, and how slow it may be."""
 
 from __future__ import annotations
 
@@ -14,28 +14,28 @@ from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResp
 from uvicorn.server import ServerState
 
 from kvcore.errors import OverloadedError
-from kvcore.http.answers import Answer
-from kvcore.http.bulk import PlainRequest
-from kvcore.http.middleware import SEND_WHOLE, WAITS
-from kvcore.http.problems import problem, problem_of
-from kvcore.http.reading.headers import http_date
-from kvcore.http.reading.requests import RAW_PREFIX
-from kvcore.http.server.connections import Awaited, Connection, Connections
+from kvcore.http.headers import http_date
+from kvcore.http.middleware import LONG_LIVED, SEND_RESPONSE
+from kvcore.http.problems import problem, problem_response
+from kvcore.http.requests import RAW_PREFIX
+from kvcore.http.responses import Response
+from kvcore.http.server.connections import Connection, ConnectionManager, WaitState
+from kvcore.http.server.fast_path import FastRequest
 from kvcore.node.metrics import Limit
 
 __all__ = ("MAX_HEAD_BYTES", "HttpProtocol")
 
 MAX_HEAD_BYTES: Final = 256 * 1024
-"""Request line and header fields: enough for a key of 64 KiB with every byte percent-encoded."""
+"""Request line and headers: enough for a key of 64 KiB with every byte percent-encoded."""
 
-_MAX_FIELDS: Final = 100
+_MAX_HEADERS: Final = 100
 _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
-"""Of a path. Only paths of keys are longer, and handlers decode those."""
+"""The maximum length of a path that is decoded here. Only paths of keys are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
-_WATCHER_BYTES: Final = 16 << 10
-_LARGE_HEAD: Final = problem(
-    "header-too-large", f"a request has at most {MAX_HEAD_BYTES} bytes of header fields, and {_MAX_FIELDS} fields"
+_MAX_WATCHER_BYTES: Final = 16 << 10
+_HEAD_TOO_LARGE: Final = problem(
+    "header-too-large", f"a request has at most {MAX_HEAD_BYTES} bytes of headers, and {_MAX_HEADERS} headers"
 )
 
 
@@ -43,16 +43,33 @@ class HttpProtocol(Connection, HttpToolsProtocol):
     """One connection.
 
     uvicorn's class parses requests and speaks ASGI with the application. This one adds limits, passes plain requests to
-    the bulk path, answers requests in order, and lets the client read the last answer before the connection closes.
+    the fast path, responds to requests in order, and lets the client read the last response before the connection closes.
     """
 
     # CPython finds attributes more slowly if an object has over 30 in its dictionary, and uvicorn's nearly fill that.
     __slots__ = (
-        *("_answer_head", "_arriving", "_field_bytes", "_fields", "_has_eof", "_ignores_input", "_is_ending"),
-        *("_is_serving", "_unanswered", "_unparsed", "is_new", "received", "shared", "since", "unread"),
+        *(
+            "_response_head",
+            "_parse_state",
+            "_header_bytes",
+            "_header_count",
+            "_has_eof",
+            "_ignores_input",
+            "_is_half_closed",
+        ),
+        *(
+            "_is_serving",
+            "_pending",
+            "_unparsed_bytes",
+            "is_new",
+            "received_bytes",
+            "manager",
+            "waiting_since",
+            "unread_bytes",
+        ),
     )
 
-    cycle: Any  # the last request, or None if it is answered
+    cycle: Any  # the last request, or None once its response is sent
     scope: Any
 
     def __init__(
@@ -63,33 +80,33 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         _loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         super().__init__(config, server_state, app_state, _loop)
-        self.shared = cast("Connections", server_state)
-        self._unanswered: deque[Any] = deque()  # each a RequestResponseCycle or a PlainRequest
+        self.manager = cast("ConnectionManager", server_state)
+        self._pending: deque[Any] = deque()  # each a RequestResponseCycle or a FastRequest
         self._is_serving = False  # the first of them
-        self._arriving: Literal["", "head", "body"] = ""
-        self._fields = self._field_bytes = 0  # of a head, or after a chunked body
-        self._unparsed = 0  # at least as many bytes as have arrived of a head or field that is not complete
-        self._answer_head: bytes | None = None
-        self._ignores_input = self._is_ending = self._has_eof = False
+        self._parse_state: Literal["", "head", "body"] = ""
+        self._header_count = self._header_bytes = 0  # of a head, or after a chunked body
+        self._unparsed_bytes = 0  # at least as many bytes as have arrived of a head or trailer that is not complete
+        self._response_head: bytes | None = None
+        self._ignores_input = self._is_half_closed = self._has_eof = False
         self.is_new = True
-        self.received = self.unread = 0
-        self.since = self.loop.time()
+        self.received_bytes = self.unread_bytes = 0
+        self.waiting_since = self.loop.time()
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
         """Accept a connection, or refuse it if there are too many."""
-        has_place = self.shared.make_place(self.since)
+        has_capacity = self.manager.reserve_connection(self.waiting_since)
         super().connection_made(transport)
-        self.shared.note(self)
-        if not has_place:
-            self.refuse(problem_of(OverloadedError("there are too many connections: try again")), "connections")
+        self.manager.mark_active(self)
+        if not has_capacity:
+            self.refuse(problem_response(OverloadedError("there are too many connections: try again")), "connections")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell every request that its client is gone. uvicorn tells only the last one."""
         self.cycle = None
         super().connection_lost(exc)
-        self.shared.forget(self)
+        self.manager.remove(self)
         self._disconnect_requests()
-        self.hold(0, 0)
+        self.set_buffered(0, 0)
 
     # --- reading requests ---------------------------------------------------------------------------------------------
 
@@ -97,73 +114,73 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         """Read what has arrived."""
         if not self._ignores_input:
             self._parse(data)
-            self._limit_received(len(data))
+            self._enforce_buffer_limits(len(data))
 
     def _parse(self, data: bytes) -> None:
         while data:
             try:
                 self.parser.feed_data(data)
-            except HttpParserUpgrade as stopped:
+            except HttpParserUpgrade as upgrade:
                 # The parser stops after a head that offers another protocol, as Java's HttpClient and `curl --http2` do.
                 # A server may ignore the offer (RFC 9110, section 7.8): another parser reads the same head without it.
-                data = self._head_without_offer() + data[stopped.args[0] :]
+                data = self._head_without_upgrade() + data[upgrade.args[0] :]
                 self.parser = HttpRequestParser(self)
             except HttpParserError as error:
-                self.refuse(problem("malformed-http", _explained(data, error)))
+                self.refuse(problem("malformed-http", _describe_parse_error(data, error)))
                 return
             else:
                 return
 
-    def _head_without_offer(self) -> bytes:
+    def _head_without_upgrade(self) -> bytes:
         lines = [b"%s %s HTTP/%s" % (self.parser.get_method(), self.url, self.parser.get_http_version().encode())]
-        lines += [b"%s: %s" % field for field in self.headers if field[0] != b"upgrade"]
+        lines += [b"%s: %s" % header for header in self.headers if header[0] != b"upgrade"]
         return b"\r\n".join((*lines, b"", b""))
 
-    def _fail(self, answer: Answer, limit: Limit | None = None) -> NoReturn:
+    def _fail(self, response: Response, limit: Limit | None = None) -> NoReturn:
         """Refuse the request and stop the parser, which turns every exception into an HttpParserError."""
-        self.refuse(answer, limit)
+        self.refuse(response, limit)
         raise ValueError
 
     def on_message_begin(self) -> None:
         """Begin to read a request."""
         self.url, self.headers = b"", []
-        self._arriving = "head"
-        self._fields = self._field_bytes = self._unparsed = 0
-        self.since = self.loop.time()
-        self.shared.note(self)
+        self._parse_state = "head"
+        self._header_count = self._header_bytes = self._unparsed_bytes = 0
+        self.waiting_since = self.loop.time()
+        self.manager.mark_active(self)
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        """Read a header field. Fields after a chunked body are counted and ignored."""
-        self._fields += 1
-        self._field_bytes += len(name) + len(value) + 4  # colon, space and line end
-        if self._fields > _MAX_FIELDS or len(self.url) + self._field_bytes > MAX_HEAD_BYTES:
-            self._fail(_LARGE_HEAD, "head-size")
-        if self._arriving == "head":
+        """Read a header. Trailers are counted and ignored."""
+        self._header_count += 1
+        self._header_bytes += len(name) + len(value) + 4  # colon, space and line end
+        if self._header_count > _MAX_HEADERS or len(self.url) + self._header_bytes > MAX_HEAD_BYTES:
+            self._fail(_HEAD_TOO_LARGE, "head-size")
+        if self._parse_state == "head":
             self.headers.append((name.lower(), value))
 
     def on_headers_complete(self) -> None:
         """Serve a request, or let it wait for those before it."""
-        parser, bulk = self.parser, self.shared.bulk
+        parser, fast_path = self.parser, self.manager.fast_path
         method = parser.get_method()
         if method == b"CONNECT":
             self._fail(problem("malformed-http", "this is not a proxy: it does not support CONNECT"))
         if parser.should_upgrade():
             return  # `_parse` repeats the head
-        if len(self._unanswered) >= _MAX_PIPELINED:
+        if len(self._pending) >= _MAX_PIPELINED:
             detail = f"more than {_MAX_PIPELINED} requests wait on this connection"
             self._fail(problem("malformed-http", detail), "pipelined-requests")
-        plain = None
-        if bulk is not None and parser.get_http_version() == "1.1":
-            plain = bulk.recognise(self, method, self.url, self.headers, parser.should_keep_alive())
-        if plain is None:
+        fast_request = None
+        if fast_path is not None and parser.get_http_version() == "1.1":
+            fast_request = fast_path.match_request(self, method, self.url, self.headers, parser.should_keep_alive())
+        if fast_request is None:
             self._begin_asgi()
         else:
-            self.cycle = plain
-            self._unanswered.append(plain)
-        self._arriving = "body"
-        self._fields = self._field_bytes = 0
-        self.since = self.loop.time()
-        if self.shared.is_draining:
+            self.cycle = fast_request
+            self._pending.append(fast_request)
+        self._parse_state = "body"
+        self._header_count = self._header_bytes = 0
+        self.waiting_since = self.loop.time()
+        if self.manager.is_draining:
             self.cycle.keep_alive = False
 
     def _begin_asgi(self) -> None:
@@ -173,7 +190,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self.url = target
         for name, value in headers:
             super().on_header(name, value)
-        self._check_fields()
+        self._check_headers()
         self.cycle = None  # so that uvicorn leaves the order to `_serve_next`
         if target.startswith(b"/"):
             self.url = b"/"  # uvicorn cannot split a target of more than 65,535 bytes
@@ -182,29 +199,29 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         else:
             super().on_headers_complete()
         self.cycle.transport = self  # see `write`
-        self.scope[SEND_WHOLE] = self._send_whole
+        self.scope[SEND_RESPONSE] = self._send_handler_response
         if self.expect_100_continue:
-            # A client that expects 100 may send its body after another answer, or not: the next request cannot be found.
+            # A client that expects 100 may send its body after another response, or not: the next request cannot be found.
             self.cycle.keep_alive = False
 
-    def _hand_over_upload(self) -> None:
+    def _move_upload_to_asgi(self) -> None:
         """Give a plain request whose body is incomplete to the application, which can count or refuse it at once."""
-        if type(self.cycle) is PlainRequest and self._arriving == "body":
-            plain = self._unanswered.pop()
+        if type(self.cycle) is FastRequest and self._parse_state == "body":
+            fast_request = self._pending.pop()
             self._begin_asgi()
-            self.cycle.keep_alive = plain.keep_alive
-            super().on_body(plain.body)
+            self.cycle.keep_alive = fast_request.keep_alive
+            super().on_body(fast_request.body)
 
-    def _check_fields(self) -> None:
+    def _check_headers(self) -> None:
         """Refuse a request if a proxy could see the end of its body elsewhere. Ignore `Expect` before HTTP/1.1."""
-        is_current = self.parser.get_http_version() == "1.1"
+        is_http_11 = self.parser.get_http_version() == "1.1"
         for name, value in self.headers:
             if name == b"content-length" and len(value) > _MAX_LENGTH_DIGITS:
                 self._fail(problem("malformed-http", "Content-Length has too many digits"))
-            if name == b"transfer-encoding" and not (is_current and value.lower() == b"chunked"):
+            if name == b"transfer-encoding" and not (is_http_11 and value.lower() == b"chunked"):
                 detail = "a body needs Content-Length or, in HTTP/1.1, Transfer-Encoding: chunked"
                 self._fail(problem("malformed-http", detail))
-        self.expect_100_continue &= is_current  # RFC 9110, section 10.1.1
+        self.expect_100_continue &= is_http_11  # RFC 9110, section 10.1.1
 
     def _split_target(self, target: bytes) -> None:
         raw_path, _, self.scope["query_string"] = target.partition(b"?")
@@ -214,10 +231,10 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self.scope["path"], self.scope["raw_path"] = path, raw_path
 
     def on_body(self, body: bytes) -> None:
-        """Read a part of a body, and ignore it if the request is answered."""
-        self._unparsed = 0
-        self.progressed(len(body))
-        if type(self.cycle) is PlainRequest:
+        """Read a part of a body, and ignore it if the response was already sent."""
+        self._unparsed_bytes = 0
+        self.record_progress(len(body))
+        if type(self.cycle) is FastRequest:
             self.cycle.body += body
         elif self.cycle is not None:
             super().on_body(body)
@@ -226,41 +243,41 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         """Note that a request is complete."""
         if self.parser.should_upgrade():
             return
-        self._arriving = ""
-        if type(self.cycle) is PlainRequest:
+        self._parse_state = ""
+        if type(self.cycle) is FastRequest:
             self.cycle.more_body = False
             self._serve_next()
         elif self.cycle is not None:
             super().on_message_complete()
 
-    # --- answering them in order --------------------------------------------------------------------------------------
+    # --- responding in order ------------------------------------------------------------------------------------------
 
     def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-        self._unanswered.append(cycle)
+        self._pending.append(cycle)
         self._serve_next()
 
     def _serve_next(self) -> None:
-        """Serve the oldest request, unless one is being served, or the client does not read its answers."""
-        if not self._unanswered or self._is_serving or self.flow.write_paused or self.is_closing():
+        """Serve the oldest request, unless one is being served, or the client does not read its responses."""
+        if not self._pending or self._is_serving or self.flow.write_paused or self.is_closing():
             return
-        request = self._unanswered[0]
-        if type(request) is not PlainRequest:
+        request = self._pending[0]
+        if type(request) is not FastRequest:
             self._is_serving = True
             super()._start_asgi_task(request, self.app)
-        elif self.shared.bulk is not None and not request.more_body:
+        elif self.manager.fast_path is not None and not request.more_body:
             self._is_serving = True
-            self.shared.bulk.add(request)
+            self.manager.fast_path.add(request)
 
-    def _send_whole(self, answer: Answer, fields: bytes) -> None:
-        """Write the answer of a handler, with more fields. Through ASGI, it would be taken apart and joined again."""
-        request = self._unanswered[0]
+    def _send_handler_response(self, response: Response, extra_headers: bytes) -> None:
+        """Write the response of a handler, with extra headers. Through ASGI, it would be taken apart and joined again."""
+        request = self._pending[0]
         request.response_started = request.response_complete = True
-        request.keep_alive &= not answer.closes
-        data = answer.encoded(fields, request.keep_alive)
-        self.send_answer(request, data.removesuffix(answer.body) if request.scope["method"] == "HEAD" else data)
+        request.keep_alive &= not response.closes_connection
+        data = response.encode(extra_headers, request.keep_alive)
+        self.send_response(request, data.removesuffix(response.body) if request.scope["method"] == "HEAD" else data)
 
-    def send_answer(self, request: PlainRequest | RequestResponseCycle, data: bytes) -> None:
-        """Write the whole answer to the oldest request, and go on with the next one."""
+    def send_response(self, request: FastRequest | RequestResponseCycle, data: bytes) -> None:
+        """Write the whole response to the oldest request, and continue with the next one."""
         if not (request.disconnected or self.transport.is_closing()):
             self.transport.write(data)
             if not request.keep_alive:
@@ -268,174 +285,178 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.on_response_complete()
 
     def on_response_complete(self) -> None:
-        """Go on with the next request. uvicorn calls this."""
-        self._unanswered.popleft()
+        """Continue with the next request. uvicorn calls this."""
+        self._pending.popleft()
         self._is_serving = self.is_new = False
-        self._answer_head = None
-        if self._is_ending:
+        self._response_head = None
+        if self._is_half_closed:
             return
-        if not self._unanswered:
-            self.hold(self._begun_bytes, self.unread)
+        if not self._pending:
+            self.set_buffered(self._partial_head_bytes, self.unread_bytes)
             self.cycle = None
-            if not self._arriving:  # an idle connection keeps no head, which may be large
+            if not self._parse_state:  # an idle connection keeps no head, which may be large
                 self.url, self.headers, self.scope = b"", [], None
         if self.flow.read_paused:
             self.flow.resume_reading()
-        if self._unanswered:
+        if self._pending:
             self._serve_next()
 
     def pause_writing(self) -> None:
-        """Note that the client does not read its answers as fast as it gets them."""
+        """Note that the client does not read its responses as fast as it gets them."""
         super().pause_writing()
-        self.since = self.loop.time()
-        self.hold(self.received, self.transport.get_write_buffer_size())
-        self.shared.make_room(self, self.since)
+        self.waiting_since = self.loop.time()
+        self.set_buffered(self.received_bytes, self.transport.get_write_buffer_size())
+        self.manager.reserve_bytes(self, self.waiting_since)
 
     def resume_writing(self) -> None:
         """Go on: the client has read nearly everything."""
         super().resume_writing()
-        self.hold(self.received, 0)
+        self.set_buffered(self.received_bytes, 0)
         self._serve_next()
 
-    # An answer takes this connection for its transport: `write`, `is_closing`, `close`.
+    # A response takes this connection for its transport: `write`, `is_closing`, `close`.
 
     def write(self, data: bytes) -> None:
-        """Write a part of an answer. The head waits for the body.
+        """Write a part of a response. The head waits for the body.
 
-        Both go out together. So a node that is killed leaves no half answer, and a proxy can ask another node.
+        Both go out together. So a node that is killed leaves no partial response, and a proxy can ask another node.
         """
-        request = self._unanswered[0]
+        request = self._pending[0]
         has_body = request.response_started and request.scope["method"] != "HEAD"  # not started: this is "100 Continue"
         if request.chunked_encoding and request.scope["http_version"] == "1.0":
-            data = _unchunked(data)
+            data = _strip_chunking(data)
         if not has_body:
             self.transport.write(data)
-        elif self._answer_head is None:
-            self._answer_head = data
+        elif self._response_head is None:
+            self._response_head = data
         else:
-            self.transport.writelines((self._answer_head, data))
-            self._answer_head = b""
+            self.transport.writelines((self._response_head, data))
+            self._response_head = b""
 
     def is_closing(self) -> bool:
         """Return True if nothing more can be written."""
-        return self._is_ending or self.transport.is_closing()
+        return self._is_half_closed or self.transport.is_closing()
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
     def close(self) -> None:
-        """Close the connection when the client has read its last answer.
+        """Close the connection when the client has read its last response.
 
-        If the node closed its socket while the client still sends, the connection would be reset, and the answer could be
+        If the node closed its socket while the client still sends, the connection would be reset, and the response could be
         lost (RFC 9112, section 9.6). So it ends its own side only, and ignores what arrives. `check` does the rest.
         """
         if not self.is_closing():
-            self._ignores_input = self._is_ending = True
+            self._ignores_input = self._is_half_closed = True
             self._disconnect_requests()
-            self.hold(0, self.unread)
-            self.since = self.loop.time()
+            self.set_buffered(0, self.unread_bytes)
+            self.waiting_since = self.loop.time()
             self.flow.resume_reading()
             self.transport.write_eof()
             if self._has_eof:
                 self.transport.close()
 
     def _disconnect_requests(self) -> None:
-        for request in self._unanswered:
+        for request in self._pending:
             request.disconnected = True
-            if type(request) is not PlainRequest:
+            if type(request) is not FastRequest:
                 request.message_event.set()
 
     def eof_received(self) -> bool:  # type: ignore[override]  # uvicorn's always closes
-        """Return True to keep the connection until a client that sends nothing more, such as `nc -N`, has its answers."""
+        """Return True to keep the connection until a client that sends nothing more, such as `nc -N`, has its responses."""
         self._has_eof = True
-        complete = [request for request in self._unanswered if not request.more_body]
-        if self._is_ending or not complete:
+        complete_requests = [request for request in self._pending if not request.more_body]
+        if self._is_half_closed or not complete_requests:
             return False
         if self._is_watching():
-            return False  # a watcher has left: free its place now, not when a write fails
-        complete[-1].keep_alive = False
+            return False  # a watcher has left: release its capacity now, not when a write fails
+        complete_requests[-1].keep_alive = False
         return True
 
     def _is_watching(self) -> bool:
-        """Return True if the current answer waits for events."""
-        request = self._unanswered[0] if self._unanswered else None
-        return isinstance(request, RequestResponseCycle) and bool(request.scope.get(WAITS))
+        """Return True if the current response waits for events."""
+        request = self._pending[0] if self._pending else None
+        return isinstance(request, RequestResponseCycle) and bool(request.scope.get(LONG_LIVED))
 
     def shutdown(self) -> None:
-        """Close after the answers to the requests that are here. uvicorn calls this when the server stops."""
-        self._hand_over_upload()
+        """Close after the responses to the requests that are here. uvicorn calls this when the server stops."""
+        self._move_upload_to_asgi()
         if self._is_watching() and self.flow.write_paused:
             self.transport.abort()  # it can resume on another node
-        elif self._unanswered:
-            self._unanswered[-1].keep_alive = False
+        elif self._pending:
+            self._pending[-1].keep_alive = False
         else:
             self.transport.close()
 
-    def refuse(self, answer: Answer, limit: Limit | None = None) -> None:
-        """Answer what is arriving with a problem, and close.
+    def refuse(self, response: Response, limit: Limit | None = None) -> None:
+        """Respond to the incoming request with a problem, and close.
 
-        If earlier requests wait for their answers, close after those instead.
+        If earlier requests wait for their responses, close after those instead.
         """
         if self._ignores_input:
             return
         self._ignores_input = True
         if limit is not None:
-            self.shared.metrics.limited(limit)
-        refused = self.cycle if self._arriving == "body" else None
-        is_answered = self._arriving == "body" and (refused is None or refused.response_started)
+            self.manager.metrics.count_limit_hit(limit)
+        refused_request = self.cycle if self._parse_state == "body" else None
+        has_response = self._parse_state == "body" and (refused_request is None or refused_request.response_started)
         # A DELETE does not wait for its body. It may have been applied, so it must not get a refusal.
-        is_deleting = isinstance(refused, RequestResponseCycle) and refused.scope["method"] == "DELETE"
-        self._arriving = ""
-        earlier = [request for request in self._unanswered if request is not refused]
-        if earlier:
-            earlier[-1].keep_alive = False
+        is_deleting = isinstance(refused_request, RequestResponseCycle) and refused_request.scope["method"] == "DELETE"
+        self._parse_state = ""
+        earlier_requests = [request for request in self._pending if request is not refused_request]
+        if earlier_requests:
+            earlier_requests[-1].keep_alive = False
             return
-        if not (is_answered or is_deleting):
-            self.transport.write(answer.encoded(b"date: %s\r\n" % http_date(int(time.time())), keep_alive=False))
+        if not (has_response or is_deleting):
+            self.transport.write(response.encode(b"date: %s\r\n" % http_date(int(time.time())), keep_alive=False))
         self.close()
         if limit == "connections":
-            self.transport.close()  # there is no place to wait for the client
+            self.transport.close()  # at the connection limit, the node cannot wait for the client
 
     # --- limits -------------------------------------------------------------------------------------------------------
 
     def check(self, now: float) -> None:
         """End the connection if the client has kept the node waiting for too long."""
-        self._hand_over_upload()
+        self._move_upload_to_asgi()
         super().check(now)
 
-    def may_give_way(self, now: float) -> bool:
+    def is_evictable(self, now: float) -> bool:
         """Include a watcher that has sent a lot of data, because its bytes count for as long as it watches."""
-        return super().may_give_way(now) or (self.received > _WATCHER_BYTES and self._is_watching())
+        return super().is_evictable(now) or (self.received_bytes > _MAX_WATCHER_BYTES and self._is_watching())
 
-    def _limit_received(self, size: int) -> None:
-        """Refuse a head without end, and what there is no room for."""
-        self._unparsed += size
-        if self._unparsed > 2 * MAX_HEAD_BYTES:
-            self.refuse(_LARGE_HEAD, "head-size")
+    def _enforce_buffer_limits(self, size: int) -> None:
+        """Refuse an endless request head, and data that exceeds the buffer limit."""
+        self._unparsed_bytes += size
+        if self._unparsed_bytes > 2 * MAX_HEAD_BYTES:
+            self.refuse(_HEAD_TOO_LARGE, "head-size")
         if self._ignores_input:
             return
-        self.hold(self.received + size if self._unanswered else self._begun_bytes, self.unread)
-        if self.shared.held > self.shared.max_held and not self.shared.make_room(self, self.loop.time()):
-            self.refuse(problem_of(OverloadedError("too many bytes are being received: try again")), "buffered-bytes")
+        self.set_buffered(self.received_bytes + size if self._pending else self._partial_head_bytes, self.unread_bytes)
+        if self.manager.buffered_bytes > self.manager.max_buffered_bytes and not self.manager.reserve_bytes(
+            self, self.loop.time()
+        ):
+            self.refuse(
+                problem_response(OverloadedError("too many bytes are being received: try again")), "buffered-bytes"
+            )
 
     @property
-    def _begun_bytes(self) -> int:
-        """Of a request whose head is not complete."""
-        return self._unparsed if self._arriving == "head" else 0
+    def _partial_head_bytes(self) -> int:
+        """The bytes received of an incomplete request head."""
+        return self._unparsed_bytes if self._parse_state == "head" else 0
 
-    def awaited(self) -> Awaited | None:
+    def wait_state(self) -> WaitState | None:
         """Return what the client keeps the node waiting for. None: the node works on a request."""
         if self.transport.get_write_buffer_size():
-            return "answer"
-        if self._is_ending:
+            return "response"
+        if self._is_half_closed:
             return "close"
-        if self._arriving == "body" and len(self._unanswered) < 2:
+        if self._parse_state == "body" and len(self._pending) < 2:
             return None if self.flow.read_paused else "body"
-        if self._unanswered:
+        if self._pending:
             return None
-        return "head" if self._arriving else "request"
+        return "head" if self._parse_state else "request"
 
 
-def _unchunked(data: bytes) -> bytes:
+def _strip_chunking(data: bytes) -> bytes:
     """Return a head or a chunk for HTTP/1.0, where a stream ends with the connection. uvicorn always uses chunks."""
     if data.startswith(b"HTTP/"):
         return data.replace(b"transfer-encoding: chunked\r\n", b"")
@@ -443,7 +464,7 @@ def _unchunked(data: bytes) -> bytes:
     return rest[: int(size or b"0", 16)]
 
 
-def _explained(data: bytes, error: HttpParserError) -> str:
+def _describe_parse_error(data: bytes, error: HttpParserError) -> str:
     """Return what is wrong with a request, as far as the parser and the last bytes tell."""
     if data.startswith(b"PRI * HTTP/2"):
         return "this is HTTP/2, and the node takes HTTP/1.1: choose that in the client, or put a proxy in front"

@@ -17,29 +17,29 @@ import uvicorn
 import uvloop
 from litestar.types import ASGIApp
 
-from kvcore.config import Resolved
-from kvcore.config.plugins import Plugins
+from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
 from kvcore.http.app import build_app, build_worker_app
-from kvcore.http.bulk import BulkPath
-from kvcore.http.server.connections import Connections
+from kvcore.http.server.connections import ConnectionManager
+from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
-from kvcore.http.server.system import bound, ignore_new_connections, notify_ready
-from kvcore.logs import announce, name_node
+from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready
+from kvcore.logs import announce, set_node_name
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
+from kvcore.plugins import PluginRegistry
 
 __all__ = ("run_node", "run_worker")
 
-_YOUNG_OBJECTS: Final = 10_000
+_GC_THRESHOLD: Final = 10_000
 """New objects that start a garbage collection. With the default, each batch would start several that free nothing."""
-_NEXT_REQUEST_S: Final = 0.05
-"""Time for a busy client to send its next request, whose answer says that the connection ends."""
-_FIRST_REQUEST_S: Final = 1.0
-"""Between a connection and its first request, at the end of a node."""
+_NEXT_REQUEST_GRACE_S: Final = 0.05
+"""Time for a busy client to send its next request, whose response says that the connection ends."""
+_FIRST_REQUEST_GRACE_S: Final = 1.0
+"""Time for a new connection to send its first request during shutdown."""
 
 
-def run_node(resolved: Resolved, plugins: Plugins) -> None:
-    """Open a node and serve it until SIGTERM or SIGINT; then finish what is under way and close it.
+def run_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
+    """Open a node and serve it until SIGTERM or SIGINT; then finish what is in progress and close it.
 
     Raises:
         SettingsError: the port is in use, or a backend cannot work with its settings.
@@ -48,7 +48,7 @@ def run_node(resolved: Resolved, plugins: Plugins) -> None:
     _run(_serve_node(resolved, plugins))
 
 
-def run_worker(resolved: Resolved, plugins: Plugins) -> None:
+def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     """Open a worker and let it drain the queue until SIGTERM or SIGINT; then finish what it has received and close it.
 
     Raises:
@@ -65,20 +65,20 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
         runner.run(coroutine)
 
 
-async def _serve_node(resolved: Resolved, plugins: Plugins) -> None:
+async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.http
-    with bound("http", settings.host, settings.port) as listener:
+    with bind_socket("http", settings.host, settings.port) as listener:
         async with open_node(resolved, plugins) as node:
-            name_node(node.tag)
+            set_node_name(node.tag)
             await NodeServer(node, plugins).serve([listener])
     announce(f"kvcore has stopped, process {os.getpid()}")
 
 
-async def _serve_worker(resolved: Resolved, plugins: Plugins) -> None:
+async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.worker
-    with bound("worker", settings.host, settings.port) as listener:
+    with bind_socket("worker", settings.host, settings.port) as listener:
         async with open_worker(resolved, plugins) as instance:
-            name_node(instance.tag)
+            set_node_name(instance.tag)
             task = asyncio.create_task(instance.worker.run(), name="worker")
             try:
                 await WorkerServer(build_worker_app(instance), instance, task).serve([listener])
@@ -91,7 +91,7 @@ async def _serve_worker(resolved: Resolved, plugins: Plugins) -> None:
 
 
 class InstanceServer(uvicorn.Server):
-    """uvicorn's server for a node or worker. It prints what there is, watches the connections, and drains before it stops."""
+    """uvicorn's server for a node or worker. It prints a startup summary, enforces connection timeouts, and drains before it stops."""
 
     title = "kvcore"
     pages: tuple[tuple[str, str], ...] = (("health", "/health"), ("metrics", "/metrics"))
@@ -111,18 +111,18 @@ class InstanceServer(uvicorn.Server):
             timeout_graceful_shutdown=max(1, round(shutdown_s)),
         )
         super().__init__(config)
-        self.server_state = self.connections = Connections(instance.settings, instance.metrics)
+        self.server_state = self.connections = ConnectionManager(instance.settings, instance.metrics)
         self._instance = instance
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         """Begin to listen, and print the tiers, the pages, and that the process is ready."""
         health = await self._instance.health()
         await super().startup(sockets)
-        self._watching = asyncio.create_task(self.connections.watch(), name="connections")
+        self._timeout_task = asyncio.create_task(self.connections.enforce_timeouts(), name="connections")
         # Objects that live until the end need no collection: a full one would block all requests for some 40 ms.
         gc.collect()
         gc.freeze()
-        gc.set_threshold(_YOUNG_OBJECTS)
+        gc.set_threshold(_GC_THRESHOLD)
         if self._instance.phase == "starting":
             self._instance.phase = "ready"
         for kind, tier in health.components.items():
@@ -142,7 +142,7 @@ class InstanceServer(uvicorn.Server):
         self._instance.phase = "draining"
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
-        """Drain, then let uvicorn finish the requests under way."""
+        """Drain, then let uvicorn finish the requests in progress."""
         announce(f"{self.title} is stopping, process {os.getpid()}")
         self.connections.is_draining = True
         await self.drain(sockets or [])
@@ -153,33 +153,33 @@ class InstanceServer(uvicorn.Server):
 
 
 class NodeServer(InstanceServer):
-    """Serves a node. With `http.drain_s` above 0, it answers the requests of all clients that could connect."""
+    """Serves a node. With `http.drain_s` above 0, it serves the requests of all clients that could connect."""
 
     pages = (("console", "/"), ("docs", "/docs"), *InstanceServer.pages)
 
-    def __init__(self, node: Node, plugins: Plugins) -> None:
+    def __init__(self, node: Node, plugins: PluginRegistry) -> None:
         app = build_app(node, plugins)
         super().__init__(app, node, node.settings.http.shutdown_s)
         self._feed = node.feed
         if node.tracer is None:  # spans need a context for each request
-            self.connections.bulk = BulkPath(app, node.service, self.connections.tasks)
+            self.connections.fast_path = FastPath(app, node.service, self.connections.tasks)
 
     async def drain(self, listeners: list[socket.socket]) -> None:
         """Serve on until load balancers have noticed, close the port, and give the last connections time for a request."""
         if self._feed is not None:
             self._feed.drain()
         if drain_s := self._instance.settings.http.drain_s:
-            await self._pause(drain_s)
+            await self._sleep(drain_s)
             for listener in listeners:
                 await self._close_port(listener)
-            await self._pause(_FIRST_REQUEST_S)
+            await self._sleep(_FIRST_REQUEST_GRACE_S)
         else:
-            await self._pause(_NEXT_REQUEST_S)
+            await self._sleep(_NEXT_REQUEST_GRACE_S)
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep(self, seconds: float) -> None:
         """Wait, but not after a second signal."""
-        end_s = time.monotonic() + seconds
-        while time.monotonic() < end_s and not self.force_exit:
+        deadline_at = time.monotonic() + seconds
+        while time.monotonic() < deadline_at and not self.force_exit:
             await asyncio.sleep(0.05)  # how soon a second signal takes effect
 
     async def _close_port(self, listener: socket.socket) -> None:
@@ -217,5 +217,5 @@ class WorkerServer(InstanceServer):
         self._task.cancel()
         while not self._task.done():
             if self.force_exit:
-                self._worker.hurry()
+                self._worker.force_stop()
             await asyncio.wait([self._task], timeout=0.1)

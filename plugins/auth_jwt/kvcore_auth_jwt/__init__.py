@@ -5,19 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvcore.access import Authentication
-from kvcore.backends import Deferred
+from kvcore.access import AuthenticatorFactory
+from kvcore.backends import LazyImport
 from kvcore.hookspecs import hookimpl
 from kvcore_auth_jwt.settings import JwtSettings
 
-__all__ = ("AUTHENTICATION", "JwtSettings", "kvcore_authenticate")
+__all__ = ("FACTORY", "JwtSettings", "kvcore_authenticate")
 
-AUTHENTICATION: Final = Authentication(
-    name="jwt", settings=JwtSettings, open=Deferred("kvcore_auth_jwt.authenticator:open_jwt")
+FACTORY: Final = AuthenticatorFactory(
+    name="jwt", settings=JwtSettings, open=LazyImport("kvcore_auth_jwt.authenticator:open_jwt")
 )
 
 
 @hookimpl
-def kvcore_authenticate() -> Iterable[Authentication]:
+def kvcore_authenticate() -> Iterable[AuthenticatorFactory]:
     """Register the authentication mode "jwt"."""
-    return [AUTHENTICATION]
+    return [FACTORY]

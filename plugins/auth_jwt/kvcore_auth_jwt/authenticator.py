@@ -16,25 +16,25 @@ import msgspec
 from kvcore.access import Grant, Scope
 from kvcore.auth.reloading import ReloadedFile
 from kvcore.errors import SettingsError
-from kvcore_auth_jwt.keyset import KeySet, keys_of
+from kvcore_auth_jwt.keyset import KeySet, build_key_parser
 from kvcore_auth_jwt.settings import JwtSettings
 
 __all__ = ("JwtAuthenticator", "open_jwt")
 
 logger = logging.getLogger(__name__)
 
-_FORM: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
+_TOKEN_PATTERN: Final = re.compile(r"[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+\.[A-Za-z0-9_-]+")
 _MAX_CHARS: Final = 8192
-_MAX_NAME: Final = 255
-_REMEMBERED: Final = 10_000
-_LATEST: Final = 1e11
+_MAX_NAME_CHARS: Final = 255
+_MAX_CACHED_TOKENS: Final = 10_000
+_MAX_TIME_S: Final = 1e11
 """Latest valid Unix time, in seconds. Rejects tokens that would never expire."""
 _SCOPES: Final[tuple[Scope, ...]] = get_args(Scope)
 
 
-class _Verified(msgspec.Struct, frozen=True, gc=False):
+class _VerifiedToken(msgspec.Struct, frozen=True, gc=False):
     grant: Grant
-    ends: float
+    expires_at: float
 
 
 class JwtAuthenticator:
@@ -48,11 +48,11 @@ class JwtAuthenticator:
         self,
         settings: JwtSettings,
         *,
-        failed: Callable[[], None] = lambda: None,
+        on_error: Callable[[], None] = lambda: None,
         clock: Callable[[], float] = time.time,
-        ticks: Callable[[], float] = time.monotonic,
+        monotonic_clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Load the keys. `failed` is called whenever a change leaves the file invalid.
+        """Load the keys. `on_error` is called whenever a change leaves the file invalid.
 
         Raises:
             SettingsError: the file is unreadable, is not a valid JWK Set, or has no usable key.
@@ -61,20 +61,23 @@ class JwtAuthenticator:
         self._clock = clock
         try:
             self._file = ReloadedFile(
-                settings.keys, keys_of(settings.algorithms, settings.keys), failed=failed, clock=ticks
+                settings.keys,
+                build_key_parser(settings.algorithms, settings.keys),
+                on_error=on_error,
+                clock=monotonic_clock,
             )
         except SettingsError as error:
             raise SettingsError(f"auth.jwt.keys: {error}") from None
         if not self._file.content():
-            wanted = ", ".join(settings.algorithms)
+            algorithms = ", ".join(settings.algorithms)
             raise SettingsError(
-                f"auth.jwt.keys: the file {settings.keys} has no key for {wanted} (auth.jwt.algorithms)"
+                f"auth.jwt.keys: the file {settings.keys} has no key for {algorithms} (auth.jwt.algorithms)"
             )
         self._keys: KeySet | None = None
-        self._verified: dict[bytes, _Verified] = {}
+        self._verified: dict[bytes, _VerifiedToken] = {}
 
     async def authenticate(self, token: str) -> Grant | None:
-        if len(token) > _MAX_CHARS or not _FORM.fullmatch(token):
+        if len(token) > _MAX_CHARS or not _TOKEN_PATTERN.fullmatch(token):
             return None
         keys = self._file.content()
         if keys is not self._keys:  # a removed key must invalidate its cached tokens
@@ -83,17 +86,17 @@ class JwtAuthenticator:
             if not keys:
                 logger.warning("the file %s has no usable key: all tokens are rejected", self._settings.keys)
         digest = hashlib.sha256(token.encode()).digest()
-        found = self._verified.get(digest)
-        if found is None:
-            found = self._verify(token, keys)
-            if found is None:
+        verified = self._verified.get(digest)
+        if verified is None:
+            verified = self._verify(token, keys)
+            if verified is None:
                 return None
-            if len(self._verified) >= _REMEMBERED:
+            if len(self._verified) >= _MAX_CACHED_TOKENS:
                 del self._verified[next(iter(self._verified))]  # the oldest
-            self._verified[digest] = found
-        return found.grant if self._clock() < found.ends else None
+            self._verified[digest] = verified
+        return verified.grant if self._clock() < verified.expires_at else None
 
-    def _verify(self, token: str, keys: KeySet) -> _Verified | None:
+    def _verify(self, token: str, keys: KeySet) -> _VerifiedToken | None:
         try:
             header = jwt.get_unverified_header(token)
             key = keys.find(header.get("kid"), header["alg"])
@@ -113,46 +116,46 @@ class JwtAuthenticator:
                     "verify_iat": False,
                 },
             )
-            return self._valid(claims)
+            return self._validate_claims(claims)
         except (jwt.PyJWTError, ValueError, TypeError, KeyError, RecursionError):
             return None  # the token is invalid
 
-    def _valid(self, claims: dict[str, Any]) -> _Verified | None:
+    def _validate_claims(self, claims: dict[str, Any]) -> _VerifiedToken | None:
         """Return the permissions and expiry, or None if the claims are malformed or not yet valid."""
         times = {name: claims[name] for name in ("exp", "nbf", "iat") if name in claims}
         name = claims.get(self._settings.name_claim)
         if not all(map(_is_time, times.values())) or not isinstance(name, str):
             return None
-        if not 0 < len(name) <= _MAX_NAME or not name.isprintable():
+        if not 0 < len(name) <= _MAX_NAME_CHARS or not name.isprintable():
             return None
         latest = self._clock() + self._settings.leeway_s
         if times.get("nbf", latest) > latest or times.get("iat", latest) > latest:
             return None
         scopes = self._scopes(claims.get(self._settings.scope_claim))
         grant = Grant(name, scopes, self._prefixes(claims))
-        return _Verified(grant, times["exp"] + self._settings.leeway_s)
+        return _VerifiedToken(grant, times["exp"] + self._settings.leeway_s)
 
     def _scopes(self, claim: Any) -> frozenset[Scope]:
-        given = claim.split(" ") if isinstance(claim, str) else claim if isinstance(claim, list) else ()
-        return frozenset(scope for scope in _SCOPES if self._settings.scope_prefix + scope in given)
+        values = claim.split(" ") if isinstance(claim, str) else claim if isinstance(claim, list) else ()
+        return frozenset(scope for scope in _SCOPES if self._settings.scope_prefix + scope in values)
 
     def _prefixes(self, claims: dict[str, Any]) -> tuple[str, ...]:
         if self._settings.prefix_claim is None:
             return ("",)
         claim = claims.get(self._settings.prefix_claim)
-        given = claim if isinstance(claim, list) else [claim]
-        return tuple(prefix for prefix in given if isinstance(prefix, str))
+        values = claim if isinstance(claim, list) else [claim]
+        return tuple(prefix for prefix in values if isinstance(prefix, str))
 
 
 @asynccontextmanager
-async def open_jwt(settings: JwtSettings, failed: Callable[[], None]) -> AsyncIterator[JwtAuthenticator]:
-    """Yield the authenticator. See `JwtAuthenticator` for `failed`.
+async def open_jwt(settings: JwtSettings, on_error: Callable[[], None]) -> AsyncIterator[JwtAuthenticator]:
+    """Yield the authenticator. See `JwtAuthenticator` for `on_error`.
 
     Raises:
         SettingsError: the key file is unreadable or is not a valid JWK Set.
     """
-    yield JwtAuthenticator(settings, failed=failed)
+    yield JwtAuthenticator(settings, on_error=on_error)
 
 
 def _is_time(value: Any) -> bool:
-    return type(value) in (int, float) and abs(value) < _LATEST
+    return type(value) in (int, float) and abs(value) < _MAX_TIME_S

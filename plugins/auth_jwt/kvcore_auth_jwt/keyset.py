@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
 from kvcore.errors import SettingsError
 
-__all__ = ("KeySet", "keys_of")
+__all__ = ("KeySet", "build_key_parser")
 
 _BY_CURVE: Final[Mapping[tuple[str, str], tuple[str, ...]]] = {
     ("EC", "P-256"): ("ES256",),
@@ -38,48 +38,50 @@ class KeySet:
     def find(self, kid: str | None, algorithm: str) -> jwt.PyJWK | None:
         """Return the key for an id and algorithm, or None. The id is optional if there is only one key."""
         if kid is None and len(self._keys) == 1:
-            (only,) = self._keys.values()
-            return only.get(algorithm)
+            (by_algorithm,) = self._keys.values()
+            return by_algorithm.get(algorithm)
         return self._keys.get(kid, {}).get(algorithm) if kid is not None else None
 
 
-def keys_of(algorithms: Collection[str], file: str) -> Callable[[bytes], KeySet]:
+def build_key_parser(algorithms: Collection[str], file: str) -> Callable[[bytes], KeySet]:
     """Return the function that reads a JWK Set. `file` is its name, for messages.
 
     The function skips keys for other algorithms (RFC 7517), so the result can be empty. It raises `SettingsError` for an invalid JWK
     Set or duplicate key ids.
     """
 
-    def read(content: bytes) -> KeySet:
+    def parse(content: bytes) -> KeySet:
         try:
-            listed = json.loads(content)["keys"]
-            found = [(_id_of(jwk), _usable(jwk, algorithms)) for jwk in listed]
+            jwks = json.loads(content)["keys"]
+            candidates = [(_get_key_id(jwk), _keys_by_algorithm(jwk, algorithms)) for jwk in jwks]
         except (ValueError, TypeError, KeyError, AttributeError, RecursionError, jwt.PyJWTError) as error:
             # The error message could quote a private key from the file.
             raise SettingsError(f"the key file {file} is not a valid JWK Set: {type(error).__name__}") from None
-        keys = [(kid, usable) for kid, usable in found if usable]
+        keys = [(kid, usable) for kid, usable in candidates if usable]
         if len({kid for kid, _ in keys}) < len(keys):
             raise SettingsError(f"the key file {file} has two keys with the same id")
         return KeySet(dict(keys))
 
-    return read
+    return parse
 
 
-def _id_of(jwk: dict[str, Any]) -> str | None:
+def _get_key_id(jwk: dict[str, Any]) -> str | None:
     kid = jwk.get("kid")
     if kid is None or isinstance(kid, str):
         return kid
     raise TypeError("kid must be a string")
 
 
-def _usable(jwk: dict[str, Any], algorithms: Collection[str]) -> dict[str, jwt.PyJWK]:
+def _keys_by_algorithm(jwk: dict[str, Any], algorithms: Collection[str]) -> dict[str, jwt.PyJWK]:
     """Map each allowed algorithm to the key. The result is empty if the key is too weak or has another purpose."""
     if jwk.get("use", "sig") != "sig" or "verify" not in jwk.get("key_ops", ["verify"]) or "d" in jwk:
         return {}
-    able = _RSA if jwk["kty"] == "RSA" else _BY_CURVE.get((jwk["kty"], jwk.get("crv", "")), ())
-    wanted = [one for one in able if one in algorithms and jwk.get("alg", one) == one]
-    keys = {one: jwt.PyJWK(jwk, one) for one in wanted}
-    return {one: key for one, key in keys.items() if not _is_weak(key.key)}
+    supported = _RSA if jwk["kty"] == "RSA" else _BY_CURVE.get((jwk["kty"], jwk.get("crv", "")), ())
+    allowed = [
+        algorithm for algorithm in supported if algorithm in algorithms and jwk.get("alg", algorithm) == algorithm
+    ]
+    keys = {algorithm: jwt.PyJWK(jwk, algorithm) for algorithm in allowed}
+    return {algorithm: key for algorithm, key in keys.items() if not _is_weak(key.key)}
 
 
 def _is_weak(key: Any) -> bool:

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from kvcore.backends import Cache, Factory
+from kvcore.backends import BackendFactory, Cache
 from kvcore.hookspecs import hookimpl
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings, open_cache
 
 __all__ = ("FACTORY", "MemoryCache", "MemoryCacheSettings")
 
-FACTORY: Factory[Cache] = Factory(name="memory", backend=MemoryCache, settings=MemoryCacheSettings, open=open_cache)
+FACTORY: BackendFactory[Cache] = BackendFactory(
+    name="memory", backend=MemoryCache, settings=MemoryCacheSettings, open=open_cache
+)
 
 
 @hookimpl
-def kvcore_caches() -> list[Factory[Cache]]:
+def kvcore_caches() -> list[BackendFactory[Cache]]:
     """Return the cache "memory"."""
     return [FACTORY]

@@ -12,13 +12,13 @@ import msgspec
 from msgspec import Meta
 
 from kvcore import slots
-from kvcore.backends import Ability, Cache, CachePage, CacheStats, Install, Refresh, Reserve
+from kvcore.backends import Cache, CachePage, CacheStats, Capability, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.model import ZERO, Entry, Version
 from kvcore.slots import Reservation, Slot
 
 __all__ = ("MemoryCache", "MemoryCacheSettings", "open_cache")
 
-# The memory of a slot in CPython 3.11 to 3.13, without its texts and value. A test compares this with real allocations.
+# The memory of a slot in CPython 3.11 to 3.13, without its strings and value. A test compares this with real allocations.
 _SLOT_BYTES: Final = 250
 
 
@@ -35,25 +35,25 @@ class MemoryCacheSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     ] = 100 << 20
 
 
-class _Held(msgspec.Struct, gc=False):
+class _Item(msgspec.Struct, gc=False):
     """A slot, when it expires, and its size."""
 
     slot: Entry | slots.Lease
-    ends_s: float
+    expires_at: float
     size_bytes: int
 
 
 class MemoryCache:
     """The cache: see `kvcore.backends.Cache`. Each write frees up to two expired slots."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset()
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
 
     def __init__(self, settings: MemoryCacheSettings, *, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._max_keys = settings.max_keys
         self._max_bytes = settings.max_bytes
         self._clock_s = clock_s
         # Least recently used first. Removing from the front of a plain dict gets slow.
-        self._held: OrderedDict[str, _Held] = OrderedDict()
+        self._items: OrderedDict[str, _Item] = OrderedDict()
         self._bytes = 0
         self._hits = 0
         self._misses = 0
@@ -67,10 +67,10 @@ class MemoryCache:
         misses = 0
         for key in keys:
             entry = None
-            held = self._held.get(key)
-            if held is not None and held.ends_s > now_s:
-                entry = slots.read(held.slot)
-                self._held.move_to_end(key)
+            item = self._items.get(key)
+            if item is not None and item.expires_at > now_s:
+                entry = slots.read(item.slot)
+                self._items.move_to_end(key)
             if entry is None:
                 misses += 1
             entries.append(entry)
@@ -78,42 +78,44 @@ class MemoryCache:
         self._hits += len(keys) - misses
         return entries
 
-    async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         now_s = self._clock_s()
         reservations = []
-        for ask in asked:
-            before = self._slot(ask.key, now_s)
-            after, reservation = slots.reserve(before, ask.token, reader=ask.reader)
+        for request in requests:
+            before = self._slot(request.key, now_s)
+            after, reservation = slots.reserve(before, request.token, reader=request.reader)
             if after is not before:
-                self._put(ask.key, after, now_s, ask.lifetime_ms)
+                self._put(request.key, after, now_s, request.ttl_ms)
             reservations.append(reservation)
-        self._make_room(now_s, len(asked))
+        self._evict(now_s, len(requests))
         return reservations
 
-    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         now_s = self._clock_s()
-        shown = []
-        for fill in installs:
-            before = self._slot(fill.key, now_s)
-            is_fenced = fill.accepted and fill.entry.version < self._fence
-            after = before if is_fenced else slots.install(before, fill.entry, fill.token)
+        visible = []
+        for request in installs:
+            before = self._slot(request.key, now_s)
+            is_fenced = request.accepted and request.entry.version < self._fence
+            after = before if is_fenced else slots.install(before, request.entry, request.token)
             if after is not before:
-                self._put(fill.key, after, now_s, fill.lifetime_ms)
-            shown.append(slots.shows(after, fill.entry.version))
-        self._make_room(now_s, len(installs))
-        return [is_shown and fill.key in self._held for fill, is_shown in zip(installs, shown, strict=True)]
+                self._put(request.key, after, now_s, request.ttl_ms)
+            visible.append(slots.has_at_least(after, request.entry.version))
+        self._evict(now_s, len(installs))
+        return [
+            is_visible and request.key in self._items for request, is_visible in zip(installs, visible, strict=True)
+        ]
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
         now_s = self._clock_s()
         stale = []
-        for fresh in refreshes:
-            before = self._slot(fresh.key, now_s)
-            stale.append(slots.is_stale(before, fresh.version))
-            after = slots.refresh(before, fresh.version, fresh.entry, fresh.token)
-            # The slot may already have the same object, and needs a new lifetime.
-            if after is not before or (after is not None and after is fresh.entry):
-                self._put(fresh.key, after, now_s, fresh.lifetime_ms)
-        self._make_room(now_s, len(refreshes))
+        for request in refreshes:
+            before = self._slot(request.key, now_s)
+            stale.append(slots.is_stale(before, request.version))
+            after = slots.refresh(before, request.version, request.entry, request.token)
+            # The slot may already have the same object, and needs a new TTL.
+            if after is not before or (after is not None and after is request.entry):
+                self._put(request.key, after, now_s, request.ttl_ms)
+        self._evict(now_s, len(refreshes))
         return stale
 
     async def fence(self, version: Version) -> None:
@@ -123,9 +125,9 @@ class MemoryCache:
         # One page, because every read changes the order of the keys.
         now_s = self._clock_s()
         versions = {
-            key: held.slot.version
-            for key, held in self._held.items()
-            if key.startswith(prefix) and held.ends_s > now_s and isinstance(held.slot, Entry)
+            key: item.slot.version
+            for key, item in self._items.items()
+            if key.startswith(prefix) and item.expires_at > now_s and isinstance(item.slot, Entry)
         }
         return CachePage(versions, None)
 
@@ -139,12 +141,12 @@ class MemoryCache:
         return True
 
     async def clear(self) -> None:
-        self._held.clear()
+        self._items.clear()
         self._bytes = 0
 
     async def stats(self) -> CacheStats:
         return CacheStats(
-            keys_count=len(self._held),
+            keys_count=len(self._items),
             max_keys=self._max_keys,
             memory_used_bytes=self._bytes,
             max_memory_bytes=self._max_bytes,
@@ -157,47 +159,47 @@ class MemoryCache:
         return "this process"
 
     def _slot(self, key: str, now_s: float) -> Slot:
-        held = self._held.get(key)
-        if held is None:
+        item = self._items.get(key)
+        if item is None:
             return None
-        if held.ends_s > now_s:
-            return held.slot
+        if item.expires_at > now_s:
+            return item.slot
         self._remove(key)
         return None
 
-    def _put(self, key: str, slot: Slot, now_s: float, lifetime_ms: int) -> None:
+    def _put(self, key: str, slot: Slot, now_s: float, ttl_ms: int) -> None:
         self._remove(key)
         if slot is None:
             return
         size_bytes = _size_bytes(key, slot)
         if size_bytes > self._max_bytes:
             return
-        self._held[key] = _Held(slot, now_s + lifetime_ms / 1000, size_bytes)
+        self._items[key] = _Item(slot, now_s + ttl_ms / 1000, size_bytes)
         self._bytes += size_bytes
 
     def _remove(self, key: str) -> None:
-        held = self._held.pop(key, None)
-        if held is not None:
-            self._bytes -= held.size_bytes
+        item = self._items.pop(key, None)
+        if item is not None:
+            self._bytes -= item.size_bytes
 
-    def _make_room(self, now_s: float, writes: int) -> None:
+    def _evict(self, now_s: float, writes: int) -> None:
         """Evict slots until the limits are met, and free some expired ones."""
-        spared = 2 * writes
-        while self._held:
-            key, oldest = next(iter(self._held.items()))
-            crowded = len(self._held) > self._max_keys or self._bytes > self._max_bytes
-            ended = oldest.ends_s <= now_s
-            if not crowded and not (ended and spared > 0):
+        cleanup_budget = 2 * writes
+        while self._items:
+            key, oldest = next(iter(self._items.items()))
+            is_over_limit = len(self._items) > self._max_keys or self._bytes > self._max_bytes
+            is_expired = oldest.expires_at <= now_s
+            if not is_over_limit and not (is_expired and cleanup_budget > 0):
                 return
             self._remove(key)
-            if ended:
-                spared -= 1
+            if is_expired:
+                cleanup_budget -= 1
             else:
                 self._evictions += 1
 
 
 def _size_bytes(key: str, slot: Entry | slots.Lease) -> int:
-    # For texts and bytes, `sys.getsizeof` returns the same, and takes four times as long.
+    # For strings and bytes, `sys.getsizeof` returns the same, and takes four times as long.
     if isinstance(slot, slots.Lease):
         return _SLOT_BYTES + key.__sizeof__() + slot.token.__sizeof__()
     size = _SLOT_BYTES + key.__sizeof__() + slot.version.__sizeof__() + slot.media_type.__sizeof__()

@@ -4,25 +4,25 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Ability, Cache, Deferred, Factory
+from kvcore.backends import BackendFactory, Cache, Capability, LazyImport
 from kvcore.hookspecs import hookimpl
 from kvcore_cache_redis.settings import RedisSettings
 
-__all__ = ("ABILITIES", "RedisSettings", "kvcore_caches")
+__all__ = ("CAPABILITIES", "RedisSettings", "kvcore_caches")
 
-ABILITIES = frozenset({Ability.SHARED, Ability.POOL, Ability.READ_COUNTS})
+CAPABILITIES = frozenset({Capability.SHARED, Capability.POOL, Capability.READ_COUNTS})
 
 
 @hookimpl
-def kvcore_caches() -> Iterable[Factory[Cache]]:
+def kvcore_caches() -> Iterable[BackendFactory[Cache]]:
     """Register the cache "redis"."""
     return [
-        Factory(
+        BackendFactory(
             name="redis",
-            backend=ABILITIES,
+            backend=CAPABILITIES,
             settings=RedisSettings,
-            open=Deferred("kvcore_cache_redis.cache:open_redis"),
-            diagnose=Deferred("kvcore_cache_redis.diagnosis:diagnose"),
+            open=LazyImport("kvcore_cache_redis.cache:open_redis"),
+            diagnose=LazyImport("kvcore_cache_redis.doctor:diagnose"),
             schemes=("redis", "rediss", "valkey", "valkeys", "unix"),
         )
     ]

@@ -1,7 +1,7 @@
 """The operations of the cache as Redis commands.
 
 A slot is a Redis key. A lease is stored as "L" and its token. An entry is stored as a msgpack array that begins with the
-version, so the scripts read only the first bytes. Redis ends lifetimes, and evicts slots when its memory is full.
+version, so the scripts read only the first bytes. Redis expires slots, and evicts slots when its memory is full.
 """
 
 from __future__ import annotations
@@ -15,15 +15,24 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 from redis import exceptions
 
-from kvcore.backends import READ_BYTES, Ability, CachePage, CacheStats, Install, PoolStats, Refresh, Reserve
+from kvcore.backends import (
+    MAX_READ_BYTES,
+    CachePage,
+    CacheStats,
+    Capability,
+    InstallRequest,
+    PoolStats,
+    RefreshRequest,
+    ReserveRequest,
+)
 from kvcore.model import Entry, Version
 from kvcore.slots import Reservation
-from kvcore_cache_redis import ABILITIES
-from kvcore_cache_redis.connections import translating
+from kvcore_cache_redis import CAPABILITIES
+from kvcore_cache_redis.connection import translate_errors
+from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.key_limit import KeyLimit, count_keys
 from kvcore_cache_redis.master import Argument, Script
 from kvcore_cache_redis.settings import RedisSettings
-from kvcore_cache_redis.watch import Watch
 
 __all__ = ("RedisCache", "open_redis")
 
@@ -56,87 +65,87 @@ class RedisCache:
     their refreshes forever.
     """
 
-    abilities: ClassVar[frozenset[Ability]] = ABILITIES
+    capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
-    def __init__(self, watch: Watch, settings: RedisSettings) -> None:
-        self._watch = watch
+    def __init__(self, monitor: MasterMonitor, settings: RedisSettings) -> None:
+        self._monitor = monitor
         self._settings = settings
-        self.limit = KeyLimit(watch, settings.max_keys)
+        self.limit = KeyLimit(monitor, settings.max_keys)
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
-        if not keys or self._watch.is_cluster:
+        if not keys or self._monitor.is_cluster:
             return [None] * len(keys)
-        first = next(_parts(keys, len))  # the core asks for the others
-        slots = await self._watch.master().run(_READ, first, [READ_BYTES])
-        return [_entry(slot) for slot in slots]
+        first_chunk = next(_chunks(keys, len))  # the core asks for the others
+        slots = await self._monitor.master().run(_READ, first_chunk, [MAX_READ_BYTES])
+        return [_decode_entry(slot) for slot in slots]
 
-    async def reserve(self, asked: Sequence[Reserve]) -> Sequence[Reservation]:
-        if self._watch.is_cluster:
-            return [Reservation(granted=True)] * len(asked)
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        if self._monitor.is_cluster:
+            return [Reservation(granted=True)] * len(requests)
         reservations: list[Reservation] = []
-        for part in _parts(asked, lambda ask: len(ask.key)):
+        for chunk in _chunks(requests, lambda request: len(request.key)):
             arguments: list[Argument] = []
-            for ask in part:
-                arguments += (ask.token, "reader" if ask.reader else "writer", ask.lifetime_ms)
-            answers = await self._watch.master().run(_RESERVE, [ask.key for ask in part], arguments)
-            reservations += map(_reservation, answers)
+            for request in chunk:
+                arguments += (request.token, "reader" if request.reader else "writer", request.ttl_ms)
+            replies = await self._monitor.master().run(_RESERVE, [request.key for request in chunk], arguments)
+            reservations += map(_parse_reservation, replies)
         return reservations
 
-    async def install(self, installs: Sequence[Install]) -> Sequence[bool]:
-        if self._watch.is_cluster:
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        if self._monitor.is_cluster:
             return [False] * len(installs)
-        shown: list[bool] = []
-        for part in _parts(installs, lambda fill: _size_bytes(fill.key, fill.entry)):
+        visible: list[bool] = []
+        for chunk in _chunks(installs, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
-            for fill in part:
-                arguments += (_encode(fill.entry), fill.token, fill.lifetime_ms)
-            arguments.append(bytes([fill.accepted for fill in part]))
-            keys = [*[fill.key for fill in part], _FENCE_KEY]
-            shown += map(bool, await self._watch.master().run(_INSTALL, keys, arguments))
-        self.limit.added(sum(1 for fill in installs if fill.token))
-        return shown
+            for request in chunk:
+                arguments += (_encode(request.entry), request.token, request.ttl_ms)
+            arguments.append(bytes([request.accepted for request in chunk]))
+            keys = [*[request.key for request in chunk], _FENCE_KEY]
+            visible += map(bool, await self._monitor.master().run(_INSTALL, keys, arguments))
+        self.limit.record_added(sum(1 for request in installs if request.token))
+        return visible
 
-    async def refresh(self, refreshes: Sequence[Refresh]) -> Sequence[bool]:
-        if self._watch.is_cluster:
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        if self._monitor.is_cluster:
             return [False] * len(refreshes)
         stale: list[bool] = []
-        for part in _parts(refreshes, lambda fresh: _size_bytes(fresh.key, fresh.entry)):
+        for chunk in _chunks(refreshes, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
-            if all(fresh.entry is None for fresh in part):
+            if all(request.entry is None for request in chunk):
                 script = _INVALIDATE
-                arguments += [fresh.version for fresh in part]
+                arguments += [request.version for request in chunk]
             else:
                 script = _REFRESH
-                for fresh in part:
-                    entry = b"" if fresh.entry is None else _encode(fresh.entry)
-                    arguments += (fresh.version, entry, fresh.token, fresh.lifetime_ms)
-            stale += map(bool, await self._watch.master().run(script, [fresh.key for fresh in part], arguments))
-        self.limit.added(sum(1 for fresh in refreshes if fresh.token))
+                for request in chunk:
+                    entry = b"" if request.entry is None else _encode(request.entry)
+                    arguments += (request.version, entry, request.token, request.ttl_ms)
+            stale += map(bool, await self._monitor.master().run(script, [request.key for request in chunk], arguments))
+        self.limit.record_added(sum(1 for request in refreshes if request.token))
         return stale
 
     async def fence(self, version: Version) -> None:
-        if not self._watch.is_cluster:  # after any other error, other processes may still use the cache
-            await self._watch.master().run(_FENCE, [_FENCE_KEY], [version])
+        if not self._monitor.is_cluster:  # after any other error, other processes may still use the cache
+            await self._monitor.master().run(_FENCE, [_FENCE_KEY], [version])
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        if self._watch.is_cluster:
+        if self._monitor.is_cluster:
             return CachePage({}, None)
-        master = self._watch.master()
+        master = self._monitor.master()
         pattern = master.prefix + _GLOB_CHARACTER.sub(r"\\\g<0>", prefix) + "*"
-        next_cursor, found = await master.run(_SCAN, [], [cursor or "0", pattern, _MAX_BYTES])
-        versions = {slot.decode().removeprefix(master.prefix): Version(held.decode()) for slot, held in found}
+        next_cursor, slots = await master.run(_SCAN, [], [cursor or "0", pattern, _MAX_BYTES])
+        versions = {slot.decode().removeprefix(master.prefix): Version(version.decode()) for slot, version in slots}
         return CachePage(versions, None if next_cursor == b"0" else next_cursor.decode())
 
     async def checkpoint(self) -> str:
-        return await self._watch.master().checkpoint()
+        return await self._monitor.master().checkpoint()
 
     async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
-        return await self._watch.master().save_checkpoint(previous, checkpoint)
+        return await self._monitor.master().save_checkpoint(previous, checkpoint)
 
     async def clear(self) -> None:
-        master = self._watch.master()
-        with translating(str(master), "unknown"):
-            pattern = f"{self._settings.namespace}:{'[0-9a-f]' * 16}:*"  # the slots of all eras
+        master = self._monitor.master()
+        with translate_errors(str(master), "unknown"):
+            pattern = f"{self._settings.namespace}:{'[0-9a-f]' * 16}:*"  # the slots of all generations
             cursor = None
             while cursor != 0:
                 cursor, keys = await master.client.scan(cursor or 0, match=pattern, count=_MAX_SLOTS)
@@ -144,15 +153,15 @@ class RedisCache:
                     await master.client.delete(*keys)
 
     async def count_reads(self, hits: int, misses: int) -> None:
-        await self._watch.master().count(hits=hits, misses=misses)
+        await self._monitor.master().add_counts(hits=hits, misses=misses)
 
     async def stats(self) -> CacheStats:
-        """Return the numbers. The memory and the evictions for memory are those of the whole server, or 0 without INFO."""
-        master = self._watch.master()
+        """Return the statistics. The memory and the evictions for memory are those of the whole server, or 0 without INFO."""
+        master = self._monitor.master()
         info: dict[str, Any] = {}
-        with translating(str(master), "unknown"), suppress(exceptions.ResponseError):
+        with translate_errors(str(master), "unknown"), suppress(exceptions.ResponseError):
             info = await master.client.info()
-        hits, misses, evictions = await master.count()
+        hits, misses, evictions = await master.add_counts()
         return CacheStats(
             keys_count=await count_keys(master),
             max_keys=self._settings.max_keys,
@@ -164,15 +173,17 @@ class RedisCache:
         )
 
     async def ping(self) -> str:
-        master = self._watch.master()
+        master = self._monitor.master()
         return f"Redis {await master.version()}, master {master.address}"
 
     def pool(self) -> PoolStats:
-        opened, used = self._watch.connections
-        return PoolStats(open=opened, in_use=used, limit=self._settings.max_connections, retries=self._watch.retries)
+        open_count, in_use = self._monitor.connections
+        return PoolStats(
+            open=open_count, in_use=in_use, limit=self._settings.max_connections, retries=self._monitor.retries
+        )
 
 
-def _entry(slot: bytes | None) -> Entry | None:
+def _decode_entry(slot: bytes | None) -> Entry | None:
     """Return the entry in a slot, or None if it has none that this version of kvcore can read."""
     if slot is None or slot[0] == _LEASE:
         return None
@@ -182,7 +193,7 @@ def _entry(slot: bytes | None) -> Entry | None:
         return None
 
 
-def _parts(items: Sequence[T], size_bytes: Callable[[T], int]) -> Iterator[Sequence[T]]:
+def _chunks(items: Sequence[T], size_bytes: Callable[[T], int]) -> Iterator[Sequence[T]]:
     """Split items into parts, each small enough for one command."""
     start = total = 0
     for position, item in enumerate(items):
@@ -199,11 +210,11 @@ def _size_bytes(key: str, entry: Entry | None) -> int:
     return len(key) + len(entry.value or b"" if entry else b"")
 
 
-def _reservation(answer: int | bytes) -> Reservation:
-    """Translate an item of the answer of `reserve.lua`."""
-    if isinstance(answer, bytes):
-        return Reservation(granted=False, version=Version(answer.decode()))
-    return Reservation(granted=answer == 1)
+def _parse_reservation(reply: int | bytes) -> Reservation:
+    """Translate an item of the reply of `reserve.lua`."""
+    if isinstance(reply, bytes):
+        return Reservation(granted=False, version=Version(reply.decode()))
+    return Reservation(granted=reply == 1)
 
 
 @asynccontextmanager
@@ -213,14 +224,14 @@ async def open_redis(settings: RedisSettings) -> AsyncIterator[RedisCache]:
     Raises:
         SettingsError: The settings name no server, or a certificate cannot be used.
     """
-    watch = Watch(settings)
-    cache = RedisCache(watch, settings)
-    tasks = [asyncio.create_task(watch.run()), asyncio.create_task(cache.limit.run())]
+    monitor = MasterMonitor(settings)
+    cache = RedisCache(monitor, settings)
+    tasks = [asyncio.create_task(monitor.run()), asyncio.create_task(cache.limit.run())]
     try:
-        await watch.tried.wait()
+        await monitor.initialized.wait()
         yield cache
     finally:
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        await watch.aclose()
+        await monitor.aclose()

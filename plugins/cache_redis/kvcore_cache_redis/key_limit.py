@@ -14,8 +14,8 @@ from collections import Counter
 from typing import Final
 
 from kvcore.errors import UnavailableError
+from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.master import Master, Script
-from kvcore_cache_redis.watch import Watch
 
 __all__ = ("KeyLimit", "count_keys")
 
@@ -24,10 +24,10 @@ logger = logging.getLogger(__name__)
 _COUNT: Final = Script("count")
 _EVICT: Final = Script("head", "evict")
 _MAX_COUNTED_PAGES: Final = 20
-_SLACK: Final = 0.05
+_RECOUNT_FRACTION: Final = 0.05
 """The part of `max_keys` that a process adds before it counts them again."""
-_PAUSE_FACTOR: Final = 10
-_MIN_PAUSE_S: Final = 0.2
+_DELAY_FACTOR: Final = 10
+_MIN_DELAY_S: Final = 0.2
 
 
 async def count_keys(master: Master) -> int:
@@ -45,57 +45,57 @@ async def count_keys(master: Master) -> int:
 class KeyLimit:
     """Evicts the entries that expire first, as `volatile-ttl` does. So accepted writes that the store lacks go last."""
 
-    def __init__(self, watch: Watch, max_keys: int | None) -> None:
-        self._watch = watch
+    def __init__(self, monitor: MasterMonitor, max_keys: int | None) -> None:
+        self._monitor = monitor
         self._max_keys = max_keys or 0
-        self._added = 0
-        self._due = asyncio.Event()
-        self._due.set()  # the limit may be lower than before
+        self._added_count = 0
+        self._eviction_due = asyncio.Event()
+        self._eviction_due.set()  # the limit may be lower than before
 
-    def added(self, count: int) -> None:
+    def record_added(self, count: int) -> None:
         """Note that this process has filled empty slots."""
-        self._added += count
-        if self._added > _SLACK * self._max_keys:
-            self._due.set()
+        self._added_count += count
+        if self._added_count > _RECOUNT_FRACTION * self._max_keys:
+            self._eviction_due.set()
 
     async def run(self) -> None:
         """Enforce the limit until cancelled. Return at once if there is none."""
         while self._max_keys:
-            await self._due.wait()
-            self._due.clear()
-            self._added, began_s, pause_s = 0, time.monotonic(), 0.0
+            await self._eviction_due.wait()
+            self._eviction_due.clear()
+            self._added_count, started_at, delay_s = 0, time.monotonic(), 0.0
             try:
-                await self._evict(self._watch.master())
-                pause_s = _PAUSE_FACTOR * (time.monotonic() - began_s)
+                await self._evict(self._monitor.master())
+                delay_s = _DELAY_FACTOR * (time.monotonic() - started_at)
             except UnavailableError:
-                self._due.set()
+                self._eviction_due.set()
             except Exception:  # else nothing would enforce the limit again
                 logger.exception("unexpected error while evicting keys")
-            await asyncio.sleep(max(_MIN_PAUSE_S, pause_s))  # leaves most of the time to requests
+            await asyncio.sleep(max(_MIN_DELAY_S, delay_s))  # leaves most of the time to requests
 
     async def _evict(self, master: Master) -> None:
         expiring = await self._sweep(master, 0, 0)
-        left = excess = expiring.total() - self._max_keys
+        remaining = excess = expiring.total() - self._max_keys
         if excess <= 0:
             return
         for second in sorted(expiring):
-            left -= expiring[second]
-            if left <= 0:
+            remaining -= expiring[second]
+            if remaining <= 0:
                 # Processes that do this at the same time find about the same second, and so remove the same entries.
                 await self._sweep(master, second, excess)
                 return
 
-    async def _sweep(self, master: Master, until_s: int, max_removed: int) -> Counter[int]:
-        """Remove entries that expire by `until_s`. Count the others by the second in which they expire."""
+    async def _sweep(self, master: Master, expires_by: int, max_removed: int) -> Counter[int]:
+        """Remove entries that expire by `expires_by`. Count the others by the second in which they expire."""
         expiring, cursor, total = Counter[int](), None, 0
         while cursor != b"0":
-            max_lifetime_ms = math.ceil(1000 * (until_s - time.monotonic()))
-            cursor, removed, lifetimes = await master.run(
-                _EVICT, [], [cursor or b"0", f"{master.prefix}*", max_lifetime_ms, max_removed - total]
+            max_ttl_ms = math.ceil(1000 * (expires_by - time.monotonic()))
+            cursor, removed, ttls = await master.run(
+                _EVICT, [], [cursor or b"0", f"{master.prefix}*", max_ttl_ms, max_removed - total]
             )
             total += removed
             now_s = time.monotonic()
-            expiring.update([math.ceil(now_s + lifetime_ms / 1000) for lifetime_ms in lifetimes])
+            expiring.update([math.ceil(now_s + ttl_ms / 1000) for ttl_ms in ttls])
         if total:
-            await master.count(evictions=total)
+            await master.add_counts(evictions=total)
         return expiring

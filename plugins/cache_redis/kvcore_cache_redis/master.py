@@ -1,13 +1,14 @@
-"""The connections to a Redis master, and the check that it still is the master, in the same era.
+"""The connections to a Redis master, and the check that it still is the master, in the same generation.
 
-Every key contains the name of an era, and a new era begins with an empty cache. So nothing comes back that a node has
-replaced or forgotten. A new era begins when the server restarts or is promoted: it may have loaded an old snapshot, or missed
-the last writes as a replica. `lua/era.lua` decides this in the server.
+Every key contains the name of a generation, and a new generation begins with an empty cache. So nothing comes back that a node has
+replaced or forgotten. A new generation begins when the server restarts or is promoted: it may have loaded an old snapshot, or missed
+the last writes as a replica. `lua/generation.lua` decides this in the server.
 
-If the server forbids INFO, an era has a random name and a *marker*: a script with that name in it. Since 7.0, Redis neither
+If the server forbids INFO, a generation has a random name and a *marker*: a script with that name in it. Since 7.0, Redis neither
 saves nor replicates scripts. So a server that does not know the marker was restarted or promoted.
 
-The record of the era is a hash. It also has the counters, and the checkpoint in a field that is named after the era.
+The record of the generation is the hash `<namespace>.era`. It also has the counters, and the checkpoint in a field that is
+named after the generation.
 """
 
 from __future__ import annotations
@@ -27,18 +28,18 @@ from redis.asyncio import Redis
 from redis.asyncio.connection import Connection
 
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connections import Connector, close, is_forbidden, translating
+from kvcore_cache_redis.connection import Connector, close, is_forbidden, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("USABLE_S", "Argument", "Master", "Script", "probe")
+__all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "probe")
 
 logger = logging.getLogger(__name__)
 
 Argument = str | bytes | int
 
-USABLE_S: Final = 2.0
+CHECK_VALID_S: Final = 2.0
 """How long a node uses a master after a successful check."""
-_RETRY_AFTER_S: Final = 0.05
+_RETRY_DELAY_S: Final = 0.05
 
 
 class Script:
@@ -54,7 +55,7 @@ def _digest(script: str) -> str:
     return hashlib.sha1(script.encode(), usedforsecurity=False).hexdigest()
 
 
-_ERA: Final = Script("era")
+_GENERATION: Final = Script("generation")
 _CHECKPOINT: Final = Script("checkpoint")
 _COUNTERS: Final = Script("counters")
 _PROBE: Final = Script("probe")
@@ -84,68 +85,68 @@ class Master:
     Attributes:
         client: For commands that are not urgent.
         prefix: The first part of the keys of all slots.
-        checked_s: Start of the last successful check. This and the following are times of the event loop's clock.
-        usable_s: When the cache may be used. Before, other nodes may still use the former master.
-        suspected: Set when a call fails, to ask for a check.
+        checked_at: Start of the last successful check. This and the following are times of the event loop's clock.
+        usable_at: When the cache may be used. Before, other nodes may still use the former master.
+        check_requested: Set when a call fails, to ask for a check.
     """
 
     def __init__(self, address: Address, connector: Connector, settings: RedisSettings) -> None:
         self.address = address
         self.client = connector.client(address)
         self.prefix = ""
-        self.checked_s = self.usable_s = 0.0
-        self.suspected = asyncio.Event()
+        self.checked_at = self.usable_at = 0.0
+        self.check_requested = asyncio.Event()
         self.pool = Pool(self._connect, settings.max_connections)
         self._namespace = settings.namespace
         self._timeout_s = connector.timeout_s
-        self._era = ""
+        self._generation = ""
         self._needs_probe = True
-        self._era_keys = _probe_keys(settings.namespace)[:2]
+        self._generation_keys = _probe_keys(settings.namespace)[:2]
 
     def __str__(self) -> str:
         return f"Redis {self.address}"
 
     async def check(self) -> None:
-        """Check that the server is the master, accepts writes, and is still in the era of the first check.
+        """Check that the server is the master, accepts writes, and is still in the generation of the first check.
 
         Raises:
-            UnavailableError: It is not, or does not answer within `connect_timeout_s`.
+            UnavailableError: It is not, or does not reply within `connect_timeout_s`.
         """
         loop = asyncio.get_running_loop()
-        asked_s = loop.time()
-        self.suspected.clear()
-        with translating(str(self), "not-applied"):
+        requested_at = loop.time()
+        self.check_requested.clear()
+        with translate_errors(str(self), "not-applied"):
             if self._needs_probe:
                 async with asyncio.timeout(self._timeout_s):
                     await probe(self.client, self._namespace)
                 self._needs_probe = False
             async with asyncio.timeout(self._timeout_s):
-                era, is_new = await self._current_era(self.client.execute_command)
-        if not self._era:
-            self._era = era
-            self.prefix = f"{self._namespace}:{era}:"
-            self.usable_s = loop.time() + USABLE_S
-        self._compare(era)
+                generation, is_new = await self._current_generation(self.client.execute_command)
+        if not self._generation:
+            self._generation = generation
+            self.prefix = f"{self._namespace}:{generation}:"
+            self.usable_at = loop.time() + CHECK_VALID_S
+        self._check_generation(generation)
         if not is_new:
-            self.usable_s = min(self.usable_s, loop.time())
-        self.checked_s = asked_s
+            self.usable_at = min(self.usable_at, loop.time())
+        self.checked_at = requested_at
 
     async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
-        """Run a script on the slots of these keys, and return its answer as `ask` does."""
+        """Run a script on the slots of these keys, and return its reply as `execute` does."""
         return await self._evaluate(script, [self.prefix + key for key in keys], arguments)
 
     async def checkpoint(self) -> str:
-        """Return the checkpoint of this era, or an empty text."""
-        saved: bytes | None = await self.ask("HGET", self._era_keys[0], self._era)
-        return (saved or b"").decode()
+        """Return the checkpoint of this generation, or an empty string."""
+        checkpoint: bytes | None = await self.execute("HGET", self._generation_keys[0], self._generation)
+        return (checkpoint or b"").decode()
 
     async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
-        """Replace the checkpoint of this era if it is still `previous`. Return whether it was."""
-        return bool(await self._evaluate(_CHECKPOINT, self._era_keys, [self._era, previous, checkpoint]))
+        """Replace the checkpoint of this generation if it is still `previous`. Return whether it was."""
+        return bool(await self._evaluate(_CHECKPOINT, self._generation_keys, [self._generation, previous, checkpoint]))
 
-    async def count(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Sequence[int]:
-        """Add to the counters of this era, and return them in this order."""
-        return list(await self._evaluate(_COUNTERS, self._era_keys, [hits, misses, evictions]))
+    async def add_counts(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Sequence[int]:
+        """Add to the counters of this generation, and return them in this order."""
+        return list(await self._evaluate(_COUNTERS, self._generation_keys, [hits, misses, evictions]))
 
     async def version(self) -> str:
         """Return the version of the server, if it still allows all commands that the cache needs."""
@@ -155,65 +156,65 @@ class Master:
     async def _evaluate(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
         command = (len(keys), *keys, *arguments)
         try:
-            return await self.ask("EVALSHA", script.digest, *command)
+            return await self.execute("EVALSHA", script.digest, *command)
         except UnavailableError as error:
             if not isinstance(error.__cause__, exceptions.NoScriptError):
                 raise
-            return await self.ask("EVAL", script.text, *command)  # from now on Redis knows the digest
+            return await self.execute("EVAL", script.text, *command)  # from now on Redis knows the digest
 
-    async def ask(self, *command: Argument) -> Any:
-        """Send a command and return its answer, with texts as bytes.
+    async def execute(self, *command: Argument) -> Any:
+        """Send a command and return its reply, with strings as bytes.
 
         Raises:
             UnavailableError: The server cannot be reached, or refuses the command.
         """
-        connection = await self.pool.take()
+        connection = await self.pool.acquire()
         try:
             # Not through the client: that takes 1 ms of CPU time for a command with 256 keys, and this 0.2 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
-            with translating(str(self), "unknown"):
+            with translate_errors(str(self), "unknown"):
                 await connection.send_packed_command(packed, check_health=False)
                 return await connection.read_response(disable_decoding=True)
         except BaseException as error:  # including a cancellation, by which the core ends slow calls
             self._needs_probe |= is_forbidden(error.__cause__)
-            self.suspected.set()
+            self.check_requested.set()
             raise
         finally:
-            self.pool.put_back(connection)
+            self.pool.release(connection)
 
     async def aclose(self, reason: str) -> None:
         """Close all connections. Waiting calls fail with `reason`."""
         await self.pool.aclose(reason)
         await close(self.client)
 
-    async def _current_era(self, execute: Callable[..., Awaitable[Any]]) -> tuple[str, bool]:
-        """Return the server's era, and whether other nodes may still use the one before."""
-        waited_for = self._era if asyncio.get_running_loop().time() >= self.usable_s else ""
-        command = ("EVAL", _ERA.text, 2, *self._era_keys, waited_for)
-        era, is_new, needs_marker = await execute(*command)
+    async def _current_generation(self, execute: Callable[..., Awaitable[Any]]) -> tuple[str, bool]:
+        """Return the server's generation, and whether other nodes may still use the one before."""
+        awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
+        command = ("EVAL", _GENERATION.text, 2, *self._generation_keys, awaited_generation)
+        generation, is_new, needs_marker = await execute(*command)
         if needs_marker:
             try:
-                await execute("EVALSHA", _digest(_MARKER.format(era)), 0)
+                await execute("EVALSHA", _digest(_MARKER.format(generation)), 0)
             except exceptions.NoScriptError:
                 successor = secrets.token_hex(8)
                 await execute("EVAL", _MARKER.format(successor), 0)
-                era, is_new, _ = await execute(*command, era, successor)
-        return era, bool(is_new)
+                generation, is_new, _ = await execute(*command, generation, successor)
+        return generation, bool(is_new)
 
-    def _compare(self, era: str) -> None:
-        if era != self._era:
+    def _check_generation(self, generation: str) -> None:
+        if generation != self._generation:
             raise UnavailableError(f"{self} was restarted or promoted: its cache starts empty", outcome="not-applied")
 
     async def _connect(self) -> Connection:
-        """Open a connection, and check that it leads to the same server and era."""
+        """Open a connection, and check that it leads to the same server and generation."""
         connection: Connection = self.client.connection_pool.make_connection()  # type: ignore[no-untyped-call]  # of redis-py
         try:
-            with translating(str(self), "not-applied"):
+            with translate_errors(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
-                    era, _ = await self._current_era(partial(_execute, connection))
-            self._compare(era)
+                    generation, _ = await self._current_generation(partial(_execute, connection))
+            self._check_generation(generation)
         except BaseException:  # also a cancellation; raised again
-            self.suspected.set()
+            self.check_requested.set()
             await connection.disconnect(nowait=True)
             raise
         return connection
@@ -231,37 +232,37 @@ class Pool:
         self._size = size
         self._connections: set[Connection] = set()
         self._free: asyncio.LifoQueue[Connection | None] = asyncio.LifoQueue()  # None: the pool is closed
-        self._waiting = 0
+        self._waiter_count = 0
         self._opener: asyncio.Task[None] | None = None
-        self._closed = ""
+        self._close_reason = ""
 
     @property
     def counts(self) -> tuple[int, int]:
         """The number of connections, and how many of them calls use now."""
         return len(self._connections), len(self._connections) - self._free.qsize()
 
-    async def take(self) -> Connection:
-        """Wait for a free connection. Return it with `put_back`.
+    async def acquire(self) -> Connection:
+        """Wait for a free connection. Return it with `release`.
 
         Raises:
             UnavailableError: The pool was closed.
         """
         while True:
-            self._waiting += 1
+            self._waiter_count += 1
             self._open_more()
             try:
                 connection = await self._free.get()
             finally:
-                self._waiting -= 1
+                self._waiter_count -= 1
             if connection is None:
                 self._free.put_nowait(None)  # for the next call
-                raise UnavailableError(self._closed, outcome="not-applied")
+                raise UnavailableError(self._close_reason, outcome="not-applied")
             if not await connection.can_read():
                 return connection
             await connection.disconnect(nowait=True)  # the server has closed it
-            self.put_back(connection)
+            self.release(connection)
 
-    def put_back(self, connection: Connection) -> None:
+    def release(self, connection: Connection) -> None:
         """Free a connection. redis-py has closed it if its call failed or was cancelled."""
         if connection.is_connected:
             self._free.put_nowait(connection)
@@ -271,7 +272,7 @@ class Pool:
 
     async def aclose(self, reason: str) -> None:
         """Close all connections, including those in use. Waiting calls fail with `reason`."""
-        self._closed = reason
+        self._close_reason = reason
         if self._opener is not None:
             self._opener.cancel()
             await asyncio.wait([self._opener])
@@ -279,22 +280,24 @@ class Pool:
         await asyncio.gather(*map(close, self._connections))
 
     def _open_more(self) -> None:
-        if self._is_short and (self._opener is None or self._opener.done()):
+        if self._needs_more_connections and (self._opener is None or self._opener.done()):
             self._opener = asyncio.create_task(self._open_until_enough())
 
     @property
-    def _is_short(self) -> bool:
-        return self._waiting > self._free.qsize() and len(self._connections) < self._size and not self._closed
+    def _needs_more_connections(self) -> bool:
+        return (
+            self._waiter_count > self._free.qsize() and len(self._connections) < self._size and not self._close_reason
+        )
 
     async def _open_until_enough(self) -> None:
-        while self._is_short:
+        while self._needs_more_connections:
             try:
                 connection = await self._connect()
             except UnavailableError:
-                await asyncio.sleep(_RETRY_AFTER_S)  # until `aclose` if the server is down
+                await asyncio.sleep(_RETRY_DELAY_S)  # until `aclose` if the server is down
             except Exception:  # else the waiting calls would get no connection
                 logger.exception("unexpected error while connecting to Redis")
-                await asyncio.sleep(_RETRY_AFTER_S)
+                await asyncio.sleep(_RETRY_DELAY_S)
             else:
                 self._connections.add(connection)
                 self._free.put_nowait(connection)

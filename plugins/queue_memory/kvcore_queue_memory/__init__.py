@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from kvcore.backends import Factory, Queue
+from kvcore.backends import BackendFactory, Queue
 from kvcore.hookspecs import hookimpl
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings, open_queue
 
 __all__ = ("FACTORY", "MemoryQueue", "MemoryQueueSettings")
 
-FACTORY: Factory[Queue] = Factory(name="memory", backend=MemoryQueue, settings=MemoryQueueSettings, open=open_queue)
+FACTORY: BackendFactory[Queue] = BackendFactory(
+    name="memory", backend=MemoryQueue, settings=MemoryQueueSettings, open=open_queue
+)
 
 
 @hookimpl
-def kvcore_queues() -> list[Factory[Queue]]:
+def kvcore_queues() -> list[BackendFactory[Queue]]:
     """Return the queue "memory"."""
     return [FACTORY]

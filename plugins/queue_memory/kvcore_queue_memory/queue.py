@@ -11,10 +11,10 @@ from typing import Annotated, ClassVar, get_args
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import Ability, Channel, DeadLetter, Delivery, Queue, QueueStats
+from kvcore.backends import Capability, Channel, DeadLetter, Delivery, Queue, QueueStats
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Mutation
-from kvcore_queue_memory.line import Consumer, Line, Pending
+from kvcore_queue_memory.channel import ChannelQueue, Consumer, PendingMessage
 
 __all__ = ("MemoryQueue", "MemoryQueueSettings", "open_queue")
 
@@ -36,78 +36,80 @@ class MemoryQueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 class MemoryQueue:
     """The queue: see `kvcore.backends.Queue` and `DeadLetters`. Messages keep their order."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset({Ability.DEAD_LETTERS})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.DEAD_LETTERS})
 
     def __init__(self, settings: MemoryQueueSettings) -> None:
         self._max_messages = settings.max_messages
-        self._lines: dict[Channel, Line] = {channel: Line() for channel in CHANNELS}
-        self._dead: dict[str, DeadLetter] = {}
+        self._channels: dict[Channel, ChannelQueue] = {channel: ChannelQueue() for channel in CHANNELS}
+        self._dead_letters: dict[str, DeadLetter] = {}
         self._ids = itertools.count(1)
 
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
-        self._put(channel, [Pending(mutation) for mutation in mutations])
+        self._put(channel, [PendingMessage(mutation) for mutation in mutations])
 
     async def probe(self, mutation: Mutation) -> None:
-        settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._put("writes", [Pending(mutation, settled)])
-        await settled
+        future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._put("writes", [PendingMessage(mutation, future)])
+        await future
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
-        line = self._lines[channel]
-        consumer = Consumer(line, limit, self._bury)
-        line.consumers.add(consumer)
+        channel_queue = self._channels[channel]
+        consumer = Consumer(channel_queue, limit, self._dead_letter)
+        channel_queue.consumers.add(consumer)
         try:
             yield consumer
         finally:
-            consumer.leave()
-            line.consumers.discard(consumer)
+            consumer.requeue_unacked()
+            channel_queue.consumers.discard(consumer)
 
     async def stats(self) -> QueueStats:
         return QueueStats(
-            waiting={channel: len(line.waiting) for channel, line in self._lines.items()},
-            unsettled={channel: line.unsettled for channel, line in self._lines.items()},
-            consumers={channel: len(line.consumers) for channel, line in self._lines.items()},
-            dead_letters=len(self._dead),
+            waiting={channel: len(channel_queue.waiting) for channel, channel_queue in self._channels.items()},
+            unacked={channel: channel_queue.unacked for channel, channel_queue in self._channels.items()},
+            consumers={channel: len(channel_queue.consumers) for channel, channel_queue in self._channels.items()},
+            dead_letters=len(self._dead_letters),
         )
 
     async def ping(self) -> str:
         return "this process"
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
-        return list(itertools.islice(self._dead.values(), limit))
+        return list(itertools.islice(self._dead_letters.values(), limit))
 
     async def replay(self, ids: Sequence[str]) -> int:
-        letters = self._exhume(ids)
-        self._lines["writes"].put(
-            [Pending(msgspec.structs.replace(letter.mutation, restored=True)) for letter in letters]
+        letters = self._pop_dead_letters(ids)
+        self._channels["writes"].put(
+            [PendingMessage(msgspec.structs.replace(letter.mutation, restored=True)) for letter in letters]
         )
         return len(letters)
 
     async def discard(self, ids: Sequence[str]) -> int:
-        return len(self._exhume(ids))
+        return len(self._pop_dead_letters(ids))
 
     def close(self) -> None:
         """Raise `UnavailableError` in all waiting calls."""
-        for line in self._lines.values():
-            line.close()
+        for channel_queue in self._channels.values():
+            channel_queue.close()
 
-    def _put(self, channel: Channel, pending: Sequence[Pending]) -> None:
-        line = self._lines[channel]
-        if line.closed:
+    def _put(self, channel: Channel, pending: Sequence[PendingMessage]) -> None:
+        channel_queue = self._channels[channel]
+        if channel_queue.closed:
             raise UnavailableError("the queue is closed", outcome="not-applied")
-        kept = len(self._dead) + sum(len(line.waiting) + line.unsettled for line in self._lines.values())
-        if kept + len(pending) > self._max_messages:
-            raise OverloadedError(f"the queue is full: it has {kept} of {self._max_messages} messages")
-        line.put(pending)
+        count = len(self._dead_letters) + sum(
+            len(channel_queue.waiting) + channel_queue.unacked for channel_queue in self._channels.values()
+        )
+        if count + len(pending) > self._max_messages:
+            raise OverloadedError(f"the queue is full: it has {count} of {self._max_messages} messages")
+        channel_queue.put(pending)
 
-    def _bury(self, mutation: Mutation, reason: str) -> None:
+    def _dead_letter(self, mutation: Mutation, reason: str) -> None:
         letter = DeadLetter(str(next(self._ids)), mutation, reason)
-        self._dead[letter.id] = letter
+        self._dead_letters[letter.id] = letter
 
-    def _exhume(self, ids: Sequence[str]) -> list[DeadLetter]:
-        found = (self._dead.pop(one, None) for one in ids)
-        return [letter for letter in found if letter is not None]
+    def _pop_dead_letters(self, ids: Sequence[str]) -> list[DeadLetter]:
+        letters = (self._dead_letters.pop(letter_id, None) for letter_id in ids)
+        return [letter for letter in letters if letter is not None]
 
 
 @asynccontextmanager

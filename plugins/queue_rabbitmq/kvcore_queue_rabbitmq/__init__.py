@@ -4,25 +4,27 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Ability, Deferred, Factory, Queue
+from kvcore.backends import BackendFactory, Capability, LazyImport, Queue
 from kvcore.hookspecs import hookimpl
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("ABILITIES", "FACTORY", "RabbitSettings", "kvcore_queues")
+__all__ = ("CAPABILITIES", "FACTORY", "RabbitSettings", "kvcore_queues")
 
-ABILITIES = frozenset({Ability.DURABLE, Ability.SHARED, Ability.DEAD_LETTERS, Ability.POOL, Ability.WARNINGS})
+CAPABILITIES = frozenset(
+    {Capability.DURABLE, Capability.SHARED, Capability.DEAD_LETTERS, Capability.POOL, Capability.WARNINGS}
+)
 
-FACTORY: Factory[Queue] = Factory(
+FACTORY: BackendFactory[Queue] = BackendFactory(
     name="rabbitmq",
-    backend=ABILITIES,
+    backend=CAPABILITIES,
     settings=RabbitSettings,
-    open=Deferred("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
-    diagnose=Deferred("kvcore_queue_rabbitmq.diagnosis:diagnose"),
+    open=LazyImport("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
+    diagnose=LazyImport("kvcore_queue_rabbitmq.doctor:diagnose"),
     schemes=("amqp", "amqps"),
 )
 
 
 @hookimpl
-def kvcore_queues() -> Iterable[Factory[Queue]]:
+def kvcore_queues() -> Iterable[BackendFactory[Queue]]:
     """Register the queue "rabbitmq"."""
     return [FACTORY]

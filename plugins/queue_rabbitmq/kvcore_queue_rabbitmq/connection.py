@@ -16,28 +16,28 @@ from aiormq.abc import AbstractConnection as Driver
 from aiormq.connection import TransportFactory
 from yarl import URL
 
-from kvcore.errors import Fate, SettingsError, UnavailableError
+from kvcore.errors import FailureOutcome, SettingsError, UnavailableError
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("NO_ACCESS", "REPLIES", "Connection", "connected", "in_background", "tls_context", "translated")
+__all__ = ("NO_ACCESS", "REPLY_TO", "Connection", "connect", "in_background", "tls_context", "translate_errors")
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-REPLIES: Final = "amq.rabbitmq.reply-to"
+REPLY_TO: Final = "amq.rabbitmq.reply-to"
 """The address for replies to a message. They reach the channel that sent it (www.rabbitmq.com/docs/direct-reply-to)."""
 NO_ACCESS: Final = "Connection.OpenOk"
 """Part of the driver's error if the server refuses the virtual host. The driver drops the server's explanation."""
 _AMQP_HEARTBEAT_S: Final = 10
-_GOODBYE_S: Final = 0.5
+_CLOSE_TIMEOUT_S: Final = 0.5
 
 
 class Connection(aio_pika.Connection, TransportFactory):
     """A connection that can be closed at once.
 
     aio-pika closes a connection with a handshake. If the server hangs, that takes seconds, and so do all calls that wait for
-    an answer.
+    a reply.
     """
 
     driver: Driver
@@ -59,12 +59,12 @@ class Connection(aio_pika.Connection, TransportFactory):
         """Open the socket for aiormq."""
         tls = options.pop("ssl_context_provider")
         if url.scheme == "amqps":  # without the timeout, closing takes 30 s if the server hangs
-            options |= {"ssl": await tls.get_context(), "ssl_shutdown_timeout": _GOODBYE_S}
+            options |= {"ssl": await tls.get_context(), "ssl_shutdown_timeout": _CLOSE_TIMEOUT_S}
         reader, self._writer = await asyncio.open_connection(url.host, url.port, **options)
         return reader, self._writer
 
     def abort(self, reason: str = "") -> None:
-        """End the connection without a handshake. All calls that wait for an answer fail."""
+        """End the connection without a handshake. All calls that wait for a reply fail."""
         if reason:
             logger.warning("closing the connection to %s: %s", self.server, reason)
         if self._writer is not None:
@@ -79,7 +79,7 @@ class Connection(aio_pika.Connection, TransportFactory):
             return True
         return False
 
-    async def check(self, outcome: Fate = "not-applied") -> None:
+    async def check(self, outcome: FailureOutcome = "not-applied") -> None:
         """Raise `UnavailableError` with this outcome if the server blocks the connection."""
         if await self.is_blocked():
             problem = f"{self.server} has a memory or disk alarm and accepts no messages"
@@ -87,7 +87,7 @@ class Connection(aio_pika.Connection, TransportFactory):
 
     async def open_channel(self, **options: Any) -> AbstractChannel:
         """Open a channel that lives as long as the connection: if one is closed, so is the other."""
-        with translated("not-applied"):
+        with translate_errors("not-applied"):
             channel = await self.channel(**options)
         channel.close_callbacks.add(lambda *_: self.abort())
         return channel
@@ -97,16 +97,16 @@ class Connection(aio_pika.Connection, TransportFactory):
 
         If the queue is missing, this raises `UnavailableError` and ends the connection. The next connection declares the queue.
         """
-        with translated("not-applied"):
-            found = (await asyncio.shield(in_background(self.control.get_queue(queue)))).declaration_result
-        return found.message_count or 0, found.consumer_count or 0
+        with translate_errors("not-applied"):
+            declaration = (await asyncio.shield(in_background(self.control.get_queue(queue)))).declaration_result
+        return declaration.message_count or 0, declaration.consumer_count or 0
 
 
 @asynccontextmanager
-async def connected(settings: RabbitSettings, host: str, tls: ssl.SSLContext | None) -> AsyncIterator[Connection]:
+async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | None) -> AsyncIterator[Connection]:
     """Connect to a host, and close the connection on leaving. Raises `UnavailableError` if the host refuses."""
     name, _, port = host.rpartition(":")
-    with translated("not-applied"):
+    with translate_errors("not-applied"):
         connection = await aio_pika.connect(
             host=name.strip("[]"),
             port=int(port),
@@ -126,16 +126,16 @@ async def connected(settings: RabbitSettings, host: str, tls: ssl.SSLContext | N
         connection.server = f"{properties['product']!s} {properties['version']!s} at {host}"
         yield connection
     finally:
-        closing = in_background(connection.close())
-        await asyncio.wait({closing}, timeout=_GOODBYE_S)
+        close_task = in_background(connection.close())
+        await asyncio.wait({close_task}, timeout=_CLOSE_TIMEOUT_S)
         connection.abort()  # the server may hang
-        await asyncio.wait({closing}, timeout=_GOODBYE_S)
+        await asyncio.wait({close_task}, timeout=_CLOSE_TIMEOUT_S)
 
 
 def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a call of aio-pika that continues if its caller is cancelled.
 
-    If a call that waits for an answer is cancelled, aiormq stops reading its channel. If more than ten frames then arrive on it,
+    If a call that waits for a reply is cancelled, aiormq stops reading its channel. If more than ten frames then arrive on it,
     the whole connection stops.
     """
     task = asyncio.get_running_loop().create_task(call)
@@ -144,15 +144,15 @@ def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 
 
 @contextmanager
-def translated(outcome: Fate) -> Iterator[None]:
+def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
     """Raise `UnavailableError` with this outcome instead of an exception of aio-pika or aiormq."""
     try:
         yield
     except (*CONNECTION_EXCEPTIONS, EOFError, ValueError) as error:  # ValueError: an invalid host name or port
-        words = ", ".join(str(argument) for argument in error.args if argument) or type(error).__name__
-        if NO_ACCESS in words:
-            words = "the virtual host does not exist, or the user has no access to it"
-        raise UnavailableError(f"RabbitMQ: {words}", outcome=outcome) from error
+        detail = ", ".join(str(argument) for argument in error.args if argument) or type(error).__name__
+        if NO_ACCESS in detail:
+            detail = "the virtual host does not exist, or the user has no access to it"
+        raise UnavailableError(f"RabbitMQ: {detail}", outcome=outcome) from error
 
 
 def tls_context(settings: RabbitSettings) -> ssl.SSLContext | None:

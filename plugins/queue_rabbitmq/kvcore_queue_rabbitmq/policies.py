@@ -20,23 +20,23 @@ from typing import Final
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 
 from kvcore.errors import UnavailableError
-from kvcore_queue_rabbitmq.connection import Connection, translated
-from kvcore_queue_rabbitmq.publishing import REASON, REMOVED, Publisher, pack
+from kvcore_queue_rabbitmq.connection import Connection, translate_errors
+from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("PolicyGuard", "list_policies", "policy_remedy")
+__all__ = ("PolicyGuard", "format_policy_commands", "policy_remedy")
 
 logger = logging.getLogger(__name__)
 
 _POLICIES: Final = {"expired": "message-ttl", "maxlen": "overflow drop-head"}
 _PREFETCH: Final = 256
-_WARN_S: Final = 600.0
-_REFUSE_S: Final = 5.0
-_RENEW_S: Final = 60.0
-_PAUSE_S: Final = 0.2
+_WARNING_TTL_S: Final = 600.0
+_REFUSE_WRITES_FOR_S: Final = 5.0
+_RENEW_INTERVAL_S: Final = 60.0
+_RETRY_DELAY_S: Final = 0.2
 
 
-def list_policies(settings: RabbitSettings) -> str:
+def format_policy_commands(settings: RabbitSettings) -> str:
     """Return the commands that show the policies."""
     host = shlex.quote(settings.virtual_host)
     return f"`rabbitmqctl list_policies -p {host}` and `rabbitmqctl list_operator_policies -p {host}`"
@@ -45,7 +45,7 @@ def list_policies(settings: RabbitSettings) -> str:
 def policy_remedy(settings: RabbitSettings) -> str:
     """Return how to free the queues from a policy."""
     pattern = f"^(?!{re.escape(settings.prefix)}[.])"
-    return f"find the policy with {list_policies(settings)}, and give it a pattern such as `{pattern}`"
+    return f"find the policy with {format_policy_commands(settings)}, and give it a pattern such as `{pattern}`"
 
 
 class PolicyGuard:
@@ -66,11 +66,11 @@ class PolicyGuard:
         if time.monotonic() < self._refuse_until:
             raise UnavailableError(f"a policy removes messages from the queue {self._writes}", outcome="not-applied")
 
-    async def find_deleted(self, connection: Connection) -> None:
+    async def warn_about_deleted_queues(self, connection: Connection) -> None:
         """Warn about missing queues. Call this only if they have existed."""
-        for name in (self._writes, self._settings.letters):
+        for name in (self._writes, self._settings.dead_letter_queue):
             try:
-                with translated("not-applied"):
+                with translate_errors("not-applied"):
                     async with connection.channel() as channel:
                         await channel.get_queue(name)
             except UnavailableError as error:
@@ -81,34 +81,34 @@ class PolicyGuard:
     async def run(self, connection: Connection, publisher: Publisher) -> None:
         """Guard the queues until the connection ends."""
         try:
-            with translated("not-applied"):
+            with translate_errors("not-applied"):
                 channel = await connection.open_channel(publisher_confirms=False)
                 await (await channel.get_underlay_channel()).basic_qos(prefetch_count=_PREFETCH)
-                dead = await channel.get_queue(self._settings.dead, ensure=False)
+                dead = await channel.get_queue(self._settings.removed_queue, ensure=False)
                 closed = asyncio.ensure_future(channel.closed())
-                held: AbstractIncomingMessage | None = None
+                unacked_write: AbstractIncomingMessage | None = None
                 while True:
                     tag = await dead.consume(partial(self._on_removed, publisher))
-                    if (await asyncio.wait({closed}, timeout=_RENEW_S))[0]:
+                    if (await asyncio.wait({closed}, timeout=_RENEW_INTERVAL_S))[0]:
                         return
-                    held = await self._use_idle_queues(channel, publisher, held)
+                    unacked_write = await self._keep_idle_queues_alive(channel, publisher, unacked_write)
                     await dead.cancel(tag)  # RabbitMQ can lose a subscription silently
         except UnavailableError:
             connection.abort()
         except Exception:  # the next connection starts again
-            logger.exception("unexpected error while consuming %s", self._settings.dead)
+            logger.exception("unexpected error while consuming %s", self._settings.removed_queue)
             connection.abort()
 
-    async def _use_idle_queues(
-        self, channel: AbstractChannel, publisher: Publisher, held: AbstractIncomingMessage | None
+    async def _keep_idle_queues_alive(
+        self, channel: AbstractChannel, publisher: Publisher, unacked_write: AbstractIncomingMessage | None
     ) -> AbstractIncomingMessage | None:
         """Read from the queues without consumers, which a policy with `expires` would delete otherwise.
 
         Return the write to hold until the next call, if its queue is full. A nack would count towards its delivery limit.
         """
-        if letter := await self._get_if_idle(channel, self._settings.letters):
+        if letter := await self._get_if_idle(channel, self._settings.dead_letter_queue):
             await letter.nack()
-        if write := held or await self._get_if_idle(channel, self._writes):
+        if write := unacked_write or await self._get_if_idle(channel, self._writes):
             try:
                 await publisher.move(write, self._writes, {})
             except UnavailableError:
@@ -124,21 +124,21 @@ class PolicyGuard:
         """Return a write that a policy has removed to its queue. Keep all other messages as dead letters."""
         source = str(message.headers.get("x-first-death-queue"))
         reason = str(message.headers.get("x-first-death-reason", "unknown"))
-        target = self._settings.letters
-        headers = {REMOVED: reason} | {
-            name: str(message.headers[name]) for name in (REASON, REMOVED) if name in message.headers
+        target = self._settings.dead_letter_queue
+        headers = {REMOVED_HEADER: reason} | {
+            name: str(message.headers[name]) for name in (REASON_HEADER, REMOVED_HEADER) if name in message.headers
         }
         if reason in _POLICIES:
             self._warn(f"a policy with {_POLICIES[reason]} removes messages from the queue {source}")
             if source == self._writes:
                 target, headers = source, {}
-                self._refuse_until = time.monotonic() + _REFUSE_S
+                self._refuse_until = time.monotonic() + _REFUSE_WRITES_FOR_S
         while not message.processed and not publisher.connection.driver.is_closed:
-            await asyncio.sleep(_PAUSE_S)  # the queue may refuse it, or remove another message for it at once
-            with suppress(UnavailableError), translated("unknown"):
+            await asyncio.sleep(_RETRY_DELAY_S)  # the queue may refuse it, or remove another message for it at once
+            with suppress(UnavailableError), translate_errors("unknown"):
                 await (message.ack() if message.body == pack([]) else publisher.move(message, target, headers))
 
     def _warn(self, warning: str) -> None:
         if warning not in self.warnings():
             logger.error("%s: %s", warning, policy_remedy(self._settings))
-        self._warn_until[warning] = time.monotonic() + _WARN_S
+        self._warn_until[warning] = time.monotonic() + _WARNING_TTL_S

@@ -12,26 +12,26 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Final, NamedTuple, get_args
 
-from kvcore.backends import Ability, Channel, DeadLetter, Delivery, PoolStats, QueueStats
+from kvcore.backends import Capability, Channel, DeadLetter, Delivery, PoolStats, QueueStats
 from kvcore.errors import UnavailableError
 from kvcore.model import Mutation
-from kvcore_queue_rabbitmq import ABILITIES
-from kvcore_queue_rabbitmq.connection import Connection, connected, in_background, tls_context, translated
-from kvcore_queue_rabbitmq.consuming import Consumer, Counting
+from kvcore_queue_rabbitmq import CAPABILITIES
+from kvcore_queue_rabbitmq.connection import Connection, connect, in_background, tls_context, translate_errors
+from kvcore_queue_rabbitmq.consumer import Consumer, UnackedCounter
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
 from kvcore_queue_rabbitmq.policies import PolicyGuard, policy_remedy
-from kvcore_queue_rabbitmq.publishing import Publisher
+from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("RabbitQueue", "open_rabbitmq")
 
 logger = logging.getLogger(__name__)
 
-_OPENING_S: Final = 3.0
-_PAUSE_S: Final = 0.2
+_OPEN_TIMEOUT_S: Final = 3.0
+_MAX_RECONNECT_DELAY_S: Final = 0.2
 _CONFIRM_VALID_S: Final = 1.0
 """How long a confirm proves that the queue accepts messages."""
-_MANY: Final = 100
+_MAX_PING_BACKLOG: Final = 100
 """If so many messages wait, `ping` adds none. Without workers, pings would fill the queue."""
 
 
@@ -42,15 +42,15 @@ class Session(NamedTuple):
     """
 
     publisher: Publisher
-    consuming: Connection
-    counting: Counting
+    consumer_connection: Connection
+    unacked_counter: UnackedCounter
     dead_letters: DeadLetterQueue
 
 
 class RabbitQueue:
     """Quorum queues of RabbitMQ: see `kvcore.backends.Queue` and `DeadLetters`."""
 
-    abilities: ClassVar[frozenset[Ability]] = ABILITIES
+    capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
     def __init__(self, settings: RabbitSettings, tls: ssl.SSLContext | None, idle_s: float) -> None:
         self._settings = settings
@@ -58,7 +58,7 @@ class RabbitQueue:
         self._idle_s = idle_s
         self._consumers: set[Consumer] = set()
         self._session: Session | None = None
-        self._problems = dict.fromkeys(settings.hosts, "not tried yet")
+        self._host_errors = dict.fromkeys(settings.hosts, "not tried yet")
         self.opened = asyncio.Event()
         self._attempts = 0
         self._guard = PolicyGuard(settings)
@@ -68,7 +68,7 @@ class RabbitQueue:
     def session(self) -> Session:
         """The present connections. Raises `UnavailableError` if there are none."""
         if self._session is None:
-            problems = "; ".join(f"{host}: {problem}" for host, problem in self._problems.items())
+            problems = "; ".join(f"{host}: {problem}" for host, problem in self._host_errors.items())
             raise UnavailableError(f"not connected to RabbitMQ: {problems}", outcome="not-applied")
         return self._session
 
@@ -79,59 +79,68 @@ class RabbitQueue:
             if self._attempts == len(hosts):
                 self.opened.set()
             try:
-                await self._use(host)
+                await self._run_session(host)
             except (UnavailableError, TimeoutError) as error:
-                problem = str(error) or f"no answer within {self._settings.connect_timeout_s:g} s"
-                if problem != self._problems[host]:
+                problem = str(error) or f"no reply within {self._settings.connect_timeout_s:g} s"
+                if problem != self._host_errors[host]:
                     logger.warning("no connection to RabbitMQ at %s: %s", host, problem)
-                    self._problems[host] = problem
+                    self._host_errors[host] = problem
             except Exception:  # else nothing would connect again
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
-            await asyncio.sleep(random.uniform(0, _PAUSE_S))  # noqa: S311 - spreads the load
+            await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
 
-    async def _use(self, host: str) -> None:
+    async def _run_session(self, host: str) -> None:
         """Connect to a host, and use it until a connection is lost. Raises `UnavailableError` or `TimeoutError` then."""
         settings, loop = self._settings, asyncio.get_running_loop()
         async with (
             asyncio.timeout(settings.connect_timeout_s) as deadline,
-            connected(settings, host, self._tls) as publishing,
-            connected(settings, host, self._tls) as consuming,
+            connect(settings, host, self._tls) as publisher_connection,
+            connect(settings, host, self._tls) as consumer_connection,
         ):
             deadline.reschedule(loop.time() + settings.connect_timeout_s)
             if self._has_declared:
-                await self._guard.find_deleted(consuming)
+                await self._guard.warn_about_deleted_queues(consumer_connection)
                 deadline.reschedule(loop.time() + settings.connect_timeout_s)
-            with translated("not-applied"):
+            with translate_errors("not-applied"):
                 for name, arguments in settings.queues().items():
-                    await consuming.control.declare_queue(name, durable=True, arguments=dict(arguments))
+                    await consumer_connection.control.declare_queue(name, durable=True, arguments=dict(arguments))
             self._has_declared = True
-            publisher = await Publisher(publishing, settings).open()
+            publisher = await Publisher(publisher_connection, settings).open()
             deadline.reschedule(None)
-            logger.info("connected to %s", publishing.server)
-            self._problems[host] = ""
-            counting = Counting(publishing, f"{settings.prefix}.workers", self._consumers, self._guard.warnings)
-            in_background(counting.start())
-            in_background(self._guard.run(consuming, publisher))
-            self._session = Session(publisher, consuming, counting, DeadLetterQueue(consuming, publisher, settings))
+            logger.info("connected to %s", publisher_connection.server)
+            self._host_errors[host] = ""
+            unacked_counter = UnackedCounter(
+                publisher_connection, f"{settings.prefix}.workers", self._consumers, self._guard.warnings
+            )
+            in_background(unacked_counter.start())
+            in_background(self._guard.run(consumer_connection, publisher))
+            self._session = Session(
+                publisher,
+                consumer_connection,
+                unacked_counter,
+                DeadLetterQueue(consumer_connection, publisher, settings),
+            )
             self.opened.set()
             try:
-                await self._watch(publishing, consuming)
+                await self._run_heartbeat(publisher_connection, consumer_connection)
             finally:
                 self._session = None
 
-    async def _watch(self, publishing: Connection, consuming: Connection) -> None:
-        """Ask the server for an answer at every interval. AMQP's heartbeats need several seconds to detect a server that hangs."""
-        channel = await consuming.open_channel()
-        lost = {asyncio.ensure_future(one.closed()) for one in (publishing.control, channel)}
+    async def _run_heartbeat(self, publisher_connection: Connection, consumer_connection: Connection) -> None:
+        """Ping the server at every interval. AMQP's heartbeats need several seconds to detect a server that hangs."""
+        channel = await consumer_connection.open_channel()
+        close_futures = {
+            asyncio.ensure_future(open_channel.closed()) for open_channel in (publisher_connection.control, channel)
+        }
         interval_s = self._settings.heartbeat_s
-        while not (await asyncio.wait(lost, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED))[0]:
-            answer = in_background(channel.set_qos(prefetch_count=1))
-            for _ in range(2):  # if this process was suspended, the first wait ends before the answer is read
-                await asyncio.wait({answer}, timeout=interval_s / 2)
-            if not answer.done():
-                publishing.abort()
-                consuming.abort()
-                raise UnavailableError(f"no answer within {interval_s:g} s")
+        while not (await asyncio.wait(close_futures, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+            reply = in_background(channel.set_qos(prefetch_count=1))
+            for _ in range(2):  # if this process was suspended, the first wait ends before the reply is read
+                await asyncio.wait({reply}, timeout=interval_s / 2)
+            if not reply.done():
+                publisher_connection.abort()
+                consumer_connection.abort()
+                raise UnavailableError(f"no reply within {interval_s:g} s")
         raise UnavailableError("the connection was lost")
 
     def pool(self) -> PoolStats:
@@ -161,25 +170,25 @@ class RabbitQueue:
             yield consumer
         finally:
             self._consumers.discard(consumer)
-            await consumer.leave()
+            await consumer.aclose()
 
     async def ping(self) -> str:
         publisher, connection, *_ = self.session
         await publisher.connection.check()
         if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
             queue = self._settings.queue("writes")
-            if (await connection.inspect(queue))[0] < _MANY:
+            if (await connection.inspect(queue))[0] < _MAX_PING_BACKLOG:
                 await publisher.probe(queue)
         return connection.server
 
     async def stats(self) -> QueueStats:
-        _, connection, counting, _ = self.session
+        _, connection, unacked_counter, _ = self.session
         queues = {channel: await connection.inspect(self._settings.queue(channel)) for channel in get_args(Channel)}
         waiting = {channel: messages for channel, (messages, _) in queues.items()}
         consumers = {channel: consumers for channel, (_, consumers) in queues.items()}
-        dead, _ = await connection.inspect(self._settings.letters)
-        unsettled = await counting.total(consumers)
-        return QueueStats(waiting=waiting, unsettled=unsettled, consumers=consumers, dead_letters=dead)
+        dead, _ = await connection.inspect(self._settings.dead_letter_queue)
+        unacked = await unacked_counter.total(consumers)
+        return QueueStats(waiting=waiting, unacked=unacked, consumers=consumers, dead_letters=dead)
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.session.dead_letters.letters(limit)
@@ -197,12 +206,12 @@ async def open_rabbitmq(settings: RabbitSettings, *, idle_s: float = 5.0) -> Asy
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
     settings = settings.expanded()
     queue = RabbitQueue(settings, tls_context(settings), idle_s)
-    connecting = asyncio.create_task(queue.stay_connected())
+    connect_task = asyncio.create_task(queue.stay_connected())
     try:
         with suppress(TimeoutError):
-            async with asyncio.timeout(_OPENING_S):
+            async with asyncio.timeout(_OPEN_TIMEOUT_S):
                 await queue.opened.wait()
         yield queue
     finally:
-        connecting.cancel()
-        await asyncio.wait({connecting})
+        connect_task.cancel()
+        await asyncio.wait({connect_task})

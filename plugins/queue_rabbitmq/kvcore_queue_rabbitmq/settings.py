@@ -61,7 +61,7 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         ),
     ] = 1_000_000
     connect_timeout_s: Annotated[Seconds, Meta(description="Time to connect before trying the next host.")] = 2.0
-    heartbeat_s: Annotated[Seconds, Meta(description="Time between checks of a connection, and for an answer.")] = 1.5
+    heartbeat_s: Annotated[Seconds, Meta(description="Time between checks of a connection, and for a reply.")] = 1.5
 
     def __post_init__(self) -> None:
         """Check the addresses. The `SettingsError` does not repeat them, since they may contain a password."""
@@ -104,12 +104,12 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         )
 
     @property
-    def dead(self) -> str:
+    def removed_queue(self) -> str:
         """The name of the queue to which RabbitMQ moves the messages that it removes from other queues."""
         return f"{self.prefix}.dead"
 
     @property
-    def letters(self) -> str:
+    def dead_letter_queue(self) -> str:
         """The name of the queue that keeps the dead letters."""
         return f"{self.prefix}.letters"
 
@@ -132,12 +132,14 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         guarded: Arguments = {
             "x-overflow": "reject-publish",
             "x-dead-letter-exchange": "",
-            "x-dead-letter-routing-key": self.dead,
+            "x-dead-letter-routing-key": self.removed_queue,
             "x-dead-letter-strategy": "at-least-once",
         }
         return {
-            self.dead: quorum | {"x-delivery-limit": _NO_LIMIT},
-            self.letters: quorum | guarded | {"x-delivery-limit": _NO_LIMIT},  # each listing delivers them again
+            self.removed_queue: quorum | {"x-delivery-limit": _NO_LIMIT},
+            self.dead_letter_queue: quorum
+            | guarded
+            | {"x-delivery-limit": _NO_LIMIT},  # each listing delivers them again
             self.queue("refreshes"): bounded | {"x-delivery-limit": _NO_LIMIT},
             self.queue("writes"): bounded | guarded | {"x-delivery-limit": _DELIVERY_LIMIT},
         }

@@ -4,38 +4,38 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import Ability, Deferred, Factory, Store
+from kvcore.backends import BackendFactory, Capability, LazyImport, Store
 from kvcore.hookspecs import hookimpl
 from kvcore_store_cockroach.settings import CockroachSettings, PostgresSettings
 
-__all__ = ("ABILITIES", "CockroachSettings", "PostgresSettings", "kvcore_stores")
+__all__ = ("CAPABILITIES", "CockroachSettings", "PostgresSettings", "kvcore_stores")
 
-ABILITIES = frozenset(
+CAPABILITIES = frozenset(
     {
-        Ability.DURABLE,
-        Ability.SHARED,
-        Ability.LISTING,
-        Ability.FENCES,
-        Ability.IDEMPOTENCY,
-        Ability.CHANGES,
-        Ability.POOL,
-        Ability.WARNINGS,
+        Capability.DURABLE,
+        Capability.SHARED,
+        Capability.LISTING,
+        Capability.FENCES,
+        Capability.IDEMPOTENCY,
+        Capability.CHANGES,
+        Capability.POOL,
+        Capability.WARNINGS,
     }
 )
 
 
 @hookimpl
-def kvcore_stores() -> Iterable[Factory[Store]]:
+def kvcore_stores() -> Iterable[BackendFactory[Store]]:
     """Register the stores "cockroach" and "postgres", which differ only in their defaults."""
     return [
-        Factory(
+        BackendFactory(
             name=settings.backend,
             schemes=settings.schemes,
-            backend=ABILITIES,
+            backend=CAPABILITIES,
             settings=settings,
-            open=Deferred("kvcore_store_cockroach.store:open_cockroach"),
-            diagnose=Deferred("kvcore_store_cockroach.diagnosis:diagnose"),
-            migrate=Deferred("kvcore_store_cockroach.schema:migrate"),
+            open=LazyImport("kvcore_store_cockroach.store:open_cockroach"),
+            diagnose=LazyImport("kvcore_store_cockroach.doctor:diagnose"),
+            migrate=LazyImport("kvcore_store_cockroach.schema:migrate"),
         )
         for settings in (CockroachSettings, PostgresSettings)
     ]

@@ -18,12 +18,12 @@ from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
 from kvcore.backends import MAX_KEY_BYTES, Limits
-from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, message, unavailable
+from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
 from kvcore_store_cockroach.settings import CockroachSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
 from kvcore_store_cockroach.target import Target
 
-__all__ = ("LEAST_LIMITS", "Connection", "Server", "connect", "connect_to_any")
+__all__ = ("COMMON_LIMITS", "Connection", "Server", "connect", "connect_to_any")
 
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """Begins a script, which PostgreSQL runs as one transaction."""
@@ -37,7 +37,7 @@ _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     "default_transaction_isolation = 'serializable'",  # fences and the purge depend on it
     "default_transaction_use_follower_reads = off",  # they are seconds old
 )
-_FULL_PAUSE_S: Final = 0.25
+_FULL_RETRY_DELAY_S: Final = 0.25
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings below
     # 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
@@ -45,11 +45,11 @@ _LIMITS: Final = {
     # A row of an index must fit into a third of a page, which is 2,704 bytes with its header.
     "PostgreSQL": Limits(max_key_bytes=2_600, max_value_bytes=64 << 20),
 }
-LEAST_LIMITS: Final = Limits(max_key_bytes=2_600, max_value_bytes=4 << 20)
+COMMON_LIMITS: Final = Limits(max_key_bytes=2_600, max_value_bytes=4 << 20)
 """What both kinds of server accept."""
 
 T = TypeVar("T")
-Check = Callable[["Connection"], Awaitable[None]] | None
+ConnectionCheck = Callable[["Connection"], Awaitable[None]] | None
 
 
 class Server(msgspec.Struct, frozen=True):
@@ -83,7 +83,7 @@ class Connection(AsyncConnection[TupleRow]):
     """A connection that closes when a statement on it is cancelled.
 
     The driver would ask the server to cancel the statement, and make the caller wait for that for up to ten seconds. But callers
-    cancel because the server did not answer in time, and then it often does not answer that request either.
+    cancel because the server did not reply in time, and then it often does not reply to that request either.
 
     Behind a pooler such as PgBouncer, each transaction may get another session, which other programs use too. So there, nothing
     is prepared, and each statement is sent in one message with settings that end with its transaction.
@@ -91,7 +91,7 @@ class Connection(AsyncConnection[TupleRow]):
 
     host: str
     server: Server
-    opened_s: float
+    opened_at: float
     schema: str
     is_behind_pooler = False
     refuses_wal_functions = False
@@ -122,18 +122,20 @@ class Connection(AsyncConnection[TupleRow]):
 
     async def run(self, name: str, parameters: dict[str, Any] | None = None) -> Sequence[TupleRow]:
         """Run the statement `<name>.sql` and return its rows."""
-        if name == "log_ends" and self.refuses_wal_functions:
-            name = "log_ends_without_wal"
+        if name == "log_watermarks" and self.refuses_wal_functions:
+            name = "log_watermarks_without_wal"
         text = statement(name, self.server.kind)
         if self.is_behind_pooler:
             return await self.configure(text, parameters)
         cursor = await self.execute(text, parameters, prepare=True, binary=True)
         return await cursor.fetchall()
 
-    async def configure(self, then: LiteralString = "", parameters: dict[str, Any] | None = None) -> Sequence[TupleRow]:
-        """Set the variables on PostgreSQL. Run `then` in the same transaction, and return its rows."""
+    async def configure(
+        self, query: LiteralString = "", parameters: dict[str, Any] | None = None
+    ) -> Sequence[TupleRow]:
+        """Set the variables on PostgreSQL. Run `query` in the same transaction, and return its rows."""
         parameters = {"schema": self.schema, "is_local": self.is_behind_pooler, **(parameters or {})}
-        results = await self.run_script(_BEGIN + statement("session") + then, parameters)
+        results = await self.run_script(_BEGIN + statement("session") + query, parameters)
         ((is_standby, _),) = results[0]
         if is_standby:  # it may be behind, and old entries would get into the cache
             raise StandbyError("this server is a standby")
@@ -146,9 +148,9 @@ class Connection(AsyncConnection[TupleRow]):
 
 
 async def connect_to_any(
-    settings: CockroachSettings, hosts: Sequence[str], check: Check, may_wait: Callable[[], bool]
+    settings: CockroachSettings, hosts: Sequence[str], check: ConnectionCheck, should_retry: Callable[[], bool]
 ) -> Connection:
-    """Connect to the first of the servers that works. If one has no free connection, try again as long as `may_wait()`.
+    """Connect to the first of the servers that works. If one has no free connection, try again as long as `should_retry()`.
 
     Raises:
         UnavailableError: None of them works. The message has the reason for each.
@@ -159,25 +161,25 @@ async def connect_to_any(
             try:
                 return await connect(settings, host, check)
             except psycopg.Error as error:
-                reasons.append(f"{host}: {message(error)}")
+                reasons.append(f"{host}: {format_error(error)}")
         if is_full := any(re.search(NO_FREE_CONNECTION, reason) for reason in reasons):
-            await asyncio.sleep(random.uniform(0.5, 1.5) * _FULL_PAUSE_S)  # noqa: S311 - no secret
-        if not (is_full and may_wait()):
+            await asyncio.sleep(random.uniform(0.5, 1.5) * _FULL_RETRY_DELAY_S)  # noqa: S311 - no secret
+        if not (is_full and should_retry()):
             raise unavailable("; ".join(reasons))
 
 
-async def connect(settings: CockroachSettings, host: str, check: Check = None) -> Connection:
+async def connect(settings: CockroachSettings, host: str, check: ConnectionCheck = None) -> Connection:
     """Connect to one server.
 
     Raises:
-        psycopg.Error: The server does not answer in time, refuses the connection, or is a standby; the database does not
+        psycopg.Error: The server does not reply in time, refuses the connection, or is a standby; the database does not
             exist, or is not in UTF-8; or `check` has raised this error.
     """
-    target = Target.of(settings)
+    target = Target.from_settings(settings)
     try:
         async with asyncio.timeout(target.timeout_s):
             connection = await Connection.connect(autocommit=True, context=ADAPTERS, **target.parameters_for(host))
-            connection.host, connection.opened_s = host, time.monotonic()
+            connection.host, connection.opened_at = host, time.monotonic()
             try:
                 await _prepare(connection, settings.schema)
                 if check is not None:
@@ -186,7 +188,7 @@ async def connect(settings: CockroachSettings, host: str, check: Check = None) -
                 await connection.close()
                 raise
     except TimeoutError as error:
-        raise psycopg.errors.ConnectionTimeout(f"no answer within {target.timeout_s:g} s") from error
+        raise psycopg.errors.ConnectionTimeout(f"no reply within {target.timeout_s:g} s") from error
     except UnicodeError as error:
         raise psycopg.OperationalError(f"failed to resolve host {host!r}: {error}") from error
     return connection
@@ -194,14 +196,12 @@ async def connect(settings: CockroachSettings, host: str, check: Check = None) -
 
 async def _prepare(connection: Connection, schema: str | None) -> None:
     """Check the server and its database, find the schema, and set the variables of the session."""
-    greeting = statement("greet")
+    query = statement("server_info")
     if not connection.info.parameter_status("crdb_version"):
-        greeting = (
-            f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {greeting}"  # another client of a pooler may have set it
-        )
-    [[(version, databases, encoding, pid, path, migrated)]] = await connection.run_script(greeting)
+        query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"  # another client of a pooler may have set it
+    [[(version, database_count, encoding, pid, path, migrated_schemas)]] = await connection.run_script(query)
     database = connection.info.dbname
-    if not databases:  # CockroachDB accepts connections to a database that does not exist
+    if not database_count:  # CockroachDB accepts connections to a database that does not exist
         raise psycopg.errors.InvalidCatalogName(f'database "{database}" does not exist')
     if encoding not in ("UTF8", "UTF-8"):
         raise psycopg.NotSupportedError(f'database "{database}" has the encoding {encoding}, not UTF8')
@@ -209,7 +209,9 @@ async def _prepare(connection: Connection, schema: str | None) -> None:
     if not (schema or path) and "search_path" in connection.info.options:
         raise psycopg.errors.InvalidSchemaName("no schema of the URL's search_path exists: create it, or set `schema`")
     # Only this schema is searched, so that a table of the same name in another one is never used.
-    connection.schema = schema or next((name for name in path if name in migrated), path[0] if path else "public")
+    connection.schema = schema or next(
+        (name for name in path if name in migrated_schemas), path[0] if path else "public"
+    )
     if connection.server.kind == "CockroachDB":
         await _prepare_cockroachdb(connection)
     else:

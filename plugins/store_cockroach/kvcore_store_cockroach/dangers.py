@@ -8,7 +8,7 @@ from typing import Final
 from kvcore.backends import Finding
 from kvcore_store_cockroach.settings import CockroachSettings
 
-__all__ = ("dangers",)
+__all__ = ("describe_dangers",)
 
 _STORAGE: Final = ("fsync", "full_page_writes")
 _DANGERS: Final = {
@@ -57,6 +57,6 @@ _DANGERS: Final = {
 }
 
 
-def dangers(settings: CockroachSettings, names: Iterable[str]) -> list[Finding]:
-    """Describe the result of dangers.sql. The remedies are templates, which `diagnosis` fills in."""
+def describe_dangers(settings: CockroachSettings, names: Iterable[str]) -> list[Finding]:
+    """Describe the result of dangers.sql. The remedies are templates, which `doctor` fills in."""
     return [_DANGERS[name] for name in names if not (settings.trust_storage and name in _STORAGE)]

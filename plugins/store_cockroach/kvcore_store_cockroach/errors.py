@@ -19,8 +19,8 @@ __all__ = (
     "RefusedError",
     "Retry",
     "StandbyError",
-    "explain",
-    "message",
+    "classify_error",
+    "format_error",
     "unavailable",
 )
 
@@ -62,13 +62,13 @@ class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
     """The server is a standby."""
 
 
-_UNSENT: Final = ("client_idle_timeout", "query_wait_timeout")
+_UNSENT_MESSAGES: Final = ("client_idle_timeout", "query_wait_timeout")
 """PgBouncer ends a connection with these messages before it has passed the statement on."""
-_MEANINGS: Final = (
+_SQLSTATE_RULES: Final = (
     # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for 40001.
     # https://www.postgresql.org/docs/current/errcodes-appendix.html
     (Retry.SAME_CONNECTION, "too many concurrent writes of the same keys", "40001 40P01 55P03 CR000"),
-    (Retry.SAME_CONNECTION, "other nodes keep answering the same requests", "23505"),  # see `writing`
+    (Retry.SAME_CONNECTION, "other nodes keep applying the same requests", "23505"),  # see `apply`
     (Retry.SAME_CONNECTION, "CockroachDB limits transactions: set a valid licence key in enterprise.license", "XXC02"),
     (Retry.OTHER_CONNECTION, "the schema has changed", "0A 26 42P05"),
     (Retry.OTHER_CONNECTION, "the database is read-only: connect to the primary, or allow writes", "25006"),
@@ -88,24 +88,24 @@ _MEANINGS: Final = (
     (Retry.NEVER, "this is a bug in kvcore-store-cockroach", "01 02 03 09 0B 0F 0L 0P 0Z 10 20 21 24 25 27 2B 2D 2F"),
     (Retry.NEVER, "this is a bug in kvcore-store-cockroach", "34 38 39 3B 42 44 55 HV P0"),
 )
-_BY_STATE: Final = {state: (retry, reason) for retry, reason, states in _MEANINGS for state in states.split()}
+_BY_STATE: Final = {state: (retry, reason) for retry, reason, states in _SQLSTATE_RULES for state in states.split()}
 
 
-def explain(error: psycopg.Error) -> Failure:
+def classify_error(error: psycopg.Error) -> Failure:
     """Return what an error means."""
     # Errors that the driver raises itself have no SQLSTATE.
     is_unsent = isinstance(error, (psycopg.ProgrammingError, psycopg.NotSupportedError))
     state = error.sqlstate or ("22" if isinstance(error, psycopg.DataError) else "42" if is_unsent else "08")
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
-    if state == "57P05" or message(error) in _UNSENT:
+    if state == "57P05" or format_error(error) in _UNSENT_MESSAGES:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))
-    return Failure(retry, reason, f"{name}: {message(error)}")
+    return Failure(retry, reason, f"{name}: {format_error(error)}")
 
 
-def message(error: psycopg.Error) -> str:
+def format_error(error: psycopg.Error) -> str:
     """Return the message of the server or the driver, in one line."""
     return " ".join((error.diag.message_primary or str(error)).split())
 

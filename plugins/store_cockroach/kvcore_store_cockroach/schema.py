@@ -23,7 +23,7 @@ from psycopg.sql import SQL, Identifier
 from kvcore.errors import UnavailableError
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import explain, message
+from kvcore_store_cockroach.errors import classify_error, format_error
 from kvcore_store_cockroach.settings import CockroachSettings
 from kvcore_store_cockroach.target import Target
 
@@ -40,8 +40,8 @@ _COLUMNS: Final = {
 """The columns that each table has in all versions."""
 _NAME_TAKEN: Final = ("42P07", "42701", "42710", "42723", "23505")
 _LOCK: Final = int.from_bytes(b"kvcore")
-_FULL_WAIT_S: Final = 15.0
-_ATTEMPTS: Final = 20
+_FREE_CONNECTION_TIMEOUT_S: Final = 15.0
+_MAX_ATTEMPTS: Final = 20
 
 
 @cache
@@ -56,9 +56,9 @@ def migrations(server: Server) -> dict[str, LiteralString]:
     return dict(sorted(scripts.items()))
 
 
-def tables(server: Server) -> sql.Texts:
+def tables(server: Server) -> sql.TextArray:
     """Return the names of the tables of kvcore on a server."""
-    return sql.Texts(name for name in _COLUMNS if name != "change_lanes" or server.kind == "CockroachDB")
+    return sql.TextArray(name for name in _COLUMNS if name != "change_lanes" or server.kind == "CockroachDB")
 
 
 async def check(connection: Connection) -> None:
@@ -68,15 +68,15 @@ async def check(connection: Connection) -> None:
         psycopg.Error: A migration is missing, or a later version has changed the schema.
     """
     try:
-        names = {name for (name,) in await connection.run("applied")}
+        names = {name for (name,) in await connection.run("applied_migrations")}
     except psycopg.errors.UndefinedTable:
         await _check_usage(connection)
         names = set()
-    known = migrations(connection.server)
-    if missing := known.keys() - names:
+    scripts = migrations(connection.server)
+    if missing := scripts.keys() - names:
         raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(sorted(missing))}: run `kvctl store migrate`")
-    if later := [name for name in names if name > max(known)]:
-        raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(later)}: update kvcore-store-cockroach")
+    if newer := [name for name in names if name > max(scripts)]:
+        raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(newer)}: update kvcore-store-cockroach")
 
 
 async def _check_usage(connection: Connection) -> None:
@@ -91,28 +91,30 @@ async def migrate(settings: CockroachSettings) -> Sequence[str]:
     Raises:
         UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new.
     """
-    ends_s = time.monotonic() + _FULL_WAIT_S
-    connection = await connect_to_any(settings, Target.of(settings).hosts, None, lambda: time.monotonic() < ends_s)
+    deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
+    connection = await connect_to_any(
+        settings, Target.from_settings(settings).hosts, None, lambda: time.monotonic() < deadline_at
+    )
     try:
         run = _migrate_cockroachdb if connection.server.kind == "CockroachDB" else _migrate_postgresql
-        done = await run(connection, settings)
+        applied = await run(connection, settings)
         await check(connection)
     except psycopg.Error as error:
-        reason = str(explain(error))
+        reason = str(classify_error(error))
         if error.sqlstate in _NAME_TAKEN:
             reason = (
-                f"{message(error)}, and kvcore did not create it: "
+                f"{format_error(error)}, and kvcore did not create it: "
                 f'set store.{settings.backend}.schema to a new name, such as "kvcore_data"'
             )
         elif isinstance(error, psycopg.errors.InsufficientPrivilege):
             reason = (
-                f"{message(error)}: run it as the owner of the tables, "
+                f"{format_error(error)}: run it as the owner of the tables, "
                 f"or set store.{settings.backend}.schema to a schema that the user owns"
             )
         raise UnavailableError(f"the migration failed: {reason}") from error
     finally:
         await connection.close()
-    return done
+    return applied
 
 
 async def _migrate_postgresql(connection: Connection, settings: CockroachSettings) -> list[str]:
@@ -125,7 +127,7 @@ async def _migrate_postgresql(connection: Connection, settings: CockroachSetting
         for name, script in missing.items():
             await connection.configure("SET LOCAL statement_timeout = 0")  # it takes long to change a large table
             await connection.execute(script)
-            await connection.run("record", {"name": name})
+            await connection.run("record_migration", {"name": name})
         (visible,) = await connection.run_script(sql.statement("visible"), names)
         if hidden := set(visible_before) - set(visible):
             raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
@@ -135,22 +137,22 @@ async def _migrate_postgresql(connection: Connection, settings: CockroachSetting
 async def _migrate_cockroachdb(connection: Connection, settings: CockroachSettings) -> list[str]:
     await connection.execute("SET statement_timeout = 0")
     await connection.execute("SET disallow_full_table_scans = off")
-    done = []
+    applied = []
     for name, script in (await _prepare_schema(connection, settings)).items():
         await _apply(connection, script)
-        if await connection.run("record", {"name": name}):  # no row: another run has recorded it
-            done.append(name)
-    return done
+        if await connection.run("record_migration", {"name": name}):  # no row: another run has recorded it
+            applied.append(name)
+    return applied
 
 
 async def _prepare_schema(connection: Connection, settings: CockroachSettings) -> dict[str, LiteralString]:
     """Check that the schema has no foreign table with a name of ours, create it if necessary, and return the missing migrations."""
     rows = await connection.run("columns", {"schema": connection.schema, "names": tables(connection.server)})
-    found = {table: set(columns) for table, columns in rows if table}
-    for table, columns in found.items():
-        if "kvcore_migrations" not in found or not columns >= _COLUMNS[table]:
+    existing_tables = {table: set(columns) for table, columns in rows if table}
+    for table, columns in existing_tables.items():
+        if "kvcore_migrations" not in existing_tables or not columns >= _COLUMNS[table]:
             raise psycopg.errors.DuplicateTable(f'relation "{table}" already exists in the schema {connection.schema}')
-    if not found and not settings.schema:
+    if not existing_tables and not settings.schema:
         # After a change of the search path, new tables would look as if all keys were gone.
         others = [name for (name,) in await connection.run("own_schemas") if name != connection.schema]
         if others:
@@ -161,17 +163,17 @@ async def _prepare_schema(connection: Connection, settings: CockroachSettings) -
     if not rows:  # the statement needs a privilege even if the schema exists
         await connection.execute(SQL("CREATE SCHEMA IF NOT EXISTS {}").format(Identifier(connection.schema)))
     await _check_usage(connection)
-    applied = {name for (name,) in await connection.run("applied")} if found else set()
+    applied = {name for (name,) in await connection.run("applied_migrations")} if existing_tables else set()
     return {name: script for name, script in migrations(connection.server).items() if name not in applied}
 
 
 async def _apply(connection: Connection, script: LiteralString) -> None:
     """Run a migration. If it fails, another run may be applying it at the same time: then it succeeds when it is tried again."""
-    for attempt in range(1, _ATTEMPTS + 1):
+    for attempt in range(1, _MAX_ATTEMPTS + 1):
         try:
             await connection.execute(script)
         except psycopg.Error:
-            if attempt == _ATTEMPTS or connection.closed:
+            if attempt == _MAX_ATTEMPTS or connection.closed:
                 raise
             await asyncio.sleep(random.uniform(0.01, 0.1))  # noqa: S311 - no secret
         else:

@@ -11,36 +11,36 @@ from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
 from kvcore.backends import (
-    READ_BYTES,
-    Ability,
+    MAX_READ_BYTES,
+    Capability,
+    ChangeRecord,
+    ChangeRecordHeader,
+    HighWatermarks,
     Limits,
-    LogEnds,
     PoolStats,
-    Purged,
-    Record,
-    RecordHead,
+    PurgeResult,
     RecordId,
-    Scanned,
+    ScanPage,
     StoreStats,
 )
-from kvcore.model import Entry, Mutation, Outcome, Version
-from kvcore_store_cockroach import ABILITIES
-from kvcore_store_cockroach.connection import LEAST_LIMITS, Server
-from kvcore_store_cockroach.dangers import dangers
-from kvcore_store_cockroach.database import Database
-from kvcore_store_cockroach.purging import purge
+from kvcore.model import ApplyResult, Entry, Mutation, Version
+from kvcore_store_cockroach import CAPABILITIES
+from kvcore_store_cockroach.apply import BatchWriter, fence
+from kvcore_store_cockroach.connection import COMMON_LIMITS, Server
+from kvcore_store_cockroach.dangers import describe_dangers
+from kvcore_store_cockroach.pool import Database
+from kvcore_store_cockroach.purge import purge
+from kvcore_store_cockroach.scan import scan
 from kvcore_store_cockroach.settings import CockroachSettings
-from kvcore_store_cockroach.sql import Integers, Texts
-from kvcore_store_cockroach.walking import scan
-from kvcore_store_cockroach.writing import Writing, fence
+from kvcore_store_cockroach.sql import Int8Array, TextArray
 
 __all__ = ("CockroachStore", "open_cockroach")
 
-_STATEMENT_BYTES: Final = 4 * READ_BYTES
+_MAX_STATEMENT_BYTES: Final = 4 * MAX_READ_BYTES
 """The maximum number of bytes of values that one statement returns for several keys."""
 _UNLIMITED: Final = 1 << 62
-_LANE: Final = 1 << 48
-"""The id of a row in `changes` is its lane times this, plus its number."""
+_IDS_PER_PARTITION: Final = 1 << 48
+"""The id of a row in `changes` is its partition times this, plus its number."""
 
 
 @asynccontextmanager
@@ -57,7 +57,7 @@ async def open_cockroach(settings: CockroachSettings) -> AsyncIterator[Cockroach
 class CockroachStore:
     """Entries in CockroachDB or PostgreSQL."""
 
-    abilities: ClassVar[frozenset[Ability]] = ABILITIES
+    capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
     def __init__(self, database: Database, settings: CockroachSettings) -> None:
         self._settings = settings
@@ -66,55 +66,57 @@ class CockroachStore:
 
     @property
     def limits(self) -> Limits:
-        return LEAST_LIMITS if self._database.server is None else self._database.server.limits
+        return COMMON_LIMITS if self._database.server is None else self._database.server.limits
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         if not keys:
             return []
         # The statement leaves out each value that is larger than its share.
-        rows = await self._rows(keys, _STATEMENT_BYTES // len(keys) if len(keys) > 1 else _UNLIMITED)
-        left_out = {key: size for key, size, _, value, *_ in rows if value is None and size is not None}
-        if left_out:
-            # Return those of the first keys only, up to `READ_BYTES`.
-            totals = accumulate(left_out.get(key, 0) for key in keys)
-            keys = [key for key, total in zip(keys, totals, strict=True) if total <= READ_BYTES] or keys[:1]
-            rows = [row for row in rows if row[0] not in left_out]
-            rows += await self._rows([key for key in keys if key in left_out], _UNLIMITED)
-        held = {key: Entry(*entry) for key, _, *entry in rows}
-        return [held.get(key) for key in keys]
+        rows = await self._rows(keys, _MAX_STATEMENT_BYTES // len(keys) if len(keys) > 1 else _UNLIMITED)
+        omitted_sizes = {key: size for key, size, _, value, *_ in rows if value is None and size is not None}
+        if omitted_sizes:
+            # Return those of the first keys only, up to `MAX_READ_BYTES`.
+            totals = accumulate(omitted_sizes.get(key, 0) for key in keys)
+            keys = [key for key, total in zip(keys, totals, strict=True) if total <= MAX_READ_BYTES] or keys[:1]
+            rows = [row for row in rows if row[0] not in omitted_sizes]
+            rows += await self._rows([key for key in keys if key in omitted_sizes], _UNLIMITED)
+        entries = {key: Entry(*entry) for key, _, *entry in rows}
+        return [entries.get(key) for key in keys]
 
-    async def _rows(self, keys: Sequence[str], most_bytes: int) -> list[TupleRow]:
-        return list(await self._database.run("get", {"keys": Texts(keys), "most_bytes": Int8(most_bytes)}))
+    async def _rows(self, keys: Sequence[str], max_bytes: int) -> list[TupleRow]:
+        return list(await self._database.run("get", {"keys": TextArray(keys), "max_bytes": Int8(max_bytes)}))
 
     async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
         if not keys:
             return []
-        rows = await self._database.run("heads", {"keys": Texts(keys)})
+        rows = await self._database.run("get_metadata", {"keys": TextArray(keys)})
         versions = {key: version for key, version, *_ in rows}
         return [versions.get(key) for key in keys]
 
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         server = await self._database.get_server()
-        return await Writing(self._database, server.limits).apply(mutations)
+        return await BatchWriter(self._database, server.limits).apply(mutations)
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> Scanned:
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
         return await scan(self._database, prefix, after, limit)
 
-    async def purge(self, before: Version, limit: int) -> Purged:
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
         return await purge(self._database, before, limit)
 
     async def fence(self, prefix: str, version: Version) -> None:
         await fence(self._database, prefix, version)
 
-    async def log_ends(self) -> LogEnds:
-        rows = await self._database.run("log_ends")
+    async def log_watermarks(self) -> HighWatermarks:
+        rows = await self._database.run("log_watermarks")
         timeline, table, _ = rows[0]
-        return LogEnds(epoch=timeline << 32 | table, numbers=tuple(last_id % _LANE for *_, last_id in rows))
+        return HighWatermarks(
+            epoch=timeline << 32 | table, numbers=tuple(last_id % _IDS_PER_PARTITION for *_, last_id in rows)
+        )
 
-    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
-        return [RecordHead(*row) if row else None for row in await self._by_id("log_heads", ids)]
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
+        return [ChangeRecordHeader(*row) if row else None for row in await self._by_id("log_headers", ids)]
 
-    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         return [dict(zip(*row, strict=True)) if row else None for row in await self._by_id("log_records", ids)]
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
@@ -122,9 +124,9 @@ class CockroachStore:
 
     async def _by_id(self, name: str, ids: Sequence[RecordId]) -> list[TupleRow | None]:
         """Run a statement on rows of `changes`. Return the other columns for each id."""
-        packed = Integers(lane * _LANE + number for lane, number in ids)
-        rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": packed})} if ids else {}
-        return [rows.get(id_) for id_ in packed]
+        row_ids = Int8Array(partition * _IDS_PER_PARTITION + number for partition, number in ids)
+        rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": row_ids})} if ids else {}
+        return [rows.get(id_) for id_ in row_ids]
 
     async def stats(self) -> StoreStats:
         """Return the size on PostgreSQL. CockroachDB would have to ask all its nodes."""
@@ -137,7 +139,7 @@ class CockroachStore:
         return self._database.stats()
 
     def warnings(self) -> Sequence[str]:
-        return [f"{danger.what}: see `kvctl doctor`" for danger in dangers(self._settings, self._dangers)]
+        return [f"{danger.what}: see `kvctl doctor`" for danger in describe_dangers(self._settings, self._dangers)]
 
     async def ping(self) -> str:
         ((version, self._dangers),) = await self._database.run("ping")

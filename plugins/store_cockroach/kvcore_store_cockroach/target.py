@@ -41,7 +41,7 @@ class Target(msgspec.Struct, frozen=True):
     parameters: dict[str, Any]
 
     @classmethod
-    def of(cls, settings: CockroachSettings) -> Target:
+    def from_settings(cls, settings: CockroachSettings) -> Target:
         """Read the settings. What the URL says comes first.
 
         Raises:
@@ -59,14 +59,14 @@ class Target(msgspec.Struct, frozen=True):
             "sslkey": settings.key_file,
         }
         try:
-            hosts, given = _parse(settings.url.reveal()) if settings.url else ((), {})
-            timeout_s = max(int(given.pop("connect_timeout", 0)), 0) or settings.connect_timeout_s
+            hosts, url_parameters = _parse(settings.url.reveal()) if settings.url else ((), {})
+            timeout_s = max(int(url_parameters.pop("connect_timeout", 0)), 0) or settings.connect_timeout_s
         except (psycopg.Error, ValueError):  # their messages quote the URL
             raise SettingsError(
                 f"store.{settings.backend}.url is not valid: it needs the scheme {settings.schemes[0]}, only parameters "
                 "of libpq such as sslmode, and percent-encoding for special characters in the password"
             ) from None
-        parameters |= given | _REQUIRED
+        parameters |= url_parameters | _REQUIRED
         has_roots = parameters["sslrootcert"] or os.access(
             Path(os.environ.get("HOME", "/"), ".postgresql/root.crt"), os.R_OK
         )
@@ -97,11 +97,13 @@ def _parse(url: str) -> tuple[tuple[str, ...], dict[str, Any]]:
     # With an unescaped @ or /, a part of the password would count as a host or database, and appear in messages.
     if default_port is None or re.match(r"([^/@]*@|[^?]*/)[^?]*@", rest):
         raise ValueError
-    given: dict[str, Any] = conninfo_to_dict("postgresql://" + _HINTS.sub("", rest))
-    if "service" in given:
+    url_parameters: dict[str, Any] = conninfo_to_dict("postgresql://" + _HINTS.sub("", rest))
+    if "service" in url_parameters:
         raise SettingsError("a database URL cannot name a service: give the host, user and database")
-    names = given.pop("host", given.get("hostaddr", "")).split(",")
-    ports = [int(port or default_port) for port in given.get("port", "").split(",")]
-    given["port"] = ports[0]
+    names = url_parameters.pop("host", url_parameters.get("hostaddr", "")).split(",")
+    ports = [int(port or default_port) for port in url_parameters.get("port", "").split(",")]
+    url_parameters["port"] = ports[0]
     pairs = zip(names, ports * len(names) if len(ports) == 1 else ports, strict=True)
-    return tuple(f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name, port in pairs if name), given
+    return tuple(
+        f"[{name}]:{port}" if ":" in name else f"{name}:{port}" for name, port in pairs if name
+    ), url_parameters

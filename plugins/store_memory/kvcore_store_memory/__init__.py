@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import BackendFactory, Store
 from kvcore.hookspecs import hookimpl
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings, open_store
 
 __all__ = ("FACTORY", "MemoryStore", "MemoryStoreSettings")
 
-FACTORY: Factory[Store] = Factory(name="memory", backend=MemoryStore, settings=MemoryStoreSettings, open=open_store)
+FACTORY: BackendFactory[Store] = BackendFactory(
+    name="memory", backend=MemoryStore, settings=MemoryStoreSettings, open=open_store
+)
 
 
 @hookimpl
-def kvcore_stores() -> list[Factory[Store]]:
+def kvcore_stores() -> list[BackendFactory[Store]]:
     """Return the store "memory"."""
     return [FACTORY]

@@ -15,41 +15,41 @@ import msgspec
 
 from kvcore.backends import (
     MAX_KEY_BYTES,
-    Ability,
+    Capability,
+    ChangeRecord,
+    ChangeRecordHeader,
+    HighWatermarks,
+    KeyMetadata,
     Limits,
-    Listed,
-    LogEnds,
-    Purged,
-    Record,
-    RecordHead,
+    PurgeResult,
     RecordId,
-    Scanned,
+    ScanPage,
     Store,
     StoreStats,
-    record_of,
+    build_change_record,
 )
 from kvcore.model import (
     ZERO,
+    ApplyResult,
+    ApplyStatus,
     Entry,
     Mutation,
-    Outcome,
-    Verdict,
     Version,
+    evaluate_mutation,
     is_final,
-    judge,
     version_at,
     version_ms,
     version_stamp,
 )
-from kvcore_store_memory.timetable import Timetable
+from kvcore_store_memory.expiry_heap import ExpiryHeap
 
 __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
 
 LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=1 << 30)
-_MOST_LOOKED_AT: Final = 10_000
-"""The most keys that one call of `scan` reads, since the event loop waits for it."""
-_LOG_BYTES: Final = 64 << 20
-"""About the most memory for the change log. Beyond it, the oldest records are dropped."""
+_MAX_SCAN_KEYS: Final = 10_000
+"""Maximum number of keys that one call of `scan` reads, since the event loop waits for it."""
+_MAX_LOG_BYTES: Final = 64 << 20
+"""Approximate maximum memory for the change log. Beyond it, the oldest records are dropped."""
 
 
 class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -59,28 +59,28 @@ class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
 class MemoryStore:
     """The store: see `kvcore.backends.Store`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset(
-        {Ability.LISTING, Ability.FENCES, Ability.IDEMPOTENCY, Ability.CHANGES}
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(
+        {Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.CHANGES}
     )
 
     def __init__(self, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self._now_ms = now_ms
         self._entries: dict[str, Entry] = {}
-        self._answers: dict[bytes, Outcome] = {}
+        self._results: dict[bytes, ApplyResult] = {}
         self._fences: list[tuple[Version, str]] = []
         """The version and the prefix of each fence, in order."""
-        self._expiring: Timetable[str] = Timetable()
-        self._tombstones: Timetable[str] = Timetable()
-        self._answered: Timetable[bytes] = Timetable()
-        # Sorted before each scan. Python's order of texts is the byte order of UTF-8.
+        self._expiring: ExpiryHeap[str] = ExpiryHeap()
+        self._tombstones: ExpiryHeap[str] = ExpiryHeap()
+        self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
+        # Sorted before each scan. Python's order of strings is the byte order of UTF-8.
         self._keys: list[str] = []
         self._sorted = True
         self._purged: set[str] = set()
         """The items of `_keys` that have no entry any more."""
         self._size_bytes = 0
         self._newest: Version = ZERO
-        self._log: OrderedDict[int, tuple[RecordHead, Record]] = OrderedDict()
-        self._log_end = self._log_bytes = 0
+        self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
+        self._high_watermark = self._log_bytes = 0
         self._epoch = secrets.randbits(63)
 
     @property
@@ -91,49 +91,51 @@ class MemoryStore:
         return [self._entries.get(key) for key in keys]
 
     async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        held = map(self._entries.get, keys)
-        return [None if entry is None else entry.version for entry in held]
+        stored = map(self._entries.get, keys)
+        return [None if entry is None else entry.version for entry in stored]
 
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         now_ms = self._now_ms()
         before = [self._entries.get(mutation.key) for mutation in mutations]
-        outcomes = [self._apply(mutation, now_ms) for mutation in mutations]
+        results = [self._apply(mutation, now_ms) for mutation in mutations]
         pairs = zip(mutations, before, strict=True)
-        self._append(record_of(one for one, held in pairs if self._entries.get(one.key) is not held))
-        return outcomes
+        self._append(
+            build_change_record(mutation for mutation, stored in pairs if self._entries.get(mutation.key) is not stored)
+        )
+        return results
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> Scanned:
-        listed: list[Listed] = []
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        items: list[KeyMetadata] = []
         key, now_ms = after, self._now_ms()
-        for number, following in enumerate(self._following(prefix, after)):
-            if len(listed) == limit or number == _MOST_LOOKED_AT:
-                return Scanned(listed, key)
-            key, entry = following, self._entries.get(following)
+        for number, next_key in enumerate(self._keys_after(prefix, after)):
+            if len(items) == limit or number == _MAX_SCAN_KEYS:
+                return ScanPage(items, key)
+            key, entry = next_key, self._entries.get(next_key)
             if entry is not None and entry.value is not None and entry.is_live(now_ms):
-                listed.append(Listed(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms))
-        return Scanned(listed, None)
+                items.append(KeyMetadata(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms))
+        return ScanPage(items, None)
 
     async def fence(self, prefix: str, version: Version) -> None:
         index = bisect_left(self._fences, (version, prefix))
         if self._fences[index : index + 1] != [(version, prefix)]:
             self._fences.insert(index, (version, prefix))
 
-    async def purge(self, before: Version, limit: int) -> Purged:
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
         before_ms = version_ms(before)
         expired = {key: self._entries[key] for key in self._expiring.take(self._now_ms() + 1, limit)}
         for key, entry in expired.items():
-            self._keep(key, msgspec.structs.replace(entry, value=None), entry)
+            self._set_entry(key, msgspec.structs.replace(entry, value=None), entry)
         self._append({key: entry.version for key, entry in expired.items()})
         removed = len(expired)
         for key in self._tombstones.take(before_ms, limit - removed):
             self._remove(key)
             removed += 1
-        for request_id in self._answered.take(before_ms, limit - removed):
-            del self._answers[request_id]
+        for idempotency_digest in self._result_times.take(before_ms, limit - removed):
+            del self._results[idempotency_digest]
             removed += 1
         fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
         del self._fences[:fences]
-        return Purged(removed + fences, more=removed + fences == limit)
+        return PurgeResult(removed + fences, more=removed + fences == limit)
 
     async def stats(self) -> StoreStats:
         return StoreStats(size_bytes=self._size_bytes, newest=None if self._newest == ZERO else self._newest)
@@ -141,57 +143,57 @@ class MemoryStore:
     async def ping(self) -> str:
         return "this process"
 
-    async def log_ends(self) -> LogEnds:
-        return LogEnds(epoch=self._epoch, numbers=(self._log_end,))
+    async def log_watermarks(self) -> HighWatermarks:
+        return HighWatermarks(epoch=self._epoch, numbers=(self._high_watermark,))
 
-    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         return [self._log[number][0] if number in self._log else None for _, number in ids]
 
-    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         return [self._log[number][1] if number in self._log else None for _, number in ids]
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         self._log_bytes -= sum(_memory_bytes(*self._log.pop(number)) for _, number in ids if number in self._log)
 
-    def _append(self, record: Record) -> None:
+    def _append(self, record: ChangeRecord) -> None:
         if not record:
             return
-        while self._log_bytes > _LOG_BYTES:
+        while self._log_bytes > _MAX_LOG_BYTES:
             self._log_bytes -= _memory_bytes(*self._log.popitem(last=False)[1])
-        head = RecordHead(self._now_ms() * 1000, sum(map(len, record)))
-        self._log_end += 1
-        self._log[self._log_end] = head, record
-        self._log_bytes += _memory_bytes(head, record)
+        header = ChangeRecordHeader(self._now_ms() * 1000, sum(map(len, record)))
+        self._high_watermark += 1
+        self._log[self._high_watermark] = header, record
+        self._log_bytes += _memory_bytes(header, record)
 
-    def _apply(self, mutation: Mutation, now_ms: int) -> Outcome:
-        if mutation.request_id in self._answers:
-            return self._answers[mutation.request_id]
-        held = self._entries.get(mutation.key)
-        reason = _refusal(mutation)
+    def _apply(self, mutation: Mutation, now_ms: int) -> ApplyResult:
+        if mutation.idempotency_digest in self._results:
+            return self._results[mutation.idempotency_digest]
+        stored = self._entries.get(mutation.key)
+        reason = _get_size_error(mutation)
         if reason:
-            exists = held is not None and held.is_live(now_ms)
-            return Outcome(Verdict.REJECTED, ZERO if held is None else held.version, exists, reason)
-        outcome = judge(mutation, held, now_ms, self._later_fences(mutation))
-        if outcome.verdict is Verdict.APPLIED and (held is None or held.version != mutation.version):
-            self._keep(mutation.key, mutation.entry, held)
-        if mutation.request_id and is_final(mutation, outcome):
-            self._answers[mutation.request_id] = outcome
-            self._answered.set(mutation.request_id, version_ms(mutation.version))
-        return outcome
+            exists = stored is not None and stored.is_live(now_ms)
+            return ApplyResult(ApplyStatus.REJECTED, ZERO if stored is None else stored.version, exists, reason)
+        result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation))
+        if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
+            self._set_entry(mutation.key, mutation.entry, stored)
+        if mutation.idempotency_digest and is_final(mutation, result):
+            self._results[mutation.idempotency_digest] = result
+            self._result_times.set(mutation.idempotency_digest, version_ms(mutation.version))
+        return result
 
     def _later_fences(self, mutation: Mutation) -> Iterator[Version]:
         for version, prefix in self._fences[bisect_left(self._fences, (mutation.fenced_above or ZERO, "")) :]:
             if mutation.key.startswith(prefix):
                 yield version
 
-    def _keep(self, key: str, entry: Entry, held: Entry | None) -> None:
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
         if key in self._purged:
             self._purged.remove(key)
-        elif held is None:
+        elif stored is None:
             self._keys.append(key)
             self._sorted = False
         else:
-            self._size_bytes -= _size_bytes(key, held)
+            self._size_bytes -= _size_bytes(key, stored)
         self._entries[key] = entry
         self._size_bytes += _size_bytes(key, entry)
         self._newest = max(self._newest, entry.version, key=version_stamp)
@@ -203,10 +205,10 @@ class MemoryStore:
         self._size_bytes -= _size_bytes(key, self._entries.pop(key))
         self._purged.add(key)
         if len(self._purged) > len(self._entries):
-            self._keys = [kept for kept in self._keys if kept in self._entries]
+            self._keys = [live_key for live_key in self._keys if live_key in self._entries]
             self._purged.clear()
 
-    def _following(self, prefix: str, after: str | None) -> Iterator[str]:
+    def _keys_after(self, prefix: str, after: str | None) -> Iterator[str]:
         """Return the keys with a prefix that come after `after`, in order."""
         if not self._sorted:
             self._keys.sort()
@@ -216,11 +218,11 @@ class MemoryStore:
         return takewhile(lambda key: key.startswith(prefix), map(keys.__getitem__, range(start, len(keys))))
 
 
-def _memory_bytes(head: RecordHead, record: Record) -> int:
-    return 400 + 200 * len(record) + head.size_bytes
+def _memory_bytes(header: ChangeRecordHeader, record: ChangeRecord) -> int:
+    return 400 + 200 * len(record) + header.size_bytes
 
 
-def _refusal(mutation: Mutation) -> str:
+def _get_size_error(mutation: Mutation) -> str:
     key_bytes = len(mutation.key.encode())
     if key_bytes > LIMITS.max_key_bytes:
         return f"the key has {key_bytes} bytes; the limit is {LIMITS.max_key_bytes}"

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import BackendFactory, Store
 from kvcore.hookspecs import hookimpl
-from kvcore_store_sqlite.diagnosis import diagnose
+from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 
@@ -18,10 +18,12 @@ __all__ = ("SqliteSettings", "SqliteStore", "kvcore_commands", "kvcore_stores", 
 
 
 @hookimpl
-def kvcore_stores() -> Iterable[Factory[Store]]:
+def kvcore_stores() -> Iterable[BackendFactory[Store]]:
     """Return the store "sqlite"."""
     return [
-        Factory(name="sqlite", backend=SqliteStore, settings=SqliteSettings, open=open_sqlite, diagnose=diagnose),
+        BackendFactory(
+            name="sqlite", backend=SqliteStore, settings=SqliteSettings, open=open_sqlite, diagnose=diagnose
+        ),
     ]
 
 

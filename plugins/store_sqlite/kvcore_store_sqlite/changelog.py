@@ -1,4 +1,4 @@
-"""The rows of the change log. There is one writer, so there is one lane."""
+"""The rows of the change log. There is one writer, so there is one partition."""
 
 from __future__ import annotations
 
@@ -8,32 +8,32 @@ from typing import Final
 import apsw
 import msgspec
 
-from kvcore.backends import Record, RecordHead
+from kvcore.backends import ChangeRecord, ChangeRecordHeader
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("append", "head", "record", "shorten")
+__all__ = ("append", "read_header", "read_record", "shorten")
 
-_RECORDS: Final = msgspec.json.Decoder(Record)
+_RECORD_DECODER: Final = msgspec.json.Decoder(ChangeRecord)
 _SHORTEN_BYTES: Final = 64 << 10
 _KEPT_BYTES: Final = 256 << 10
 
 
-def append(connection: apsw.Connection, changed: Record) -> None:
+def append(connection: apsw.Connection, record: ChangeRecord) -> None:
     """Add a record in the open transaction, unless it is empty."""
-    if changed:
-        connection.execute(statement("log"), (time.time_ns() // 1000, msgspec.json.encode(changed)))
+    if record:
+        connection.execute(statement("log"), (time.time_ns() // 1000, msgspec.json.encode(record)))
 
 
-def head(connection: apsw.Connection, number: int) -> RecordHead | None:
+def read_header(connection: apsw.Connection, number: int) -> ChangeRecordHeader | None:
     """Return the time and size of a record, if it exists."""
-    row = connection.execute(statement("log_head"), (number,)).get
-    return None if row is None else RecordHead(*row)
+    row = connection.execute(statement("log_header"), (number,)).get
+    return None if row is None else ChangeRecordHeader(*row)
 
 
-def record(connection: apsw.Connection, number: int) -> Record | None:
+def read_record(connection: apsw.Connection, number: int) -> ChangeRecord | None:
     """Return a record, if it exists."""
     encoded = connection.execute(statement("log_record"), (number,)).get
-    return None if encoded is None else _RECORDS.decode(encoded)
+    return None if encoded is None else _RECORD_DECODER.decode(encoded)
 
 
 def shorten(connection: apsw.Connection) -> bool:

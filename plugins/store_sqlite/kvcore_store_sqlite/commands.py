@@ -13,25 +13,25 @@ import apsw
 import msgspec
 import typer
 
-from kvcore.cli.settings import ConfigFile, read
+from kvcore.cli.settings import ConfigFile, load_settings
 from kvcore.errors import KvcoreError, SettingsError
-from kvcore_store_sqlite.database import connected, make_folder, schema_version
-from kvcore_store_sqlite.locking import locked
-from kvcore_store_sqlite.replacing import replace_database
-from kvcore_store_sqlite.reserve import Reserve
+from kvcore_store_sqlite.database import connect, make_folder, schema_version
+from kvcore_store_sqlite.errors import translate_errors
+from kvcore_store_sqlite.locking import open_locked
+from kvcore_store_sqlite.reserve import ReserveFile
+from kvcore_store_sqlite.restore import replace_database
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.settings import SqliteSettings
-from kvcore_store_sqlite.translating import translating
 
 __all__ = ("commands",)
 
-Database = Annotated[
+DatabaseOption = Annotated[
     Path | None,
     typer.Option("--path", metavar="FILE", help="The database file. Default: store.sqlite.path."),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
-_DELETED_TOO: Final = ", including recently deleted ones"
-_PLAIN_COPY: Final = (
+_TOMBSTONE_NOTE: Final = ", including recently deleted ones"
+_PLAIN_COPY_WARNING: Final = (
     "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
 )
 
@@ -50,23 +50,23 @@ def commands() -> typer.Typer:
     return group
 
 
-def check(path: Database = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
+def check(path: DatabaseOption = None, config: ConfigFile = None, as_json: AsJson = False) -> None:
     """Check a whole database for damage. No node may be using it.
 
     \b
     kvctl sqlite check
     kvctl sqlite check --path /backup/kvcore.db
     """
-    path = _database(path, config)
-    with locked(path) as file, Reserve(path).released(), _opened(path, file) as connection:
-        keys = _count_checked(path, connection)
-    text = f"{path} is not damaged. It has {keys} keys{_DELETED_TOO if keys else f'; {_PLAIN_COPY}'}"
+    path = _resolve_path(path, config)
+    with open_locked(path) as file, ReserveFile(path).released(), _open_database(path, file) as connection:
+        keys = _check_and_count(path, connection)
+    text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_PLAIN_COPY_WARNING}'}"
     _show({"path": str(path), "keys": keys}, text, as_json=as_json)
 
 
 def backup(
     target: Annotated[Path, typer.Argument(help="The new file. It must not exist.")],
-    path: Database = None,
+    path: DatabaseOption = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
@@ -76,11 +76,11 @@ def backup(
     kvctl sqlite backup /backup/kvcore.db
     kvctl sqlite backup /backup/kvcore.db --config /etc/kvcore.toml
     """
-    path = _database(path, config)
+    path = _resolve_path(path, config)
     with (
         path.open("rb") as file,
-        _opened(path, file.fileno(), flags=apsw.SQLITE_OPEN_READONLY) as connection,
-        _made(target),
+        _open_database(path, file.fileno(), flags=apsw.SQLITE_OPEN_READONLY) as connection,
+        _create_file(target),
     ):
         connection.execute("VACUUM INTO ?", (str(target),))
     size = target.stat().st_size
@@ -90,7 +90,7 @@ def backup(
 
 def restore(
     file: Annotated[Path, typer.Argument(help="The backup.")],
-    path: Database = None,
+    path: DatabaseOption = None,
     config: ConfigFile = None,
     as_json: AsJson = False,
 ) -> None:
@@ -101,49 +101,54 @@ def restore(
     \b
     kvctl sqlite restore /backup/kvcore.db
     """
-    path = Path(os.path.realpath(path or _configured(config)))
+    path = Path(os.path.realpath(path or _get_configured_path(config)))
     if not file.is_file():
         raise SettingsError(f"the backup {file} does not exist")
     if file.resolve() == path:
         raise SettingsError(f"{file} is the database itself; choose a backup")
     make_folder(path)
-    new, kept = Path(f"{path}.restoring"), Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}")
-    with locked(path):  # no node can start meanwhile
-        new.unlink(missing_ok=True)  # left by an interrupted restore
-        keys = _copy_checked(file, new)
-        is_kept = replace_database(path, new, kept)
-    text = f"restored {keys} keys from {file} to {path}{_DELETED_TOO}"
-    text += f"; the old database is now {kept}" if is_kept else ""
-    _show({"path": str(path), "keys": keys, "replaced": str(kept) if is_kept else None}, text, as_json=as_json)
+    new_path, archive_path = Path(f"{path}.restoring"), Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}")
+    with open_locked(path):  # no node can start meanwhile
+        new_path.unlink(missing_ok=True)  # left by an interrupted restore
+        keys = _check_and_copy(file, new_path)
+        is_archived = replace_database(path, new_path, archive_path)
+    text = f"restored {keys} keys from {file} to {path}{_TOMBSTONE_NOTE}"
+    text += f"; the old database is now {archive_path}" if is_archived else ""
+    _show(
+        {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}, text, as_json=as_json
+    )
 
 
-def _copy_checked(file: Path, new: Path) -> int:
+def _check_and_copy(file: Path, new_path: Path) -> int:
     """Check and copy a database. Return the number of its keys."""
     file = file.resolve()
-    has_log = Path(f"{file}-wal").exists()
-    with file.open("rb") as opened, _opened(file, opened.fileno(), flags=apsw.SQLITE_OPEN_READONLY) as connection:
-        keys = _count_checked(file, connection)
+    has_wal = Path(f"{file}-wal").exists()
+    with (
+        file.open("rb") as source,
+        _open_database(file, source.fileno(), flags=apsw.SQLITE_OPEN_READONLY) as connection,
+    ):
+        keys = _check_and_count(file, connection)
         if not keys:
-            raise SettingsError(f"{file} has no keys and was not restored; {_PLAIN_COPY}")
-        if connection.pragma("journal_mode") == "wal" and not has_log:  # `backup` makes none with that mode
-            typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_PLAIN_COPY}", err=True)
-        with _made(new):
-            connection.execute("VACUUM INTO ?", (str(new),))
-            with closing(apsw.Connection(str(new))) as copy:
+            raise SettingsError(f"{file} has no keys and was not restored; {_PLAIN_COPY_WARNING}")
+        if connection.pragma("journal_mode") == "wal" and not has_wal:  # `backup` makes none with that mode
+            typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_PLAIN_COPY_WARNING}", err=True)
+        with _create_file(new_path):
+            connection.execute("VACUUM INTO ?", (str(new_path),))
+            with closing(apsw.Connection(str(new_path))) as copy:
                 # Watchers may have seen what the backup does not have.
                 copy.execute("UPDATE change_epoch SET epoch = random()")
     return keys
 
 
-def _count_checked(path: Path, connection: apsw.Connection) -> int:
+def _check_and_count(path: Path, connection: apsw.Connection) -> int:
     """Check a whole database, and return the number of its keys, including recently deleted ones.
 
     Raises:
         KvcoreError: it is damaged.
     """
-    faults = [fault for (fault,) in connection.execute("PRAGMA integrity_check") if fault != "ok"]
-    if faults:
-        raise KvcoreError("\n".join([f"{path} is damaged; restore a backup", *faults]))
+    errors = [error for (error,) in connection.execute("PRAGMA integrity_check") if error != "ok"]
+    if errors:
+        raise KvcoreError("\n".join([f"{path} is damaged; restore a backup", *errors]))
     return sum(connection.execute(f"SELECT count(*) FROM {table}").get for table in TABLES)  # noqa: S608 - names of this plugin
 
 
@@ -151,20 +156,20 @@ def _show(document: Mapping[str, object], text: str, *, as_json: bool) -> None:
     typer.echo(msgspec.json.encode(document).decode() if as_json else text)
 
 
-def _database(path: Path | None, config: Path | None) -> Path:
-    path = path or _configured(config)
+def _resolve_path(path: Path | None, config: Path | None) -> Path:
+    path = path or _get_configured_path(config)
     if not path.is_file():
         raise SettingsError(f"the database {path.absolute()} does not exist; choose another with --path or --config")
     return path.resolve()
 
 
-def _configured(config: Path | None) -> Path:
+def _get_configured_path(config: Path | None) -> Path:
     """Return the database in the settings.
 
     Raises:
         SettingsError: the settings choose another store.
     """
-    resolved, _ = read(None, config, None)
+    resolved, _ = load_settings(None, config, None)
     settings = resolved.backends["store"]
     if not isinstance(settings, SqliteSettings):
         backend = resolved.settings.store.backend
@@ -173,11 +178,11 @@ def _configured(config: Path | None) -> Path:
 
 
 @contextmanager
-def _opened(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[apsw.Connection]:
+def _open_database(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[apsw.Connection]:
     try:
         with (
-            translating(lambda why: SettingsError(f"{path}: {why}")),
-            connected(path, file, flags=flags) as connection,
+            translate_errors(lambda reason: SettingsError(f"{path}: {reason}")),
+            connect(path, file, flags=flags) as connection,
         ):
             if not schema_version(path, connection):
                 raise SettingsError(f"{path}: this database is empty")
@@ -187,7 +192,7 @@ def _opened(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -
 
 
 @contextmanager
-def _made(target: Path) -> Iterator[None]:
+def _create_file(target: Path) -> Iterator[None]:
     """Create a file and sync it to the disk at the end. Remove it after an error."""
     try:
         file = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)

@@ -12,20 +12,20 @@ from typing import Final
 import apsw
 
 from kvcore.errors import ReadOnlyError
-from kvcore_store_sqlite.locking import lock, locked, refusal
-from kvcore_store_sqlite.marks import Marks
+from kvcore_store_sqlite.errors import translate_errors
+from kvcore_store_sqlite.locking import lock, open_locked, path_error
 from kvcore_store_sqlite.open_files import OpenFiles
-from kvcore_store_sqlite.reserve import Reserve
-from kvcore_store_sqlite.space import Space
+from kvcore_store_sqlite.reserve import ReserveFile
+from kvcore_store_sqlite.space import DiskSpace
 from kvcore_store_sqlite.sql import migrations, statement
-from kvcore_store_sqlite.translating import translating
+from kvcore_store_sqlite.wal_markers import WalMarkers
 
-__all__ = ("Database", "connected", "make_folder", "schema_version")
+__all__ = ("Database", "connect", "make_folder", "schema_version")
 
 logger = logging.getLogger(__name__)
 
 _APPLICATION_ID: Final = 0x6B766372
-_PATIENCE_MS: Final = 2000
+_BUSY_TIMEOUT_MS: Final = 2000
 
 
 class Database:
@@ -36,29 +36,31 @@ class Database:
     """
 
     def __init__(self, path: Path) -> None:
-        _refuse_useless(path)
-        real = Path(os.path.realpath(path))  # SQLite names the log after the path that it is given
+        _validate_path(path)
+        real_path = Path(os.path.realpath(path))  # SQLite names the WAL after the path that it is given
         with ExitStack() as stack:
-            file = stack.enter_context(locked(real))
-            reserve = Reserve(real)
-            with translating(lambda why: refusal(path, why)):
+            file = stack.enter_context(open_locked(real_path))
+            reserve = ReserveFile(real_path)
+            with translate_errors(lambda reason: path_error(path, reason)):
                 with reserve.released():
-                    self.writer = stack.enter_context(connected(real, file))
+                    self.writer = stack.enter_context(connect(real_path, file))
                     _prepare(path, file, self.writer)
-                self.space = Space(file, self.writer, reserve)
+                self.space = DiskSpace(file, self.writer, reserve)
                 self.space.adjust_reserve()
-                self.reader = stack.enter_context(closing(apsw.Connection(str(real), flags=apsw.SQLITE_OPEN_READONLY)))
-                # Open the log now, before somebody can remove it.
+                self.reader = stack.enter_context(
+                    closing(apsw.Connection(str(real_path), flags=apsw.SQLITE_OPEN_READONLY))
+                )
+                # Open the WAL now, before somebody can remove it.
                 self.reader.pragma("schema_version")
                 self._files = OpenFiles(path, file, self.writer)
-            stack.callback(self._spare_other_files)
-            stack.callback(self.empty_log)
+            stack.callback(self._skip_unsafe_checkpoint)
+            stack.callback(self.truncate_wal)
             self._close = stack.pop_all().close
 
     def is_in_place(self) -> bool:
         """Return True if no file of the database was removed or replaced. Any thread may call this."""
         try:
-            self._files.check_places()
+            self._files.check_all_paths()
         except ReadOnlyError:
             return False
         return True
@@ -70,35 +72,35 @@ class Database:
             ReadOnlyError: a file was removed, replaced or truncated, so a restart would lose the write.
         """
         try:
-            self._files.check_places()
+            self._files.check_all_paths()
         except ReadOnlyError:
-            # This process still has a removed log: save it, since SIGKILL would lose it.
-            if self._files.lacks_log() and self._is_whole():
+            # This process still has a removed WAL: save it, since SIGKILL would lose it.
+            if self._files.is_wal_missing() and self._can_checkpoint():
                 self.writer.wal_checkpoint()
             raise
-        self._files.check_log()
+        self._files.check_wal_size()
         self.writer.execute("BEGIN IMMEDIATE")
         self._files.check_file().renew(self.writer)
 
-    def empty_log(self) -> None:
+    def truncate_wal(self) -> None:
         """Try to free the space of the write-ahead log. Call this outside a transaction."""
-        if self._is_whole():
-            self.space.empty_log()
+        if self._can_checkpoint():
+            self.space.truncate_wal()
 
     def close(self) -> None:
-        """Move the log into the database file and close it. May be called again."""
+        """Move the WAL into the database file and close it. May be called again."""
         self._close()
 
-    def _spare_other_files(self) -> None:
-        """Keep the log if the file was replaced. SQLite would write it into the new file."""
-        if not self._is_whole():
+    def _skip_unsafe_checkpoint(self) -> None:
+        """Keep the WAL if the file was replaced. SQLite would write it into the new file."""
+        if not self._can_checkpoint():
             self.writer.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
 
-    def _is_whole(self) -> bool:
-        """Return True if the log can be moved into the file. Call this outside a transaction."""
+    def _can_checkpoint(self) -> bool:
+        """Return True if the WAL can be moved into the file. Call this outside a transaction."""
         try:
-            self._files.check_place()
-            self._files.check_log()
+            self._files.check_database_path()
+            self._files.check_wal_size()
             self._files.check_file()
         except (ReadOnlyError, apsw.Error):
             return False
@@ -115,18 +117,20 @@ def make_folder(path: Path) -> None:
         for folder in reversed(path.absolute().parents):
             folder.mkdir(mode=0o700, exist_ok=True)
     except OSError as error:
-        raise refusal(path, f"cannot create its folder ({error.strerror}); choose another path") from error
+        raise path_error(path, f"cannot create its folder ({error.strerror}); choose another path") from error
     except ValueError as error:
-        raise refusal(path, f"this is not a valid path ({error})") from error
+        raise path_error(path, f"this is not a valid path ({error})") from error
 
 
-def _refuse_useless(path: Path) -> None:
+def _validate_path(path: Path) -> None:
     make_folder(path)
     if path.exists() and not path.is_file():
-        raise refusal(path, "this is not a file; use the path of a file")
-    if _size(path) == 0 and _size(log := Path(f"{path.resolve()}-wal")):
-        why = f"the database is missing, but its log {log.name} exists. Put the database back, or restore a backup with"
-        raise refusal(path, f"{why} `kvctl sqlite restore`. To start with an empty database, move the log away")
+        raise path_error(path, "this is not a file; use the path of a file")
+    if _size(path) == 0 and _size(wal := Path(f"{path.resolve()}-wal")):
+        reason = (
+            f"the database is missing, but its log {wal.name} exists. Put the database back, or restore a backup with"
+        )
+        raise path_error(path, f"{reason} `kvctl sqlite restore`. To start with an empty database, move the log away")
 
 
 def _size(path: Path) -> int:
@@ -136,27 +140,27 @@ def _size(path: Path) -> int:
 
 
 @contextmanager
-def connected(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[apsw.Connection]:
+def connect(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[apsw.Connection]:
     """Connect to a database. `file` is a descriptor of its file.
 
     Raises:
-        SettingsError: the file is not a database, or the log beside it belongs to another one.
+        SettingsError: the file is not a database, or the WAL beside it belongs to another one.
     """
     with ExitStack() as stack:
-        with translating(lambda why: refusal(path, why)):
+        with translate_errors(lambda reason: path_error(path, reason)):
             connection = stack.enter_context(closing(apsw.Connection(str(path), flags=flags)))
-            # A backup may be reading while SQLite recovers the log.
-            connection.set_busy_timeout(_PATIENCE_MS)
+            # A backup may be reading while SQLite recovers the WAL.
+            connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
             with connection:
-                marks = Marks.read(file, connection)
-            if not marks.belong_together():
-                raise refusal(path, _FOREIGN_LOG.format(name=path.name))
+                markers = WalMarkers.read(file, connection)
+            if not markers.match():
+                raise path_error(path, _FOREIGN_WAL.format(name=path.name))
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
         yield connection
 
 
-_FOREIGN_LOG: Final = (
+_FOREIGN_WAL: Final = (
     "{name}-wal does not belong to {name}. Perhaps somebody copied a backup over {name}. To use {name} as it is, move"
     " {name}-wal and {name}-shm away; writes that are only in them will be missing. To restore a backup, use"
     " `kvctl sqlite restore`"
@@ -168,17 +172,17 @@ def _prepare(path: Path, file: int, connection: apsw.Connection) -> None:
     for _ in connection.execute(statement("prepare")):
         pass  # a pragma takes effect when its result is read
     if connection.pragma("journal_mode") != "wal":
-        raise refusal(path, "the file system does not support a write-ahead log; use a local disk")
+        raise path_error(path, "the file system does not support a write-ahead log; use a local disk")
     lock(path, file)  # SQLite may have released the lock
     for number, script in migrations().items():
         if number > version:
             with connection:
                 connection.execute(script)
                 connection.pragma("user_version", number)
-    # Give the file a mark that no older copy has.
+    # Give the file a marker that no older copy has.
     connection.wal_checkpoint()
     with connection:
-        Marks.read(file, connection).renew(connection)
+        WalMarkers.read(file, connection).renew(connection)
     connection.wal_checkpoint()
     # The event loop must not wait for other processes.
     connection.set_busy_timeout(0)
@@ -194,16 +198,16 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
     version: int = connection.pragma("user_version")
     tables = connection.execute("SELECT count(*) FROM sqlite_schema").get
     if tables and connection.pragma("application_id") != _APPLICATION_ID:
-        raise refusal(path, "this is the database of another program; choose another path")
+        raise path_error(path, "this is the database of another program; choose another path")
     if version > max(migrations()):
-        raise refusal(
+        raise path_error(
             path,
             f"a newer version of kvcore has written this database (schema {version}, known: {max(migrations())});"
             " install a newer kvcore-store-sqlite",
         )
     # This table is left if an upgrade from schema 2 was interrupted.
     if 0 < version < min(migrations()) or connection.table_exists("main", "kv_before_3"):
-        raise refusal(
+        raise path_error(
             path,
             "an early development version of kvcore has written this database, and this version cannot upgrade it;"
             " run `kvctl export` with the version that last used it, then `kvctl import` into a new database",

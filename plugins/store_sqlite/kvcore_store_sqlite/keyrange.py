@@ -6,7 +6,7 @@ from typing import Final
 
 __all__ = ("key_range",)
 
-_LAST: Final = 0x10FFFF
+_MAX_CODE_POINT: Final = 0x10FFFF
 _SURROGATES: Final = range(0xD800, 0xE000)
 
 
@@ -21,11 +21,11 @@ def key_range(prefix: str, after: str | None) -> tuple[str, str | bytes]:
 
 
 def _successor(prefix: str) -> str | bytes:
-    """Return the lowest text above all texts with the prefix."""
-    stem = prefix.rstrip(chr(_LAST))
+    """Return the lowest string above all strings with the prefix."""
+    stem = prefix.rstrip(chr(_MAX_CODE_POINT))
     if not stem:
         return b""
-    following = ord(stem[-1]) + 1
-    if following in _SURROGATES:  # UTF-8 has none of these
-        following = _SURROGATES.stop
-    return stem[:-1] + chr(following)
+    code_point = ord(stem[-1]) + 1
+    if code_point in _SURROGATES:  # UTF-8 has none of these
+        code_point = _SURROGATES.stop
+    return stem[:-1] + chr(code_point)

@@ -20,11 +20,11 @@ from typing import Final
 
 from kvcore.errors import SettingsError
 
-__all__ = ("InUseError", "lock", "locked", "refusal")
+__all__ = ("InUseError", "lock", "open_locked", "path_error")
 
 _LOCK_BYTE: Final = 0x4000_0000 + 512
 """The first byte after those that SQLite locks; https://www.sqlite.org/fileformat2.html#the_lock_byte_page."""
-_locked_here: Final[set[tuple[int, int]]] = set()
+_locked_files: Final[set[tuple[int, int]]] = set()
 """Device and inode of each file that this process has locked."""
 
 
@@ -32,13 +32,13 @@ class InUseError(SettingsError):
     """Another process, or another store in this one, has the database open."""
 
 
-def refusal(path: Path, why: str) -> SettingsError:
+def path_error(path: Path, reason: str) -> SettingsError:
     """Return the error for a path that cannot be used."""
-    return SettingsError(f"store.sqlite.path: {path}: {why}")
+    return SettingsError(f"store.sqlite.path: {path}: {reason}")
 
 
 @contextmanager
-def locked(path: Path) -> Iterator[int]:
+def open_locked(path: Path) -> Iterator[int]:
     """Lock a database and yield a descriptor of its file, which is created if it does not exist.
 
     Other users lose access to the file and its log.
@@ -48,22 +48,22 @@ def locked(path: Path) -> Iterator[int]:
         SettingsError: the file cannot be written, or its file system has no locks.
     """
     with suppress(OSError):
-        if _identity(path.stat()) in _locked_here:
-            raise _in_use(path)
+        if _identity(path.stat()) in _locked_files:
+            raise _in_use_error(path)
     try:
         file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     except OSError as error:
-        why = f"cannot open it for writing ({error.strerror}); correct the permissions of the file and its folder"
-        raise refusal(path, why) from error
+        reason = f"cannot open it for writing ({error.strerror}); correct the permissions of the file and its folder"
+        raise path_error(path, reason) from error
     identity = _identity(os.fstat(file))
     try:
         lock(path, file)
-        _locked_here.add(identity)
+        _locked_files.add(identity)
         try:
             _make_private(path)
             yield file
         finally:
-            _locked_here.remove(identity)
+            _locked_files.remove(identity)
     finally:
         os.close(file)
 
@@ -78,11 +78,11 @@ def lock(path: Path, file: int) -> None:
     try:
         fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, _LOCK_BYTE)
         if not os.path.samestat(os.fstat(file), path.stat()):
-            raise _in_use(path)  # `kvctl sqlite restore` has just replaced it
+            raise _in_use_error(path)  # `kvctl sqlite restore` has just replaced it
     except (BlockingIOError, PermissionError, FileNotFoundError):
-        raise _in_use(path) from None
+        raise _in_use_error(path) from None
     except OSError as error:
-        raise refusal(path, f"its file system has no locks ({error.strerror}); use a local disk") from error
+        raise path_error(path, f"its file system has no locks ({error.strerror}); use a local disk") from error
 
 
 def _make_private(path: Path) -> None:
@@ -92,7 +92,7 @@ def _make_private(path: Path) -> None:
             file.chmod(file.stat().st_mode & 0o700)
 
 
-def _in_use(path: Path) -> InUseError:
+def _in_use_error(path: Path) -> InUseError:
     return InUseError(f"store.sqlite.path: {path}: another process uses this database; stop it, or choose another path")
 
 

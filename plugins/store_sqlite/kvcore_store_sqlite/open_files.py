@@ -11,8 +11,8 @@ from typing import Final
 
 import apsw
 
-from kvcore_store_sqlite.marks import Marks
-from kvcore_store_sqlite.translating import read_only
+from kvcore_store_sqlite.errors import read_only
+from kvcore_store_sqlite.wal_markers import WalMarkers
 
 __all__ = ("OpenFiles",)
 
@@ -20,7 +20,7 @@ _FILE_LOST: Final = (
     "the database file was removed, replaced or changed by another program. If it was moved, move it back. Otherwise run"
     " `kvctl export` before you stop this node, to save the data that it still has"
 )
-_LOG_LOST: Final = (
+_WAL_LOST: Final = (
     "the -wal or -shm file of the database was removed or replaced. Restart this node with SIGTERM: it saves all data"
     " when it stops. SIGKILL would lose the latest writes"
 )
@@ -35,12 +35,12 @@ class OpenFiles:
         self._writer = writer
         self._page_bytes: int = writer.pragma("page_size")
         self._path = path.absolute()
-        real = path.resolve()
-        self._log, self._index = Path(f"{real}-wal"), Path(f"{real}-shm")
-        self._opened = {path: path.stat() for path in (self._path, self._log, self._index)}
-        self._file_bytes = self._log_bytes = 0
+        real_path = path.resolve()
+        self._wal, self._shm = Path(f"{real_path}-wal"), Path(f"{real_path}-shm")
+        self._initial_stats = {path: path.stat() for path in (self._path, self._wal, self._shm)}
+        self._file_bytes = self._wal_bytes = 0
 
-    def check_place(self) -> None:
+    def check_database_path(self) -> None:
         """Check the database file.
 
         Raises:
@@ -49,53 +49,53 @@ class OpenFiles:
         if not self._is_in_place(self._path):
             raise read_only("not-applied")(_FILE_LOST)
 
-    def check_places(self) -> None:
+    def check_all_paths(self) -> None:
         """Check all files. This does not use SQLite, so any thread may call it.
 
         Raises:
             ReadOnlyError: a file was removed or replaced.
         """
-        self.check_place()
-        if not (self._is_in_place(self._log) and self._is_in_place(self._index)):
-            raise read_only("not-applied")(_LOG_LOST)
+        self.check_database_path()
+        if not (self._is_in_place(self._wal) and self._is_in_place(self._shm)):
+            raise read_only("not-applied")(_WAL_LOST)
 
-    def lacks_log(self) -> bool:
-        """Return True if the log was removed and not replaced."""
-        return not self._log.exists()
+    def is_wal_missing(self) -> bool:
+        """Return True if the WAL was removed and not replaced."""
+        return not self._wal.exists()
 
-    def check_log(self) -> None:
-        """Check the size of the log. Call this outside a transaction.
+    def check_wal_size(self) -> None:
+        """Check the size of the WAL. Call this outside a transaction.
 
         Raises:
-            ReadOnlyError: the log was truncated.
+            ReadOnlyError: the WAL was truncated.
         """
         try:
-            found = self._log.stat()
+            stat = self._wal.stat()
         except OSError:
             return
-        if found.st_size < self._log_bytes and os.path.samestat(found, self._opened[self._log]):
+        if stat.st_size < self._wal_bytes and os.path.samestat(stat, self._initial_stats[self._wal]):
             # SQLite may have truncated it after a checkpoint.
             frames, _ = self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_NOOP)
-            if found.st_size < frames * (self._page_bytes + _FRAME_HEADER_BYTES):
+            if stat.st_size < frames * (self._page_bytes + _FRAME_HEADER_BYTES):
                 raise read_only("not-applied")(_FILE_LOST)
-        self._log_bytes = found.st_size
+        self._wal_bytes = stat.st_size
 
-    def check_file(self) -> Marks:
-        """Check the size and the mark of the database file, and return the marks. This is faster in a transaction.
+    def check_file(self) -> WalMarkers:
+        """Check the size and the marker of the database file, and return the markers. This is faster in a transaction.
 
         Raises:
             ReadOnlyError: the file was truncated or overwritten.
         """
-        marks = Marks.read(self._file, self._writer)
+        markers = WalMarkers.read(self._file, self._writer)
         # SQLite never makes this file smaller. The page count in its header is not reliable after a full disk.
         size = os.fstat(self._file).st_size
-        if size < self._file_bytes or not marks.belong_together():
+        if size < self._file_bytes or not markers.match():
             raise read_only("not-applied")(_FILE_LOST)
         self._file_bytes = size
-        return marks
+        return markers
 
     def _is_in_place(self, path: Path) -> bool:
         try:
-            return os.path.samestat(path.stat(), self._opened[path])
+            return os.path.samestat(path.stat(), self._initial_stats[path])
         except OSError:
             return False

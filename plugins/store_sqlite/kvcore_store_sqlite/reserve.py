@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ("Reserve",)
+__all__ = ("ReserveFile",)
 
 _BLOCK_BYTES: Final = 4096
 
 
-class Reserve:
+class ReserveFile:
     """The reserve of a database that this process has locked."""
 
     def __init__(self, database: Path) -> None:
@@ -44,18 +44,18 @@ class Reserve:
     @contextmanager
     def released(self, *, keep_bytes: int = 0) -> Iterator[None]:
         """Give the space to the file system for a moment, then take back what is left."""
-        before = self.size_bytes
+        previous_size = self.size_bytes
         self.resize(keep_bytes)
         try:
             yield
         finally:
-            self.resize(before)
+            self.resize(previous_size)
 
 
-def _resize(file: int, wanted: int) -> int:
-    size = min(os.fstat(file).st_size, wanted)
-    step = wanted - size
-    while step := min(step, wanted - size):
+def _resize(file: int, target_size: int) -> int:
+    size = min(os.fstat(file).st_size, target_size)
+    step = target_size - size
+    while step := min(step, target_size - size):
         try:
             _allocate(file, size, step)
             size += step

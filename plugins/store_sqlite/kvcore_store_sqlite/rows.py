@@ -13,11 +13,11 @@ from typing import Final
 
 import apsw
 
-from kvcore.backends import MAX_KEY_BYTES, READ_BYTES
+from kvcore.backends import MAX_KEY_BYTES, MAX_READ_BYTES
 from kvcore.model import ZERO, Entry, Mutation, Version
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("TABLES", "held", "read", "write")
+__all__ = ("TABLES", "read", "read_metadata", "write")
 
 TABLES: Final = ("kv", "kv_long")
 _SHORT_KEY_BYTES: Final = 400
@@ -28,30 +28,34 @@ Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None,
 
 def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]:
     """Return the entries of the keys, or of the first ones if the values are large."""
-    found: list[Entry | None] = []
+    entries: list[Entry | None] = []
     read_bytes = 0
-    for table, some in _by_table(keys):
+    for table, table_keys in _by_table(keys):
         searched_bytes = MAX_KEY_BYTES if table == "kv_long" else 0
-        for row in connection.execute(statement("get", table), (apsw.carray(tuple(some)),)):
-            found.append(Entry(*row) if row[0] else None)
+        for row in connection.execute(statement("get", table), (apsw.carray(tuple(table_keys)),)):
+            entries.append(Entry(*row) if row[0] else None)
             read_bytes += searched_bytes + len(row[1] or b"")
-            if read_bytes > READ_BYTES:
-                return found
-    return found
+            if read_bytes > MAX_READ_BYTES:
+                return entries
+    return entries
 
 
-def held(connection: apsw.Connection, keys: Sequence[str]) -> dict[str, Entry]:
+def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str, Entry]:
     """Return the existing entries without their values."""
     return {
         key: Entry(*entry)
-        for table, some in _by_table(keys)
-        for key, *entry in connection.execute(statement("held", table), (apsw.carray(tuple(some)),))
+        for table, table_keys in _by_table(keys)
+        for key, *entry in connection.execute(statement("get_metadata", table), (apsw.carray(tuple(table_keys)),))
     }
 
 
 def write(connection: apsw.Connection, mutations: Sequence[Mutation], now_ms: int) -> set[str]:
     """Write the mutations whose version and condition allow it. Return their keys."""
-    large = {one.key: one.entry.value for one in mutations if len(one.entry.value or b"") > _SMALL_VALUE_BYTES}
+    large = {
+        mutation.key: mutation.entry.value
+        for mutation in mutations
+        if len(mutation.entry.value or b"") > _SMALL_VALUE_BYTES
+    }
     ids = dict(zip(large, count(connection.execute(statement("next_large")).get), strict=False)) if large else {}
     written: set[str] = set()
     cursor = connection.cursor()

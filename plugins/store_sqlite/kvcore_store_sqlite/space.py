@@ -17,55 +17,57 @@ from typing import Final
 
 import apsw
 
-from kvcore_store_sqlite.reserve import Reserve
+from kvcore_store_sqlite.reserve import ReserveFile
 
-__all__ = ("Space",)
+__all__ = ("DiskSpace",)
 
 _MIN_SPARE_BYTES: Final = 256 << 10
 """Enough to start and to commit a small transaction. The database file never grows into this."""
-_USUAL_SPARE_BYTES: Final = 2 << 20
+_DEFAULT_SPARE_BYTES: Final = 2 << 20
 _MAX_SPARE_BYTES: Final = 256 << 20
 _STEP_BYTES: Final = 256 << 10
 _READER_TIMEOUT_MS: Final = 100
 
 
-class Space:
+class DiskSpace:
     """The disk space of an open database. `file` is a descriptor of its file. All methods use the writer."""
 
-    def __init__(self, file: int, writer: apsw.Connection, reserve: Reserve) -> None:
+    def __init__(self, file: int, writer: apsw.Connection, reserve: ReserveFile) -> None:
         self._file = file
         self._writer = writer
         self._reserve = reserve
-        self._log = Path(writer.filename_wal)
+        self._wal = Path(writer.filename_wal)
         self._page_bytes: int = writer.pragma("page_size")
 
     def adjust_reserve(self) -> bool:
         """Size the reserve for the database, including the open transaction. Return False if the disk is too full."""
-        needed = sum(self._needs())
+        needed = sum(self._required_bytes())
         if not needed <= self._reserve.size_bytes <= needed + 2 * _STEP_BYTES:
             self._reserve.resize(needed + _STEP_BYTES)
         return self._reserve.size_bytes >= needed
 
-    def has_room(self, size_bytes: int) -> bool:
+    def has_space(self, size_bytes: int) -> bool:
         """Return True if this much new data would leave the spare space untouched."""
         free_bytes = self._writer.pragma("freelist_count") * self._page_bytes
-        return self._reserve.grow_to(sum(self._needs(free_bytes)) + size_bytes - free_bytes - self._log_bytes())
+        return self._reserve.grow_to(
+            sum(self._required_bytes(free_bytes)) + size_bytes - free_bytes - self._wal_bytes()
+        )
 
-    def may_borrow(self, *, frees: bool) -> bool:
-        """Return True if the open transaction leaves enough space. One that `frees` space may use the spare space."""
-        growth, _ = self._needs()
-        return (not growth or self._reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (frees or self.has_room(0))
+    def may_borrow(self, *, frees_space: bool) -> bool:
+        """Return True if the open transaction leaves enough space. One that `frees_space` space may use the spare space."""
+        growth, _ = self._required_bytes()
+        return (not growth or self._reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (frees_space or self.has_space(0))
 
     @contextmanager
-    def borrowed(self) -> Iterator[None]:
+    def borrow_reserve(self) -> Iterator[None]:
         """Lend the spare space to the commit of the open transaction."""
-        growth, _ = self._needs()
+        growth, _ = self._required_bytes()
         with self._reserve.released(keep_bytes=growth):
             yield
 
-    def empty_log(self) -> None:
+    def truncate_wal(self) -> None:
         """Try to move the write-ahead log into the database file, and to free its space. A running backup prevents this."""
-        if not self._log_bytes():
+        if not self._wal_bytes():
             return
         self._writer.set_busy_timeout(_READER_TIMEOUT_MS)
         with suppress(apsw.Error):
@@ -74,14 +76,14 @@ class Space:
             self.adjust_reserve()
         self._writer.set_busy_timeout(0)
 
-    def _needs(self, free_bytes: int = 0) -> tuple[int, int]:
+    def _required_bytes(self, free_bytes: int = 0) -> tuple[int, int]:
         """Return by how many bytes the database file has yet to grow, and the spare space for all of it but `free_bytes`."""
         size = self._writer.execute("PRAGMA page_count").get * self._page_bytes
         used = size - free_bytes
-        spare = max(min(used + _MIN_SPARE_BYTES, _USUAL_SPARE_BYTES), min(used // 16, _MAX_SPARE_BYTES))
+        spare = max(min(used + _MIN_SPARE_BYTES, _DEFAULT_SPARE_BYTES), min(used // 16, _MAX_SPARE_BYTES))
         return max(size - os.fstat(self._file).st_size, 0), spare
 
-    def _log_bytes(self) -> int:
+    def _wal_bytes(self) -> int:
         with suppress(OSError):
-            return self._log.stat().st_size
+            return self._wal.stat().st_size
         return 0

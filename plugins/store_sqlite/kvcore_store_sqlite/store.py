@@ -1,7 +1,7 @@
 """The store "sqlite".
 
 The event loop writes the rows of a transaction, which takes some microseconds each. Only COMMIT, which waits for the disk,
-runs in a thread. Running everything in the thread would be slower: the driver releases the interpreter's lock for each row, and
+runs in a thread. Running everything in the thread would be slower: the driver releases the GIL for each row, and
 getting it back from a busy event loop takes milliseconds (see `disk_thread`).
 
 There is one transaction at a time. Nothing is awaited between its first row and the start of its commit, and a commit always
@@ -23,39 +23,49 @@ import msgspec
 
 from kvcore.backends import (
     MAX_KEY_BYTES,
-    Ability,
+    Capability,
+    ChangeRecord,
+    ChangeRecordHeader,
+    HighWatermarks,
+    KeyMetadata,
     Limits,
-    Listed,
-    LogEnds,
-    Purged,
-    Record,
-    RecordHead,
+    PurgeResult,
     RecordId,
-    Scanned,
+    ScanPage,
     StoreStats,
-    record_of,
+    build_change_record,
 )
 from kvcore.errors import DiskFullError, UnavailableError
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, Version, is_final, judge, version_ms
-from kvcore_store_sqlite import changelog, purging, rows
+from kvcore.model import (
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Mutation,
+    Version,
+    evaluate_mutation,
+    is_final,
+    version_ms,
+)
+from kvcore_store_sqlite import changelog, purge, rows
 from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.keyrange import key_range
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations, statement
 from kvcore_store_sqlite.transactions import Transactions
-from kvcore_store_sqlite.translating import disk_full, translating, unavailable
 
 __all__ = ("SqliteStore", "open_sqlite")
 
 _LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=64 << 20)
-_PROOF_S: Final = 1.0
+_RECENT_COMMIT_S: Final = 1.0
 """How long a successful commit counts as a sign that the store can write."""
-_MOST_LOOKED_AT: Final = 4_000
-_MOST_CHARACTERS: Final = 1 << 20
+_MAX_SCAN_KEYS: Final = 4_000
+_MAX_SCAN_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
-_MIN_ROOM_BYTES: Final = 64 << 10
+_MIN_FREE_BYTES: Final = 64 << 10
 """With less room than this, the disk counts as full."""
-_OUTCOMES: Final = msgspec.json.Decoder(Outcome)
+_RESULT_DECODER: Final = msgspec.json.Decoder(ApplyResult)
 
 
 def _now_ms() -> int:
@@ -79,8 +89,8 @@ async def open_sqlite(settings: SqliteSettings) -> AsyncIterator[SqliteStore]:
 class SqliteStore:
     """The store: see `kvcore.backends.Store`."""
 
-    abilities: ClassVar[frozenset[Ability]] = frozenset(
-        {Ability.DURABLE, Ability.LISTING, Ability.FENCES, Ability.IDEMPOTENCY, Ability.CHANGES}
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(
+        {Capability.DURABLE, Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.CHANGES}
     )
 
     def __init__(self, database: Database, *, now_ms: Callable[[], int] = _now_ms) -> None:
@@ -99,82 +109,82 @@ class SqliteStore:
 
     async def aclose(self) -> None:
         """Close the store after a running commit. May be called again."""
-        with translating(unavailable("unknown")):
+        with translate_errors(unavailable("unknown")):
             await self._transactions.aclose()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Return the entries of the keys, or of the first ones."""
-        with translating(unavailable("not-applied")):
+        with translate_errors(unavailable("not-applied")):
             return rows.read(self._reader, keys)
 
     async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
         """Return the versions of the keys."""
-        with translating(unavailable("not-applied")):
-            found = rows.held(self._reader, keys)
-        return [found[key].version if key in found else None for key in keys]
+        with translate_errors(unavailable("not-applied")):
+            entries = rows.read_metadata(self._reader, keys)
+        return [entries[key].version if key in entries else None for key in keys]
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> Scanned:
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
         """Return up to `limit` existing keys. A call ends early after many deleted or long keys."""
         start, stop = key_range(prefix, after)
-        now, most = self._now_ms(), max(limit, _MOST_LOOKED_AT) + 1
-        bindings = {"start": start, "stop": stop, "most": most}
-        listed: list[Listed] = []
+        now, max_rows = self._now_ms(), max(limit, _MAX_SCAN_KEYS) + 1
+        bindings = {"start": start, "stop": stop, "limit": max_rows}
+        items: list[KeyMetadata] = []
         characters = 0
-        with translating(unavailable("not-applied")):
+        with translate_errors(unavailable("not-applied")):
             for number, row in enumerate(self._reader.execute(statement("scan"), bindings), start=1):
-                if len(listed) == limit or number == most or characters > _MOST_CHARACTERS:
-                    return Scanned(listed, after)
+                if len(items) == limit or number == max_rows or characters > _MAX_SCAN_CHARACTERS:
+                    return ScanPage(items, after)
                 after, _, size_bytes, _, expires_at_ms = row
                 characters += len(after)
                 if size_bytes is not None and (expires_at_ms is None or expires_at_ms > now):
-                    listed.append(Listed(*row))
-        return Scanned(listed, None)
+                    items.append(KeyMetadata(*row))
+        return ScanPage(items, None)
 
     async def stats(self) -> StoreStats:
         """Return the size of the database file. Finding the newest version would be too slow."""
-        with translating(unavailable("not-applied")):
+        with translate_errors(unavailable("not-applied")):
             return StoreStats(size_bytes=self._reader.pragma("page_count") * self._reader.pragma("page_size"))
 
-    async def log_ends(self) -> LogEnds:
-        """Return where the change log ends."""
-        with translating(unavailable("not-applied")):
-            epoch, number = self._reader.execute(statement("log_ends")).get
-        return LogEnds(epoch=epoch, numbers=(number,))
+    async def log_watermarks(self) -> HighWatermarks:
+        """Return the high watermark of the change log."""
+        with translate_errors(unavailable("not-applied")):
+            epoch, number = self._reader.execute(statement("log_watermarks")).get
+        return HighWatermarks(epoch=epoch, numbers=(number,))
 
-    async def log_heads(self, ids: Sequence[RecordId]) -> Sequence[RecordHead | None]:
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         """Return the times and sizes of records."""
-        with translating(unavailable("not-applied")):
-            return [changelog.head(self._reader, number) for _, number in ids]
+        with translate_errors(unavailable("not-applied")):
+            return [changelog.read_header(self._reader, number) for _, number in ids]
 
-    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[Record | None]:
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         """Return records of the change log."""
-        with translating(unavailable("not-applied")):
-            return [changelog.record(self._reader, number) for _, number in ids]
+        with translate_errors(unavailable("not-applied")):
+            return [changelog.read_record(self._reader, number) for _, number in ids]
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[Outcome]:
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Apply mutations in one transaction. Return when it is on the disk. On a full disk, deletes may take several."""
         if all(mutation.entry.value is None for mutation in mutations):
             return await self._delete(mutations)
         try:
-            outcomes = await self._transactions.run(partial(self._write, mutations), frees=False)
+            results = await self._transactions.run(partial(self._write, mutations), frees_space=False)
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
             raise
         self._refused_bytes = 0
-        return outcomes
+        return results
 
     async def fence(self, prefix: str, version: Version) -> None:
         """Add a fence."""
-        await self._transactions.run(partial(self._execute, "fence", (version, prefix)), frees=True)
+        await self._transactions.run(partial(self._execute, "fence", (version, prefix)), frees_space=True)
 
-    async def purge(self, before: Version, limit: int) -> Purged:
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
         """Free up to `limit` expired values and old rows. If there are none, nothing is written."""
         try:
-            return await self._transactions.run(partial(self._purge, before, limit), frees=True, in_thread=True)
+            return await self._transactions.run(partial(self._purge, before, limit), frees_space=True, in_thread=True)
         except DiskFullError:
             if limit <= 1:
                 raise
@@ -184,7 +194,9 @@ class SqliteStore:
         """Remove records from the change log."""
         if ids:
             numbers = apsw.carray(array("q", (id_.number for id_ in ids)))
-            await self._transactions.run(partial(self._execute, "trim_log", (numbers,)), frees=True, in_thread=True)
+            await self._transactions.run(
+                partial(self._execute, "trim_log", (numbers,)), frees_space=True, in_thread=True
+            )
 
     async def ping(self) -> str:
         """Read, and write if there was no commit in the last second.
@@ -193,14 +205,18 @@ class SqliteStore:
             DiskFullError: there is no room for new values.
         """
         await self.stats()
-        is_proven = time.monotonic() - self._transactions.committed_at <= _PROOF_S and self._database.is_in_place()
-        if (self._refused_bytes or not is_proven) and not await self._transactions.run(self._prove, frees=True):
+        has_recent_commit = (
+            time.monotonic() - self._transactions.committed_at <= _RECENT_COMMIT_S and self._database.is_in_place()
+        )
+        if (self._refused_bytes or not has_recent_commit) and not await self._transactions.run(
+            self._probe_write, frees_space=True
+        ):
             raise disk_full()
         return f"SQLite {apsw.sqlite_lib_version()}"
 
-    async def _delete(self, mutations: Sequence[Mutation]) -> list[Outcome]:
+    async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
         try:
-            return await self._transactions.run(partial(self._write, mutations), frees=True)
+            return await self._transactions.run(partial(self._write, mutations), frees_space=True)
         except DiskFullError:
             if len(mutations) <= 1:
                 raise
@@ -213,76 +229,88 @@ class SqliteStore:
 
     # --- in a transaction: see `transactions.Work` --------------------------------------------------------------------
 
-    def _write(self, mutations: Sequence[Mutation]) -> tuple[list[Outcome], bool]:
+    def _write(self, mutations: Sequence[Mutation]) -> tuple[list[ApplyResult], bool]:
         now = self._now_ms()
-        answers = self._answers([mutation.request_id for mutation in mutations if mutation.request_id])
-        allowed = [one for one in mutations if one.request_id not in answers and not _too_large(one)]
-        if superseded := self._superseded(allowed, now):
+        stored_results = self._get_stored_results(
+            [mutation.idempotency_digest for mutation in mutations if mutation.idempotency_digest]
+        )
+        allowed = [
+            mutation
+            for mutation in mutations
+            if mutation.idempotency_digest not in stored_results and not _get_size_error(mutation)
+        ]
+        if superseded := self._find_superseded(allowed, now):
             allowed = [mutation for mutation in allowed if mutation.key not in superseded]
         written = rows.write(self._writer, allowed, now)
-        changelog.append(self._writer, record_of(one for one in allowed if one.key in written))
-        held = rows.held(self._writer, [mutation.key for mutation in mutations if mutation.key not in written])
-        outcomes = [
-            answers.get(mutation.request_id)
+        changelog.append(self._writer, build_change_record(mutation for mutation in allowed if mutation.key in written))
+        stored = rows.read_metadata(
+            self._writer, [mutation.key for mutation in mutations if mutation.key not in written]
+        )
+        results = [
+            stored_results.get(mutation.idempotency_digest)
             or superseded.get(mutation.key)
-            or (_written(mutation, now) if mutation.key in written else _unwritten(mutation, held, now))
+            or (_applied_result(mutation, now) if mutation.key in written else _unwritten_result(mutation, stored, now))
             for mutation in mutations
         ]
-        remembered = self._remember(mutations, outcomes, answers)
-        changed = bool(written) or remembered
-        return outcomes, changed
+        has_new_results = self._store_results(mutations, results, stored_results)
+        changed = bool(written) or has_new_results
+        return results, changed
 
-    def _superseded(self, mutations: Sequence[Mutation], now: int) -> dict[str, Outcome]:
-        """Return the outcomes of the writes that a fence or a later write stops, by key. The statements check neither."""
+    def _find_superseded(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
+        """Return the results of the writes that a fence or a later write stops, by key. The statements check neither."""
         oldest = min(filter(None, [mutation.fenced_above for mutation in mutations]), default=None)
         fences: list[tuple[Version, str]] = list(self._writer.execute(statement("fences"), (oldest,)))
-        checked = [mutation for mutation in mutations if fences or mutation.restored]
-        held = rows.held(self._writer, [mutation.key for mutation in checked])
-        stopped: dict[str, Outcome] = {}
-        for mutation in checked:
+        candidates = [mutation for mutation in mutations if fences or mutation.restored]
+        stored = rows.read_metadata(self._writer, [mutation.key for mutation in candidates])
+        superseded: dict[str, ApplyResult] = {}
+        for mutation in candidates:
             versions = [version for version, prefix in fences if mutation.key.startswith(prefix)]
-            outcome = judge(mutation, held.get(mutation.key), now, versions)
-            if outcome.verdict is Verdict.SUPERSEDED:
-                stopped[mutation.key] = outcome
-        return stopped
+            result = evaluate_mutation(mutation, stored.get(mutation.key), now, versions)
+            if result.status is ApplyStatus.SUPERSEDED:
+                superseded[mutation.key] = result
+        return superseded
 
-    def _answers(self, request_ids: Sequence[bytes]) -> dict[bytes, Outcome]:
-        """Return the remembered outcomes of requests."""
-        if not request_ids:
+    def _get_stored_results(self, digests: Sequence[bytes]) -> dict[bytes, ApplyResult]:
+        """Return the remembered results of requests."""
+        if not digests:
             return {}
-        known = self._writer.execute(statement("answers"), (apsw.carray(tuple(request_ids)),))
-        return {request_id: _OUTCOMES.decode(outcome) for request_id, outcome in known}
+        cursor = self._writer.execute(statement("get_results"), (apsw.carray(tuple(digests)),))
+        return {idempotency_digest: _RESULT_DECODER.decode(result) for idempotency_digest, result in cursor}
 
-    def _remember(self, mutations: Sequence[Mutation], outcomes: Sequence[Outcome], known: Collection[bytes]) -> bool:
-        """Store the final outcomes of new requests. Return True if there were any."""
-        final = [
-            (mutation.request_id, version_ms(mutation.version), msgspec.json.encode(outcome).decode())
-            for mutation, outcome in zip(mutations, outcomes, strict=True)
-            if mutation.request_id and mutation.request_id not in known and is_final(mutation, outcome)
+    def _store_results(
+        self, mutations: Sequence[Mutation], results: Sequence[ApplyResult], known_digests: Collection[bytes]
+    ) -> bool:
+        """Store the final results of new requests. Return True if there were any."""
+        result_rows = [
+            (mutation.idempotency_digest, version_ms(mutation.version), msgspec.json.encode(result).decode())
+            for mutation, result in zip(mutations, results, strict=True)
+            if mutation.idempotency_digest
+            and mutation.idempotency_digest not in known_digests
+            and is_final(mutation, result)
         ]
-        if final:
-            self._writer.executemany(statement("answer"), final)
-        return bool(final)
+        if result_rows:
+            self._writer.executemany(statement("insert_results"), result_rows)
+        return bool(result_rows)
 
     def _execute(self, name: str, bindings: apsw.Bindings) -> tuple[None, bool]:
         self._writer.execute(statement(name), bindings)
         return None, self._writer.changes() > 0
 
-    def _purge(self, before: Version, limit: int) -> tuple[Purged, bool]:
-        purged = purging.purge(self._writer, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
-        return purged, purged.removed > 0
+    def _purge(self, before: Version, limit: int) -> tuple[PurgeResult, bool]:
+        result = purge.purge(self._writer, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
+        return result, result.removed > 0
 
-    def _prove(self) -> tuple[bool, bool]:
+    def _probe_write(self) -> tuple[bool, bool]:
         # A value is written twice: to the write-ahead log, then to the database file.
-        has_room = self._database.space.has_room(_MIN_ROOM_BYTES + 2 * self._refused_bytes)
-        if has_room:
+        has_space = self._database.space.has_space(_MIN_FREE_BYTES + 2 * self._refused_bytes)
+        if has_space:
             self._refused_bytes = 0
             self._writer.pragma("user_version", max(migrations()))
-        return has_room, has_room
+        return has_space, has_space
 
 
-def _too_large(mutation: Mutation) -> str:
-    """Return why a mutation is too large, or an empty text."""
+def _get_size_error(mutation: Mutation) -> str:
+    """Return why a mutation is too large, or an empty string."""
     if len(mutation.entry.value or b"") > _LIMITS.max_value_bytes:
         return f"the value is larger than {_LIMITS.max_value_bytes} bytes"
     key = mutation.key
@@ -291,14 +319,14 @@ def _too_large(mutation: Mutation) -> str:
     return ""
 
 
-def _written(mutation: Mutation, now: int) -> Outcome:
-    return Outcome(Verdict.APPLIED, mutation.version, mutation.entry.is_live(now))
+def _applied_result(mutation: Mutation, now: int) -> ApplyResult:
+    return ApplyResult(ApplyStatus.APPLIED, mutation.version, mutation.entry.is_live(now))
 
 
-def _unwritten(mutation: Mutation, entries: Mapping[str, Entry], now: int) -> Outcome:
-    """Return the outcome of a mutation that was not written."""
-    held = entries.get(mutation.key)
-    if why := _too_large(mutation):
-        exists = held is not None and held.is_live(now)
-        return Outcome(Verdict.REJECTED, ZERO if held is None else held.version, exists, why)
-    return judge(mutation, held, now)
+def _unwritten_result(mutation: Mutation, entries: Mapping[str, Entry], now: int) -> ApplyResult:
+    """Return the result of a mutation that was not written."""
+    stored = entries.get(mutation.key)
+    if reason := _get_size_error(mutation):
+        exists = stored is not None and stored.is_live(now)
+        return ApplyResult(ApplyStatus.REJECTED, ZERO if stored is None else stored.version, exists, reason)
+    return evaluate_mutation(mutation, stored, now)

@@ -15,7 +15,7 @@ from kvcore.errors import DiskFullError
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
-from kvcore_store_sqlite.translating import disk_full, unavailable, writing
+from kvcore_store_sqlite.errors import disk_full, translate_write_errors, unavailable
 
 __all__ = ("Transactions",)
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 Work = Callable[[], tuple[T, bool]]
 """Writes in an open transaction. Returns a result, and whether there is anything to commit. May be called again."""
 
-_MAX_SHORTENINGS: Final = 32
+_MAX_SHORTEN_ATTEMPTS: Final = 32
 
 
 class Transactions:
@@ -44,7 +44,7 @@ class Transactions:
     async def aclose(self) -> None:
         """Close the database after a running commit. May be called again."""
         if self._closed:
-            await self._thread.turn()
+            await self._thread.wait_idle()
             return
         self._closed = True
         self._database.reader.close()
@@ -53,14 +53,14 @@ class Transactions:
         finally:
             self._thread.shutdown()
 
-    async def run(self, work: Work[T], *, frees: bool, in_thread: bool = False) -> T:
-        """Run a transaction, and return its result when it is on the disk. One that `frees` space may use up the reserve.
+    async def run(self, work: Work[T], *, frees_space: bool, in_thread: bool = False) -> T:
+        """Run a transaction, and return its result when it is on the disk. One that `frees_space` space may use up the reserve.
 
         Raises:
             DiskFullError: it does not fit.
             UnavailableError: the database cannot be written.
         """
-        await self._turn()
+        await self._wait_for_writer()
         with suppress(DiskFullError):
             if in_thread:
                 return await self._thread.run(partial(self._write_and_commit, work))
@@ -68,18 +68,18 @@ class Transactions:
             if self._writer.in_transaction:
                 await self._thread.run(self._commit)
             return result
-        await self._turn()
-        return await self._thread.run(partial(self._on_full_disk, work, frees=frees))
+        await self._wait_for_writer()
+        return await self._thread.run(partial(self._on_full_disk, work, frees_space=frees_space))
 
-    async def _turn(self) -> None:
-        await self._thread.turn()
+    async def _wait_for_writer(self) -> None:
+        await self._thread.wait_idle()
         if self._closed:
             raise unavailable("not-applied")("it has been closed")
 
     def _write(self, work: Work[T], fits: Callable[[], bool]) -> T:
         """Write in a new transaction, and leave it open if there is anything to commit."""
         stays_open = False
-        with writing("not-applied"):
+        with translate_write_errors("not-applied"):
             try:
                 self._database.begin()
                 result, changed = work()
@@ -104,23 +104,23 @@ class Transactions:
         return result
 
     def _commit(self) -> None:
-        with writing("unknown"):
+        with translate_write_errors("unknown"):
             try:
                 self._writer.execute("COMMIT")
             except BaseException as error:
                 self.committed_at = float("-inf")
                 self._roll_back()
                 if isinstance(error, apsw.IOError):  # this is how a full disk shows when the -shm file must grow
-                    self._database.empty_log()
+                    self._database.truncate_wal()
                 raise
         self.committed_at = time.monotonic()
 
-    def _on_full_disk(self, work: Work[T], *, frees: bool) -> T:
-        self._database.empty_log()
+    def _on_full_disk(self, work: Work[T], *, frees_space: bool) -> T:
+        self._database.truncate_wal()
         try:
-            for _ in range(_MAX_SHORTENINGS):
+            for _ in range(_MAX_SHORTEN_ATTEMPTS):
                 try:
-                    result = self._write(work, partial(self._space.may_borrow, frees=frees))
+                    result = self._write(work, partial(self._space.may_borrow, frees_space=frees_space))
                 except DiskFullError:
                     if not self._shorten_change_log():
                         raise
@@ -134,15 +134,15 @@ class Transactions:
     def _commit_with_reserve(self) -> None:
         if self._writer.in_transaction:
             try:
-                with writing("not-applied"), self._space.borrowed():
+                with translate_write_errors("not-applied"), self._space.borrow_reserve():
                     self._commit()
             finally:
                 self._roll_back()
-                self._database.empty_log()
+                self._database.truncate_wal()
 
     def _shorten_change_log(self) -> bool:
         """Remove old records before their time, since no delete would free their space. Return False if there are none."""
-        self._write(lambda: (None, changelog.shorten(self._writer)), partial(self._space.may_borrow, frees=True))
+        self._write(lambda: (None, changelog.shorten(self._writer)), partial(self._space.may_borrow, frees_space=True))
         if not self._writer.in_transaction:
             return False
         self._commit_with_reserve()

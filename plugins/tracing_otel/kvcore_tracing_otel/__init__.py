@@ -5,17 +5,19 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvcore.backends import Deferred
+from kvcore.backends import LazyImport
 from kvcore.hookspecs import hookimpl
-from kvcore.tracing import Tracing
+from kvcore.tracing import TracerFactory
 from kvcore_tracing_otel.settings import OtelSettings
 
-__all__ = ("TRACING", "OtelSettings", "kvcore_tracers")
+__all__ = ("FACTORY", "OtelSettings", "kvcore_tracers")
 
-TRACING: Final = Tracing(name="otel", settings=OtelSettings, open=Deferred("kvcore_tracing_otel.exporting:exporting"))
+FACTORY: Final = TracerFactory(
+    name="otel", settings=OtelSettings, open=LazyImport("kvcore_tracing_otel.exporter:open_tracer")
+)
 
 
 @hookimpl
-def kvcore_tracers() -> Iterable[Tracing]:
+def kvcore_tracers() -> Iterable[TracerFactory]:
     """Register the span exporter "otel"."""
-    return [TRACING]
+    return [FACTORY]

@@ -12,7 +12,7 @@ from msgspec import Meta
 from kvcore.errors import SettingsError
 from kvcore.secret import Secret
 
-__all__ = ("OtelSettings", "headers_of")
+__all__ = ("OtelSettings", "parse_headers")
 
 _NAME: Final = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _VALUE: Final = re.compile(r"[!-~](?:[ -~]*[!-~])?")
@@ -55,30 +55,30 @@ def _check_endpoint(endpoint: str) -> None:
     """
     try:
         parts = urlsplit(endpoint)
-        fits = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+        is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
     except ValueError:
         raise SettingsError("tracing.otel.endpoint: this is not a URL") from None
     if "@" in parts.netloc:
         raise SettingsError(
             "tracing.otel.endpoint: the URL contains a user name or password; set credentials in tracing.otel.headers"
         )
-    if not fits:
+    if not is_valid:
         raise SettingsError(f"tracing.otel.endpoint: {endpoint!r} is not a URL such as http://127.0.0.1:4318/v1/traces")
 
 
-def headers_of(settings: OtelSettings) -> dict[str, str]:
-    """Return the header fields.
+def parse_headers(settings: OtelSettings) -> dict[str, str]:
+    """Return the headers.
 
     Raises:
         SettingsError: a header is malformed. The message omits its content.
     """
     headers: dict[str, str] = {}
-    for number, given in enumerate(settings.headers.reveal().split(",") if settings.headers else (), 1):
-        name, equals, value = given.partition("=")
+    for number, pair in enumerate(settings.headers.reveal().split(",") if settings.headers else (), 1):
+        name, equals, value = pair.partition("=")
         name, value = unquote(name).strip(), unquote(value).strip()
         if not equals or not _NAME.fullmatch(name) or not _VALUE.fullmatch(value):
             raise SettingsError(
-                f"tracing.otel.headers: field {number} is not name=value with a value of visible ASCII, percent-encoded"
+                f"tracing.otel.headers: header {number} is not name=value with a value of visible ASCII, percent-encoded"
             )
         headers[name] = value
     return headers

@@ -54,13 +54,13 @@ class OtelTracer:
     def begin(
         self, name: str, kind: SpanKind, traceparents: Sequence[str], attributes: Mapping[str, str | int]
     ) -> OtelSpan:
-        contexts = [_context_of(traceparent) for traceparent in traceparents]
+        contexts = [_parse_traceparent(traceparent) for traceparent in traceparents]
         parent = trace.set_span_in_context(trace.NonRecordingSpan(contexts[0]), _ROOT) if contexts else _ROOT
         links = [trace.Link(context) for context in contexts[1:]]
         return OtelSpan(self._tracer.start_span(name, parent, _KINDS[kind], attributes, links))
 
 
-def _context_of(traceparent: str) -> trace.SpanContext:
+def _parse_traceparent(traceparent: str) -> trace.SpanContext:
     """Parse a version 00 traceparent that kvcore has already validated."""
     flags = trace.TraceFlags(int(traceparent[53:55], 16))
     return trace.SpanContext(int(traceparent[3:35], 16), int(traceparent[36:52], 16), is_remote=True, trace_flags=flags)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
-__all__ = ("Matcher", "Named", "named", "without_variables")
+__all__ = ("ExpressionNames", "Matcher", "expand_variables", "parse_names")
 
 _VARIABLES: Final = {"$__rate_interval": "5m", "$job": ".+", "$instance": ".+", "$tier": ".+"}
 _RANGE: Final = re.compile(r"\[[^\]]*\]")
@@ -26,7 +26,7 @@ class Matcher(NamedTuple):
     value: str
 
 
-class Named(NamedTuple):
+class ExpressionNames(NamedTuple):
     """The names in an expression; `groupings` are the labels that it groups or joins by."""
 
     metrics: set[str]
@@ -34,20 +34,20 @@ class Named(NamedTuple):
     groupings: set[str]
 
 
-def without_variables(expression: str) -> str:
+def expand_variables(expression: str) -> str:
     """Replace the variables of a dashboard with values."""
     for variable, value in _VARIABLES.items():
         expression = expression.replace(variable, value)
     return expression
 
 
-def named(expression: str) -> Named:
+def parse_names(expression: str) -> ExpressionNames:
     """Return the names in an expression."""
-    rest = _RANGE.sub(" ", without_variables(expression))
+    rest = _RANGE.sub(" ", expand_variables(expression))
     matchers = [
         Matcher(name, *matcher) for name, inside in _SELECTOR.findall(rest) for matcher in _MATCHER.findall(inside)
     ]
     rest = _SELECTOR.sub(r" \g<name> ", rest)
     groupings = {label.strip() for labels in _GROUPING.findall(rest) for label in labels.split(",")} - {""}
     rest = _OPERATOR.sub(" ", _FUNCTION.sub(" ", _GROUPING.sub(" ", rest)))
-    return Named(set(_NAME.findall(rest)), matchers, groupings)
+    return ExpressionNames(set(_NAME.findall(rest)), matchers, groupings)

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from kvcore.config import describe
-from kvcore.config.plugins import load_plugins
+from kvcore.plugins import load_plugins
 from tests.docs.monitoring.monitoring import MONITORING, alerts, read
 
 
@@ -39,7 +39,7 @@ def test_an_alert_is_tested_and_described(alert: str) -> None:
 )
 def test_an_alert_fires_before_its_limit_is_reached(alert: str, setting: str) -> None:
     """The threshold is at most 80 % of the default of the setting that it warns about."""
-    (limit,) = [known.default for known in describe(load_plugins()) if known.path == setting]
+    (limit,) = [candidate.default for candidate in describe(load_plugins()) if candidate.path == setting]
     *_, threshold = re.findall(r"> ([\d.e* ]+)$", alerts()[alert]["expr"])
     factor, _, number = threshold.rpartition("*")
     assert float(factor or 1) * float(number) <= 0.8 * limit

@@ -20,8 +20,8 @@ from jwt.algorithms import get_default_algorithms
 
 from kvcore.access import Authenticator, Grant
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
 from kvcore.errors import SettingsError
+from kvcore.plugins import load_plugins
 from kvcore.testing import AuthenticatorConformance
 from kvcore_auth_jwt import JwtSettings
 from kvcore_auth_jwt.authenticator import JwtAuthenticator, open_jwt
@@ -58,8 +58,8 @@ class Key:
     def jwk(self) -> dict[str, Any]:
         """The public key as a member of a JWK Set."""
         algorithm: Any = get_default_algorithms()[self.algorithm]
-        made: dict[str, Any] = algorithm.to_jwk(self.private.public_key(), as_dict=True)
-        return {name: value for name, value in made.items() if name != "key_ops"} | {"kid": self.kid, "use": "sig"}
+        members: dict[str, Any] = algorithm.to_jwk(self.private.public_key(), as_dict=True)
+        return {name: value for name, value in members.items() if name != "key_ops"} | {"kid": self.kid, "use": "sig"}
 
     def sign(self, claims: Mapping[str, Any] | None = None, **header: Any) -> str:
         """Return a token; claims and header fields that are None are left out."""
@@ -80,23 +80,25 @@ class Provider:
 
     def publish(self, *jwks: Mapping[str, Any]) -> None:
         """Replace the JWK Set."""
-        fresh = self.file.with_suffix(".new")
-        fresh.write_text(json.dumps({"keys": jwks}), encoding="utf-8")
-        fresh.replace(self.file)
+        new_file = self.file.with_suffix(".new")
+        new_file.write_text(json.dumps({"keys": jwks}), encoding="utf-8")
+        new_file.replace(self.file)
 
     def open(self, **settings: Any) -> JwtAuthenticator:
         """Open an authenticator that uses the file and the clock."""
-        given = {"keys": str(self.file), "issuer": CLAIMS["iss"], "audience": CLAIMS["aud"], "leeway_s": 10.0}
-        return JwtAuthenticator(JwtSettings(**{**given, **settings}), clock=lambda: self.now, ticks=lambda: self.now)
+        defaults = {"keys": str(self.file), "issuer": CLAIMS["iss"], "audience": CLAIMS["aud"], "leeway_s": 10.0}
+        return JwtAuthenticator(
+            JwtSettings(**{**defaults, **settings}), clock=lambda: self.now, monotonic_clock=lambda: self.now
+        )
 
 
 @pytest.fixture(scope="session")
 def make_key() -> MakeKey:
     """Return a function that makes keys; each is made once, because some take long."""
-    made: dict[tuple[object, ...], Key] = {}
+    keys: dict[tuple[object, ...], Key] = {}
 
     def make(kid: str, algorithm: str = "ES256", *, bits: int = 2048) -> Key:
-        return made.setdefault((kid, algorithm, bits), Key(kid, algorithm, bits=bits))
+        return keys.setdefault((kid, algorithm, bits), Key(kid, algorithm, bits=bits))
 
     return make
 
@@ -110,16 +112,16 @@ def provider(tmp_path: Path) -> Provider:
 @pytest.fixture
 def key(provider: Provider, make_key: MakeKey) -> Key:
     """Return the only key that the provider has published."""
-    made = make_key("one")
-    provider.publish(made.jwk)
-    return made
+    signer = make_key("one")
+    provider.publish(signer.jwk)
+    return signer
 
 
 class TestJwt(AuthenticatorConformance):
     """The conformance suite, with keys of three kinds."""
 
     @pytest.fixture
-    def good(self, provider: Provider, make_key: MakeKey) -> dict[str, Grant]:
+    def valid_tokens(self, provider: Provider, make_key: MakeKey) -> dict[str, Grant]:
         """Return a token for each kind of key."""
         self.provider = provider
         keys = [make_key("ec", "ES256"), make_key("ed", "EdDSA"), make_key("rsa", "RS256")]
@@ -127,7 +129,7 @@ class TestJwt(AuthenticatorConformance):
         return {key.sign({"sub": key.kid}): Grant(key.kid, frozenset(("read", "write"))) for key in keys}
 
     @pytest.fixture
-    def bad(self, make_key: MakeKey) -> dict[str, str]:
+    def invalid_tokens(self, make_key: MakeKey) -> dict[str, str]:
         """Return an expired token, and one signed with a stranger's key."""
         return {
             "expired": make_key("ec", "ES256").sign({"exp": 1}),
@@ -135,12 +137,12 @@ class TestJwt(AuthenticatorConformance):
         }
 
     @asynccontextmanager
-    async def opened(self) -> AsyncIterator[Authenticator]:
+    async def open_authenticator(self) -> AsyncIterator[Authenticator]:
         """Open the authenticator."""
         yield self.provider.open()
 
 
-def part(content: Mapping[str, Any] | bytes) -> str:
+def encode_segment(content: Mapping[str, Any] | bytes) -> str:
     """Return one part of a token."""
     raw = content if isinstance(content, bytes) else json.dumps(content).encode()
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
@@ -148,9 +150,9 @@ def part(content: Mapping[str, Any] | bytes) -> str:
 
 def forge(key: Key, header: Mapping[str, Any], claims: Mapping[str, Any] | bytes) -> str:
     """Return a token with a valid signature and any content, also one that the JWT library refuses to sign."""
-    signed = f"{part({'alg': 'ES256', 'kid': 'one', **header})}.{part(claims)}"
+    signed = f"{encode_segment({'alg': 'ES256', 'kid': 'one', **header})}.{encode_segment(claims)}"
     signature: bytes = get_default_algorithms()[key.algorithm].sign(signed.encode(), key.private)
-    return f"{signed}.{part(signature)}"
+    return f"{signed}.{encode_segment(signature)}"
 
 
 @pytest.mark.parametrize("algorithm", get_args(Algorithm))
@@ -169,9 +171,9 @@ async def test_refuses_any_other_algorithm(provider: Provider, key: Key, algorit
     authenticator = provider.open()
     _, claims, signature = key.sign().split(".")
     for kid in ({"kid": "one"}, {}):
-        header = part({"alg": algorithm, "typ": "JWT", **kid})
-        for sent in ("", part(b"x"), signature):
-            assert await authenticator.authenticate(f"{header}.{claims}.{sent}") is None
+        header = encode_segment({"alg": algorithm, "typ": "JWT", **kid})
+        for candidate in ("", encode_segment(b"x"), signature):
+            assert await authenticator.authenticate(f"{header}.{claims}.{candidate}") is None
 
 
 async def test_a_public_key_is_not_a_shared_secret(provider: Provider, make_key: MakeKey) -> None:
@@ -180,9 +182,9 @@ async def test_a_public_key_is_not_a_shared_secret(provider: Provider, make_key:
     provider.publish(signer.jwk)
     for encoding in (serialization.Encoding.PEM, serialization.Encoding.DER):
         secret = signer.private.public_key().public_bytes(encoding, serialization.PublicFormat.SubjectPublicKeyInfo)
-        signed = f"{part({'alg': 'HS256', 'kid': 'rsa'})}.{signer.sign().split('.')[1]}"
+        signed = f"{encode_segment({'alg': 'HS256', 'kid': 'rsa'})}.{signer.sign().split('.')[1]}"
         code = hmac.new(secret, signed.encode(), hashlib.sha256).digest()
-        assert await provider.open().authenticate(f"{signed}.{part(code)}") is None
+        assert await provider.open().authenticate(f"{signed}.{encode_segment(code)}") is None
 
 
 async def test_a_key_verifies_only_its_own_algorithm(provider: Provider, make_key: MakeKey) -> None:
@@ -207,11 +209,11 @@ async def test_a_signature_has_one_spelling(provider: Provider, key: Key) -> Non
 
 async def test_a_token_without_a_key_id_needs_a_single_key(provider: Provider, make_key: MakeKey) -> None:
     """With several keys, a token must say which one signed it."""
-    one, two = make_key("one"), make_key("two")
-    token = one.sign(kid=None)
-    provider.publish(one.jwk)
+    first, second = make_key("one"), make_key("two")
+    token = first.sign(kid=None)
+    provider.publish(first.jwk)
     assert await provider.open().authenticate(token) == ALICE
-    provider.publish(one.jwk, two.jwk)
+    provider.publish(first.jwk, second.jwk)
     assert await provider.open().authenticate(token) is None
 
 
@@ -245,8 +247,8 @@ async def test_a_token_without_a_key_id_needs_a_single_key(provider: Provider, m
 )
 async def test_refuses_wrong_claims(provider: Provider, key: Key, claims: dict[str, Any]) -> None:
     """Issuer, audience, times and name must be present and valid, however good the signature is."""
-    given = {name: value for name, value in {**CLAIMS, **claims}.items() if value is not None}
-    assert await provider.open().authenticate(forge(key, {}, given)) is None
+    payload = {name: value for name, value in {**CLAIMS, **claims}.items() if value is not None}
+    assert await provider.open().authenticate(forge(key, {}, payload)) is None
 
 
 @pytest.mark.parametrize("header", [{"kid": "two"}, {"kid": ""}, {"crit": ["exp"]}, {"b64": False, "crit": ["b64"]}])
@@ -305,11 +307,9 @@ async def test_claims_determine_the_grant(
     assert await provider.open(**settings).authenticate(key.sign(claims)) == grant
 
 
-async def test_remembers_a_limited_number_of_tokens(
-    provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_caches_a_limited_number_of_tokens(provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch) -> None:
     """Many valid tokens do not use up memory, and all of them are accepted."""
-    monkeypatch.setattr("kvcore_auth_jwt.authenticator._REMEMBERED", 3)
+    monkeypatch.setattr("kvcore_auth_jwt.authenticator._MAX_CACHED_TOKENS", 3)
     authenticator = provider.open()
     tokens = [key.sign({"jti": str(number)}) for number in range(5)]
     for token in [*tokens, *tokens]:
@@ -324,20 +324,20 @@ async def test_keys_are_rotated_without_a_restart(provider: Provider, make_key: 
     authenticator = provider.open()
     accepted, unseen = old.sign(), old.sign({"jti": "unseen"})
     assert await authenticator.authenticate(accepted) == ALICE
-    for keys, of_old, of_new in (((old, new), ALICE, ALICE), ((new,), None, ALICE), ((), None, None)):
+    for keys, old_grant, new_grant in (((old, new), ALICE, ALICE), ((new,), None, ALICE), ((), None, None)):
         provider.publish(*(key.jwk for key in keys))
         provider.now += 1
-        assert await authenticator.authenticate(accepted) == of_old
-        assert await authenticator.authenticate(new.sign()) == of_new
+        assert await authenticator.authenticate(accepted) == old_grant
+        assert await authenticator.authenticate(new.sign()) == new_grant
     assert await authenticator.authenticate(unseen) is None
     provider.publish(old.jwk)
     provider.now += 1
     assert await authenticator.authenticate(accepted) == ALICE
 
 
-@pytest.mark.parametrize("harm", ['{"keys": [{"kty": "EC", "crv": "P-256", "x": "AA", "y": "AA"}]}', None])
+@pytest.mark.parametrize("content", ['{"keys": [{"kty": "EC", "crv": "P-256", "x": "AA", "y": "AA"}]}', None])
 async def test_a_broken_file_leaves_the_keys_in_force(
-    provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, harm: str | None
+    provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, content: str | None
 ) -> None:
     """If the file breaks or disappears, tokens are still accepted; the failure is logged and counted once."""
     monkeypatch.setattr("kvcore.auth.reloading._INTERVAL_S", 0.0)
@@ -345,10 +345,10 @@ async def test_a_broken_file_leaves_the_keys_in_force(
     settings = JwtSettings(keys=str(provider.file), issuer="https://id.example", audience="kvcore")
     token = key.sign({"exp": 4_000_000_000, "nbf": None, "iat": None})
     async with open_jwt(settings, lambda: failures.append(None)) as authenticator:
-        if harm is None:
+        if content is None:
             provider.file.unlink()
         else:
-            provider.file.write_text(harm)
+            provider.file.write_text(content)
         for _ in range(3):
             assert await authenticator.authenticate(token) == ALICE
     assert len(failures) == 1
@@ -411,4 +411,4 @@ def test_is_configured_like_a_backend(provider: Provider, key: Key) -> None:
     with pytest.raises(SettingsError, match="issuer"):
         resolve(load_plugins(), environment={}, flags=flags)
     flags["auth.jwt.issuer"] = "https://id.example"
-    assert resolve(load_plugins(), environment={}, flags=flags).flat()["auth.jwt.issuer"] == "https://id.example"
+    assert resolve(load_plugins(), environment={}, flags=flags).flatten()["auth.jwt.issuer"] == "https://id.example"

@@ -7,7 +7,7 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import Cache, Factory, Install, Reserve
+from kvcore.backends import BackendFactory, Cache, InstallRequest, ReserveRequest
 from kvcore.model import ZERO, Entry
 from kvcore.testing import CacheConformance
 from kvcore.testing.samples import version
@@ -19,7 +19,7 @@ LONG_MS = 1_000_000
 class TestMemoryCache(CacheConformance):
     """The conformance suite."""
 
-    factory: ClassVar[Factory[Cache]] = FACTORY
+    factory: ClassVar[BackendFactory[Cache]] = FACTORY
 
 
 class Clock:
@@ -33,13 +33,13 @@ class Clock:
         return self.now_s
 
 
-async def fill(cache: MemoryCache, key: str, value: bytes = b"value", lifetime_ms: int = LONG_MS) -> None:
+async def fill(cache: MemoryCache, key: str, value: bytes = b"value", ttl_ms: int = LONG_MS) -> None:
     """Install an entry; like a real one, it has a media type object of its own."""
-    await cache.reserve([Reserve(key, "token", False, LONG_MS)])
-    await cache.install([Install(key, Entry(version(1), value, f"text/{key}"), "token", lifetime_ms)])
+    await cache.reserve([ReserveRequest(key, "token", False, LONG_MS)])
+    await cache.install([InstallRequest(key, Entry(version(1), value, f"text/{key}"), "token", ttl_ms)])
 
 
-async def present(cache: MemoryCache, *keys: str) -> list[str]:
+async def cached_keys(cache: MemoryCache, *keys: str) -> list[str]:
     """Return the keys that are in the cache."""
     return [key for key, entry in zip(keys, await cache.read(keys), strict=True) if entry is not None]
 
@@ -51,7 +51,7 @@ async def test_evicts_the_least_recently_used_key() -> None:
         await fill(cache, key)
     await cache.read(["a"])
     await fill(cache, "d")
-    assert await present(cache, "a", "b", "c", "d") == ["a", "c", "d"]
+    assert await cached_keys(cache, "a", "b", "c", "d") == ["a", "c", "d"]
     assert (await cache.stats()).evictions == 1
 
 
@@ -62,7 +62,7 @@ async def test_never_exceeds_max_bytes() -> None:
         await fill(cache, str(n), bytes(n * 97 % 9000))
         assert (await cache.stats()).memory_used_bytes <= 100_000
     assert (await cache.stats()).evictions > 0
-    assert await present(cache, "199") == ["199"]
+    assert await cached_keys(cache, "199") == ["199"]
 
 
 async def test_an_entry_larger_than_the_cache_removes_only_its_older_version() -> None:
@@ -70,17 +70,17 @@ async def test_an_entry_larger_than_the_cache_removes_only_its_older_version() -
     cache = MemoryCache(MemoryCacheSettings(max_bytes=100_000))
     await fill(cache, "small")
     await fill(cache, "grown")
-    await cache.install([Install("grown", Entry(version(2), bytes(200_000)), "", LONG_MS)])
-    assert await present(cache, "small", "grown") == ["small"]
+    await cache.install([InstallRequest("grown", Entry(version(2), bytes(200_000)), "", LONG_MS)])
+    assert await cached_keys(cache, "small", "grown") == ["small"]
 
 
 async def test_does_not_confirm_an_entry_that_the_same_call_evicts() -> None:
     """The result of an install describes the cache after it has made room."""
     cache = MemoryCache(MemoryCacheSettings(max_bytes=100_000))
-    await cache.reserve([Reserve(key, "token", False, LONG_MS) for key in "ab"])
+    await cache.reserve([ReserveRequest(key, "token", False, LONG_MS) for key in "ab"])
     large = Entry(version(1), bytes(60_000))
-    assert await cache.install([Install(key, large, "token", LONG_MS) for key in "ab"]) == [False, True]
-    assert await present(cache, "a", "b") == ["b"]
+    assert await cache.install([InstallRequest(key, large, "token", LONG_MS) for key in "ab"]) == [False, True]
+    assert await cached_keys(cache, "a", "b") == ["b"]
 
 
 async def test_removes_expired_entries_before_it_evicts() -> None:
@@ -88,11 +88,11 @@ async def test_removes_expired_entries_before_it_evicts() -> None:
     clock = Clock()
     cache = MemoryCache(MemoryCacheSettings(max_keys=4), clock_s=clock)
     for key in "abcd":
-        await fill(cache, key, lifetime_ms=1000)
+        await fill(cache, key, ttl_ms=1000)
     clock.now_s += 0.999
-    assert await present(cache, *"abcd") == list("abcd")
+    assert await cached_keys(cache, *"abcd") == list("abcd")
     clock.now_s = 1001.0
-    assert await present(cache, *"abcd") == []
+    assert await cached_keys(cache, *"abcd") == []
     await fill(cache, "e")
     stats = await cache.stats()
     assert (stats.keys_count, stats.evictions) == (1, 0)
@@ -103,10 +103,10 @@ async def test_an_empty_cache_reports_no_memory() -> None:
     clock = Clock()
     cache = MemoryCache(MemoryCacheSettings(), clock_s=clock)
     for n in range(10):
-        await fill(cache, str(n), bytes(n), lifetime_ms=1000)
-        await fill(cache, str(n), bytes(2 * n), lifetime_ms=1000)
+        await fill(cache, str(n), bytes(n), ttl_ms=1000)
+        await fill(cache, str(n), bytes(2 * n), ttl_ms=1000)
     clock.now_s += 2
-    await cache.install([Install(str(n), Entry(ZERO), "late", LONG_MS) for n in range(10)])
+    await cache.install([InstallRequest(str(n), Entry(ZERO), "late", LONG_MS) for n in range(10)])
     stats = await cache.stats()
     assert (stats.keys_count, stats.memory_used_bytes) == (0, 0)
 

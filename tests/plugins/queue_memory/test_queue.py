@@ -7,20 +7,20 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import Factory, Queue
+from kvcore.backends import BackendFactory, Queue
 from kvcore.errors import OverloadedError, UnavailableError
-from kvcore.model import Entry, Mutation, Outcome, Verdict
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.testing import QueueConformance
 from kvcore.testing.samples import version
 from kvcore_queue_memory import FACTORY, MemoryQueue, MemoryQueueSettings
 
-REJECTED = Outcome(Verdict.REJECTED, reason="for a test")
+REJECTED = ApplyResult(ApplyStatus.REJECTED, reason="for a test")
 
 
 class TestMemoryQueue(QueueConformance):
     """The conformance suite."""
 
-    factory: ClassVar[Factory[Queue]] = FACTORY
+    factory: ClassVar[BackendFactory[Queue]] = FACTORY
 
 
 def mutations(count: int) -> list[Mutation]:
@@ -41,7 +41,7 @@ async def test_refuses_a_call_that_exceeds_max_messages() -> None:
     assert (await queue.stats()).waiting == {"writes": 3, "refreshes": 2}
 
 
-async def test_unsettled_messages_and_dead_letters_count_as_held() -> None:
+async def test_unacked_messages_and_dead_letters_count_toward_the_limit() -> None:
     """A message takes up room until it is settled; a rejected one until it is discarded."""
     queue = MemoryQueue(MemoryQueueSettings(max_messages=1))
     await queue.publish("writes", mutations(1))

@@ -1,4 +1,4 @@
-"""The store in memory: the conformance suite, its clock, its numbers and its listing."""
+"""The store in memory: the conformance suite, its clock, its statistics and its listing."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import BackendFactory, Store
 from kvcore.model import Entry, Mutation
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
@@ -17,7 +17,7 @@ from kvcore_store_memory import store as module
 class TestMemoryStore(StoreConformance):
     """The conformance suite."""
 
-    factory: ClassVar[Factory[Store]] = FACTORY
+    factory: ClassVar[BackendFactory[Store]] = FACTORY
 
 
 async def test_lists_a_key_until_the_millisecond_of_its_expiry() -> None:
@@ -26,9 +26,9 @@ async def test_lists_a_key_until_the_millisecond_of_its_expiry() -> None:
     store = MemoryStore(now_ms=lambda: now_ms)
     await store.apply([Mutation("key", Entry(version(1), b"value", expires_at_ms=2000))])
     now_ms = 1999
-    assert len((await store.scan("", None, 9)).listed) == 1
+    assert len((await store.scan("", None, 9)).items) == 1
     now_ms = 2000
-    assert len((await store.scan("", None, 9)).listed) == 0
+    assert len((await store.scan("", None, 9)).items) == 0
 
 
 async def test_reports_its_size_and_newest_version() -> None:
@@ -54,17 +54,17 @@ async def test_lists_in_order_after_writes_and_purges() -> None:
     await store.apply([Mutation("b", Entry(version(2)))])
     await store.purge(version(2**96 - 1), 9)
     await store.apply([Mutation("aa", Entry(version(3), b""))])
-    assert [line.key for line in (await store.scan("", None, 9)).listed] == ["a", "aa", "c"]
+    assert [item.key for item in (await store.scan("", None, 9)).items] == ["a", "aa", "c"]
 
 
-async def test_one_call_looks_at_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_call_scans_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
     """A listing of many deleted keys takes several calls, so that the event loop is never blocked for long."""
-    monkeypatch.setattr(module, "_MOST_LOOKED_AT", 3)
+    monkeypatch.setattr(module, "_MAX_SCAN_KEYS", 3)
     store = MemoryStore()
     await store.apply([Mutation(key, Entry(version(1), None if key < "7" else b"")) for key in "0123456789"])
     pages = [await store.scan("", after, 2) for after in (None, "2", "5", "8")]
     assert [page.after for page in pages] == ["2", "5", "8", None]
-    assert [[line.key for line in page.listed] for page in pages] == [[], [], ["7", "8"], ["9"]]
+    assert [[item.key for item in page.items] for page in pages] == [[], [], ["7", "8"], ["9"]]
 
 
 async def test_keeps_nothing_of_replaced_and_purged_entries() -> None:

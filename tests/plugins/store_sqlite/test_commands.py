@@ -30,15 +30,15 @@ async def fill(path: Path, count: int = 1) -> None:
         await store.apply([Mutation(f"key {number}" * (1 + number * 100), ENTRY) for number in range(count)])
 
 
-async def test_checks_and_copies_a_sound_database(path: Path) -> None:
-    """`check` counts the keys, and `backup` writes a sound copy; both also report in JSON."""
+async def test_checks_and_copies_an_intact_database(path: Path) -> None:
+    """`check` counts the keys, and `backup` writes an intact copy; both also report in JSON."""
     await fill(path, 3)
-    copy, again = path.with_name("copy.db"), path.with_name("again.db")
+    copy, second_copy = path.with_name("copy.db"), path.with_name("again.db")
     assert "3 keys" in run("check", "--path", path).stdout
     assert run("backup", copy, "--path", path).exit_code == 0
     assert json.loads(run("check", "--path", copy, "--json").stdout) == {"path": str(copy), "keys": 3}
-    found = json.loads(run("backup", again, "--path", path, "--json").stdout)
-    assert found == {"path": str(again), "size_bytes": again.stat().st_size, "database": str(path)}
+    report = json.loads(run("backup", second_copy, "--path", path, "--json").stdout)
+    assert report == {"path": str(second_copy), "size_bytes": second_copy.stat().st_size, "database": str(path)}
 
 
 async def test_uses_the_database_of_the_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -72,14 +72,14 @@ async def test_a_database_in_use_can_be_copied_but_not_checked(path: Path, store
     target = path.with_name("copy.db")
     program = "from kvcore_store_sqlite.commands import commands; commands()()"
     command = [sys.executable, "-c", program, "backup", str(target), "--path", str(path)]
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
-    assert (done.returncode, done.stderr) == (0, "")
+    process = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, check=False)
+    assert (process.returncode, process.stderr) == (0, "")
     await store.apply([Mutation("later", ENTRY)])
     async with open_sqlite(SqliteSettings(path=str(target))) as copy:
         assert list(await copy.get(["key", "later"])) == [ENTRY, None]
 
 
-async def test_restores_a_backup_and_keeps_the_database_before(path: Path) -> None:
+async def test_restores_a_backup_and_keeps_the_old_database(path: Path) -> None:
     """`restore` checks the backup, replaces the database and its log, and names the file that has the old one."""
     await fill(path, 2)
     copy = path.with_name("copy.db")
@@ -88,12 +88,12 @@ async def test_restores_a_backup_and_keeps_the_database_before(path: Path) -> No
         await store.apply([Mutation("later", ENTRY)])
         in_use = run("restore", copy, "--path", path)
         assert "another process uses this database" in in_use.stderr
-        killed = [Path(shutil.copy(f"{path}{end}", f"{path}{end}.killed")) for end in ("", "-wal")]
-    for file in killed:
+        crash_files = [Path(shutil.copy(f"{path}{suffix}", f"{path}{suffix}.killed")) for suffix in ("", "-wal")]
+    for file in crash_files:
         file.rename(file.with_suffix(""))
-    done = json.loads(run("restore", copy, "--path", path, "--json").stdout)
-    assert (done["path"], done["keys"]) == (str(path), 2)
-    for database, later in ((path, None), (done["replaced"], ENTRY)):
+    report = json.loads(run("restore", copy, "--path", path, "--json").stdout)
+    assert (report["path"], report["keys"]) == (str(path), 2)
+    for database, later in ((path, None), (report["replaced"], ENTRY)):
         async with open_sqlite(SqliteSettings(path=str(database))) as store:
             assert list(await store.get(["key 0", "later"])) == [ENTRY, later]
 

@@ -16,34 +16,34 @@ import pytest
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore_store_sqlite import SqliteSettings, open_sqlite
 from kvcore_store_sqlite.database import Database
-from kvcore_store_sqlite.diagnosis import diagnose
+from kvcore_store_sqlite.doctor import diagnose
+from kvcore_store_sqlite.errors import describe_error, translate_errors, unavailable
 from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import migrations, statement
-from kvcore_store_sqlite.translating import reason, translating, unavailable
 
 
 def test_the_migrations_produce_the_documented_schema(database: Database) -> None:
     """A new database has the schema that `schema.sql` documents."""
-    written = apsw.Connection(":memory:")
-    for _ in written.execute(statement("schema")):
+    documented = apsw.Connection(":memory:")
+    for _ in documented.execute(statement("schema")):
         pass
     query = "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY name"
     with closing(database):
-        assert list(database.reader.execute(query)) == list(written.execute(query))
+        assert list(database.reader.execute(query)) == list(documented.execute(query))
         assert database.reader.pragma("user_version") == max(migrations())
 
 
 def test_purges_and_listings_use_an_index(database: Database) -> None:
     """No statement that runs regularly reads a whole table or sorts."""
-    names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "most", "record", "oldest")
+    names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "record", "oldest")
     bindings = dict.fromkeys(names, 0)
-    texts = [
+    queries = [
         *(statement(name, table) for name in ("expired", "expire", "purge") for table in TABLES),
         *map(statement, ("purge_answered", "purge_fences", "fences", "scan")),
     ]
     with closing(database):
-        for text in texts:
+        for text in queries:
             plan = [detail for *_, detail in database.reader.execute(f"EXPLAIN QUERY PLAN {text}", bindings)]
             scanned = tuple(f"SCAN {table}" for table in (*TABLES, "answered", "fences"))
             assert [step for step in plan if step.startswith(scanned) or "TEMP B-TREE" in step] == []
@@ -52,8 +52,8 @@ def test_purges_and_listings_use_an_index(database: Database) -> None:
 def test_a_commit_is_on_the_disk(database: Database) -> None:
     """The writer uses a write-ahead log and syncs each commit; before the commit it writes nothing."""
     with closing(database):
-        found = {name: database.writer.pragma(name) for name in ("journal_mode", "synchronous", "cache_spill")}
-    assert found == {"journal_mode": "wal", "synchronous": 2, "cache_spill": 0}
+        pragmas = {name: database.writer.pragma(name) for name in ("journal_mode", "synchronous", "cache_spill")}
+    assert pragmas == {"journal_mode": "wal", "synchronous": 2, "cache_spill": 0}
 
 
 ROWS = 20
@@ -94,7 +94,7 @@ def write_and_kill(path: Path, first: int, lines: int) -> dict[str, int]:
 
 
 async def test_a_killed_process_loses_no_confirmed_write(path: Path) -> None:
-    """After each of several kills the database is sound and has every confirmed batch, none of them in part."""
+    """After each of several kills the database is intact and has every confirmed batch, none of them in part."""
     confirmed: dict[str, int] = {}
     for lines in (0, 150, 287):
         confirmed |= write_and_kill(path, max(confirmed.values(), default=0) + 1, lines)
@@ -142,18 +142,18 @@ def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
     try:
         for _ in range(2):
             with closing(Database(path)):
-                made = [tmp_path / "a", path.parent, *path.parent.iterdir()]
-                assert len(made) == 6
-                assert [file for file in made if file.stat().st_mode & 0o077] == []
+                paths = [tmp_path / "a", path.parent, *path.parent.iterdir()]
+                assert len(paths) == 6
+                assert [file for file in paths if file.stat().st_mode & 0o077] == []
             path.chmod(0o644)
     finally:
         os.umask(umask)
 
 
-def copy_killed(path: Path, to: Path) -> None:
+def copy_with_wal(path: Path, target: Path) -> None:
     """Copy a database as it would be after a kill at this moment."""
-    for end in ("", "-wal"):
-        shutil.copy(f"{path}{end}", f"{to}{end}")
+    for suffix in ("", "-wal"):
+        shutil.copy(f"{path}{suffix}", f"{target}{suffix}")
 
 
 def test_a_copied_database_is_not_mixed_with_an_old_log(path: Path, database: Database) -> None:
@@ -167,10 +167,10 @@ def test_a_copied_database_is_not_mixed_with_an_old_log(path: Path, database: Da
             "INSERT INTO kv (key, version, media_type) VALUES ('key', 'version', 'text/plain'); COMMIT"
         )
         running.reader.execute("VACUUM INTO ?", (str(backup),))
-        copy_killed(path, killed)
-    with closing(Database(killed)) as again:
-        assert again.reader.execute("SELECT key FROM kv").get == "key"
-        copy_killed(killed, path)
+        copy_with_wal(path, killed)
+    with closing(Database(killed)) as reopened:
+        assert reopened.reader.execute("SELECT key FROM kv").get == "key"
+        copy_with_wal(killed, path)
     for other in (older, backup):
         shutil.copy(other, path)
         before = path.read_bytes()
@@ -212,7 +212,7 @@ def test_refuses_what_is_not_its_database(path: Path, prepare: Callable[[Path], 
 
 
 async def test_the_doctor_examines_the_database(path: Path) -> None:
-    """A missing, used or closed database is in order, and looking creates none; a broken one is an error."""
+    """A missing, used or closed database is healthy, and looking creates none; a broken one is an error."""
 
     async def levels() -> list[str]:
         return [finding.level for finding in (await diagnose(SqliteSettings(path=str(path)))).findings]
@@ -229,15 +229,15 @@ async def test_the_doctor_examines_the_database(path: Path) -> None:
 @pytest.mark.parametrize(
     "kind",
     [
-        found
-        for found in vars(apsw).values()
-        if isinstance(found, type) and issubclass(found, apsw.Error) and found is not apsw.Error
+        member
+        for member in vars(apsw).values()
+        if isinstance(member, type) and issubclass(member, apsw.Error) and member is not apsw.Error
     ],
 )
 def test_translates_every_exception_of_the_driver(kind: type[apsw.Error]) -> None:
     """Each exception class has an explanation of its own, and leaves the plugin as `UnavailableError`."""
-    assert not reason(kind("words")).startswith("SQLite failed")
-    with pytest.raises(UnavailableError) as caught, translating(unavailable("unknown")):
+    assert not describe_error(kind("words")).startswith("SQLite failed")
+    with pytest.raises(UnavailableError) as caught, translate_errors(unavailable("unknown")):
         raise kind("words")
     assert type(caught.value.__cause__) is kind
     assert caught.value.outcome == "unknown"
@@ -246,6 +246,6 @@ def test_translates_every_exception_of_the_driver(kind: type[apsw.Error]) -> Non
 def test_the_log_names_the_database_and_says_if_it_is_new(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A node that starts in another folder begins with an empty database, which looks like a loss of data."""
     caplog.set_level("INFO")
-    for done in ("created", "opened"):
+    for verb in ("created", "opened"):
         Database(path).close()
-        assert caplog.messages[-1] == f"{done} the database {path}"
+        assert caplog.messages[-1] == f"{verb} the database {path}"

@@ -19,7 +19,7 @@ from kvcore.errors import DiskFullError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
 from kvcore_store_sqlite import SqliteSettings, SqliteStore, open_sqlite
-from tests.api.calls import client_of
+from tests.api.calls import make_client
 
 pytestmark = pytest.mark.slow
 
@@ -58,9 +58,9 @@ async def fill_store(store: SqliteStore, prefix: str, value: bytes) -> list[str]
 async def test_deletes_make_room_again_and_again(path: Path, size_bytes: int) -> None:
     """Batches of scattered deletes work with no free byte on the disk, even if they are larger than the reserve."""
     counts = []
-    for turn in range(3):
+    for round_number in range(3):
         async with open_sqlite(SqliteSettings(path=str(path))) as store:
-            keys = await fill_store(store, f"{turn}", bytes(size_bytes))
+            keys = await fill_store(store, f"{round_number}", bytes(size_bytes))
             counts.append(len(keys))
             take_free_space(path)
             with pytest.raises(DiskFullError):
@@ -100,7 +100,7 @@ async def test_the_change_log_does_not_fill_the_disk(store: SqliteStore) -> None
     """A few keys that change often leave nothing to delete, so old records go."""
     for number in range(1, 400):
         await store.apply([Mutation(f"{key:0400}", Entry(version(number), b"")) for key in range(100)])
-    assert (await store.log_ends()).numbers == (399,)
+    assert (await store.log_watermarks()).numbers == (399,)
 
 
 def fill_node(client: httpx.Client, prefix: str) -> list[str]:
@@ -116,31 +116,31 @@ def fill_node(client: httpx.Client, prefix: str) -> list[str]:
 def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) -> None:
     """It reports the full disk, stays ready, and takes puts again after each kind of delete."""
     settings = {"store.sqlite.path": str(path)}
-    with running_node(settings) as node, client_of(node) as client:
+    with running_node(settings) as node, make_client(node) as client:
         for number in range(60):
             client.put(f"/kv/old/{number}", content=VALUE).raise_for_status()
         take_free_space(path)
         getattr(node, end)()
     take_free_space(path)
-    with running_node(settings) as node, client_of(node) as client:
-        for way in ("single", "batch", "prefix"):
-            fill_node(client, way)
+    with running_node(settings) as node, make_client(node) as client:
+        for delete_kind in ("single", "batch", "prefix"):
+            fill_node(client, delete_kind)
             take_free_space(path)
             health = client.get("/health").json()
             assert health["status"] == "degraded"
             assert "the disk is full" in health["components"]["store"]["detail"]
             assert client.get("/health/ready").status_code == 200
             assert client.get("/kv/old/59").content == VALUE
-            if way == "single":
+            if delete_kind == "single":
                 assert all(client.delete(f"/kv/old/{number}").is_success for number in range(20))
-            elif way == "batch":
+            elif delete_kind == "batch":
                 large = {"op": "put", "key": "large", "value": "x" * 900_000}
                 deletes = [{"op": "delete", "key": f"old/{number}"} for number in range(20, 30)]
                 results = client.post("/batch", json={"operations": [large, *deletes]}).json()["data"]
                 assert [result["status"] for result in results] == [503] + [200] * 10
             else:
                 assert client.delete("/keys", params={"prefix": "old/"}).json()["data"]["deleted"] == 30
-            client.put(f"/kv/after/{way}", content=VALUE).raise_for_status()
+            client.put(f"/kv/after/{delete_kind}", content=VALUE).raise_for_status()
             assert client.get("/health").json()["status"] == "healthy"
 
 
@@ -149,11 +149,11 @@ def test_expired_values_do_not_make_the_database_grow(tmp_path: Path) -> None:
     path = tmp_path / "kv.db"
     with (
         running_node({"store.sqlite.path": str(path)}) as node,
-        client_of(node) as client,
+        make_client(node) as client,
         closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as reader,
     ):
-        for turn in range(4):
+        for round_number in range(4):
             for number in range(20):
-                client.put(f"/kv/{turn}/{number}?ttl=1", content=VALUE).raise_for_status()
-            wait_until(lambda: not reader.execute("SELECT count(size) FROM kv").get, within_s=30, what="the purge")
+                client.put(f"/kv/{round_number}/{number}?ttl=1", content=VALUE).raise_for_status()
+            wait_until(lambda: not reader.execute("SELECT count(size) FROM kv").get, timeout_s=30, what="the purge")
         assert reader.pragma("page_count") * reader.pragma("page_size") < 30 * len(VALUE)

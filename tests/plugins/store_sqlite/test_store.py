@@ -17,12 +17,12 @@ import apsw
 import msgspec
 import pytest
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import BackendFactory, Store
 from kvcore.errors import UnavailableError
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Outcome, Verdict, Version
+from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
-from kvcore_store_sqlite import SqliteSettings, SqliteStore, kvcore_stores, open_sqlite, purging
+from kvcore_store_sqlite import SqliteSettings, SqliteStore, kvcore_stores, open_sqlite, purge
 from kvcore_store_sqlite import store as module
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
@@ -33,7 +33,7 @@ NOW_MS = 1_000_000  # the clock of the fixture `store`
 class TestSqliteStore(StoreConformance):
     """The conformance suite."""
 
-    factory: ClassVar[Factory[Store]] = next(iter(kvcore_stores()))
+    factory: ClassVar[BackendFactory[Store]] = next(iter(kvcore_stores()))
 
     @pytest.fixture
     def settings(self, path: Path) -> msgspec.Struct:
@@ -54,29 +54,29 @@ def create(key: str, number: int = 1) -> Mutation:
 async def test_a_key_exists_until_the_millisecond_of_its_expiry(store: SqliteStore) -> None:
     """Conditions and listings agree that a key does not exist at its expiry time."""
     await store.apply([Mutation(f"{ms}", Entry(version(5), b"", expires_at_ms=ms)) for ms in (NOW_MS, NOW_MS + 1)])
-    assert [line.key for line in (await store.scan("", None, 9)).listed] == [f"{NOW_MS + 1}"]
-    for expected, verdicts in (
-        (ZERO, [Verdict.APPLIED, Verdict.CONFLICT]),
-        (PRESENT, [Verdict.CONFLICT, Verdict.APPLIED]),
+    assert [item.key for item in (await store.scan("", None, 9)).items] == [f"{NOW_MS + 1}"]
+    for expected, statuses in (
+        (ZERO, [ApplyStatus.APPLIED, ApplyStatus.CONFLICT]),
+        (PRESENT, [ApplyStatus.CONFLICT, ApplyStatus.APPLIED]),
     ):
         keys = {f"{expected} {ms}": ms for ms in (NOW_MS, NOW_MS + 1)}
         await store.apply([Mutation(key, Entry(version(5), b"", expires_at_ms=ms)) for key, ms in keys.items()])
-        outcomes = await store.apply([Mutation(key, Entry(version(6), b"six"), expected) for key in keys])
-        assert [outcome.verdict for outcome in outcomes] == verdicts
+        results = await store.apply([Mutation(key, Entry(version(6), b"six"), expected) for key in keys])
+        assert [result.status for result in results] == statuses
 
 
-async def test_one_call_looks_at_a_limited_number_of_keys(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_call_scans_a_limited_number_of_keys(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """A listing of many deleted keys takes several calls, so that the event loop is never blocked for long."""
-    monkeypatch.setattr(module, "_MOST_LOOKED_AT", 3)
+    monkeypatch.setattr(module, "_MAX_SCAN_KEYS", 3)
     await store.apply([Mutation(f"{number}", Entry(version(1))) for number in range(7)])
     await store.apply([put(key) for key in ("7", "8", "9")])
     pages = [await store.scan("", after, 2) for after in (None, "2", "5", "8")]
     assert [page.after for page in pages] == ["2", "5", "8", None]
-    assert [[line.key for line in page.listed] for page in pages] == [[], [], ["7", "8"], ["9"]]
+    assert [[item.key for item in page.items] for page in pages] == [[], [], ["7", "8"], ["9"]]
 
 
 async def test_a_read_ends_when_the_values_are_large_together(store: SqliteStore) -> None:
-    """A call returns about `READ_BYTES`, for the first keys that it was asked for; one value may be larger than that."""
+    """A call returns about `MAX_READ_BYTES`, for the first keys that it was asked for; one value may be larger than that."""
     entries = {f"{number}": Entry(version(1), bytes(size << 20)) for number, size in enumerate((1, 5, 2, 2, 2, 1))}
     await store.apply([Mutation(key, entry) for key, entry in entries.items()])
     for keys, count in (("012345", 2), ("102345", 1), ("x2345x", 4), ("05", 2)):
@@ -90,28 +90,28 @@ async def test_a_listing_of_long_keys_takes_several_calls(store: SqliteStore) ->
     pages = [page := await store.scan("", None, 1000)]
     while page.after is not None:
         pages.append(page := await store.scan("", page.after, 1000))
-    assert [line.key for page in pages for line in page.listed] == keys
-    assert max(len(page.listed) for page in pages) < 20
+    assert [item.key for page in pages for item in page.items] == keys
+    assert max(len(page.items) for page in pages) < 20
 
 
 async def test_a_purge_of_large_values_takes_several_calls(
     store: SqliteStore, database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call stops after a number of bytes, says that there may be more, and leaves nothing of what it has removed."""
-    monkeypatch.setattr(purging, "_PURGE_BYTES", 250_000)
+    monkeypatch.setattr(purge, "_MAX_PURGE_BYTES", 250_000)
     await store.apply([Mutation(f"{n}", Entry(version(1), bytes(100_000), expires_at_ms=1)) for n in range(5)])
-    purged = [await store.purge(ZERO, 100) for _ in range(3)]
-    assert [(page.removed, page.more) for page in purged] == [(3, True), (2, False), (0, False)]
-    assert large_values(database) == 0
+    results = [await store.purge(ZERO, 100) for _ in range(3)]
+    assert [(page.removed, page.more) for page in results] == [(3, True), (2, False), (0, False)]
+    assert count_large_values(database) == 0
 
 
-def large_values(database: Database) -> int:
+def count_large_values(database: Database) -> int:
     """Return how many values are kept apart."""
     count: int = database.writer.execute("SELECT count(*) FROM large_values").get
     return count
 
 
-async def test_a_large_value_goes_when_it_is_replaced(store: SqliteStore, database: Database) -> None:
+async def test_a_large_value_is_freed_when_it_is_replaced(store: SqliteStore, database: Database) -> None:
     """A value that was replaced or deleted takes no room, and one that was refused is not kept."""
     for key in ("key", "long" * 200):
         for number, value in enumerate((b"x" * 1000, b"y" * 1000, b"small", b"z" * 1000, None), start=2):
@@ -119,7 +119,7 @@ async def test_a_large_value_goes_when_it_is_replaced(store: SqliteStore, databa
             await store.apply([Mutation(key, entry), put("other", 1, b"other")])
             await store.apply([put(key, 1, b"older" * 1000)])
             assert list(await store.get([key, "other"])) == [entry, put("other", 1, b"other").entry]
-            assert large_values(database) == (value is not None and len(value) == 1000)
+            assert count_large_values(database) == (value is not None and len(value) == 1000)
 
 
 async def test_large_neighbours_do_not_slow_a_key_down(store: SqliteStore, database: Database) -> None:
@@ -141,7 +141,7 @@ async def test_large_neighbours_do_not_slow_a_key_down(store: SqliteStore, datab
     assert pages(database.writer) - written < 20 * len(small)
 
 
-class Gate:
+class CommitBlocker:
     """Counts commits, and holds them back until it is opened."""
 
     def __init__(self, database: Database, *, is_open: bool = False) -> None:
@@ -159,31 +159,31 @@ class Gate:
         self.commits += 1
         return not self._opened.wait(60)
 
-    async def reached(self) -> None:
+    async def wait_for_commit(self) -> None:
         """Wait until a commit is held back."""
 
-        async def arrived() -> int:
+        async def commit_count() -> int:
             return self.commits
 
-        await eventually(arrived, within_s=60, what="the commit")
+        await eventually(commit_count, timeout_s=60, what="the commit")
 
 
 async def test_commits_only_what_is_new(store: SqliteStore, database: Database) -> None:
-    """A batch takes one commit, together with the answers to its requests; repeating it takes none."""
-    gate = Gate(database, is_open=True)
+    """A batch takes one commit, together with the results of its requests; repeating it takes none."""
+    blocker = CommitBlocker(database, is_open=True)
     first = await store.apply([put("a"), create("b")])
     assert await store.apply([put("a"), create("b", 2)]) == first
-    assert gate.commits == 1
+    assert blocker.commits == 1
     conflict = await store.apply([create("a", 3)])
     assert await store.apply([create("a", 4)]) == conflict
-    assert gate.commits == 2
+    assert blocker.commits == 2
 
 
 async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: Database) -> None:
     """A node purges every second, which must not keep the disk busy."""
-    gate = Gate(database, is_open=True)
+    blocker = CommitBlocker(database, is_open=True)
     await store.purge(version(9), 100)
-    assert gate.commits == 0
+    assert blocker.commits == 0
 
 
 @pytest.mark.parametrize("size_bytes", [250, 50_000])
@@ -199,59 +199,59 @@ async def test_the_space_of_expired_values_is_used_again(
 
 async def test_a_ping_commits_unless_a_commit_has_just_succeeded(store: SqliteStore, database: Database) -> None:
     """A ping proves that the store can write."""
-    gate = Gate(database, is_open=True)
+    blocker = CommitBlocker(database, is_open=True)
     await store.ping()
-    assert gate.commits == 1
+    assert blocker.commits == 1
     store._transactions.committed_at = float("inf")
     await store.ping()
-    assert gate.commits == 1
+    assert blocker.commits == 1
 
 
-async def test_reads_go_on_during_a_commit(store: SqliteStore, database: Database) -> None:
+async def test_reads_continue_during_a_commit(store: SqliteStore, database: Database) -> None:
     """During a commit, reads return the previous entry; afterwards the new one."""
     await store.apply([put("key", 1)])
-    gate = Gate(database)
+    blocker = CommitBlocker(database)
     apply = asyncio.create_task(store.apply([put("key", 2)]))
-    await gate.reached()
+    await blocker.wait_for_commit()
     assert list(await store.get(["key"])) == [put("key", 1).entry]
-    gate.open()
+    blocker.open()
     await apply
     assert list(await store.get(["key"])) == [put("key", 2).entry]
 
 
 async def test_a_cancelled_write_is_complete_or_absent(store: SqliteStore, database: Database) -> None:
     """A commit that has begun goes on when its caller is cancelled; a write that still waits is not done."""
-    gate = Gate(database)
-    begun = asyncio.create_task(store.apply([put("begun")]))
-    await gate.reached()
-    waiting, following = (asyncio.create_task(store.apply([put(key)])) for key in ("waiting", "following"))
+    blocker = CommitBlocker(database)
+    running = asyncio.create_task(store.apply([put("begun")]))
+    await blocker.wait_for_commit()
+    waiting, next_write = (asyncio.create_task(store.apply([put(key)])) for key in ("waiting", "following"))
     await asyncio.sleep(0)
-    begun.cancel()
+    running.cancel()
     waiting.cancel()
-    await asyncio.wait([begun, waiting])
-    assert begun.cancelled()
+    await asyncio.wait([running, waiting])
+    assert running.cancelled()
     assert waiting.cancelled()
-    assert not following.done()
-    gate.open()
-    await following
+    assert not next_write.done()
+    blocker.open()
+    await next_write
     assert list(await store.get(["begun", "waiting", "following"])) == [put("").entry, None, put("").entry]
 
 
 async def test_closing_waits_for_the_commit(path: Path, store: SqliteStore, database: Database) -> None:
     """A commit in progress is kept when the store closes, also if it is closed twice; later writes are refused."""
-    gate = Gate(database)
+    blocker = CommitBlocker(database)
     apply = asyncio.create_task(store.apply([put("key")]))
-    await gate.reached()
-    closings = [asyncio.create_task(store.aclose()) for _ in range(2)]
+    await blocker.wait_for_commit()
+    close_tasks = [asyncio.create_task(store.aclose()) for _ in range(2)]
     late = asyncio.create_task(store.apply([put("late")]))
     await asyncio.sleep(0)
-    gate.open()
-    await asyncio.gather(apply, *closings)
-    with pytest.raises(UnavailableError) as refused:
+    blocker.open()
+    await asyncio.gather(apply, *close_tasks)
+    with pytest.raises(UnavailableError) as caught:
         await late
-    assert refused.value.outcome == "not-applied"
-    async with open_sqlite(SqliteSettings(path=str(path))) as again:
-        assert list(await again.get(["key", "late"])) == [put("key").entry, None]
+    assert caught.value.outcome == "not-applied"
+    async with open_sqlite(SqliteSettings(path=str(path))) as reopened:
+        assert list(await reopened.get(["key", "late"])) == [put("key").entry, None]
 
 
 async def test_a_closed_store_refuses_every_call(store: SqliteStore) -> None:
@@ -266,9 +266,9 @@ async def test_a_closed_store_refuses_every_call(store: SqliteStore) -> None:
         store.ping,
     ]
     for call in calls:
-        with pytest.raises(UnavailableError) as refused:
+        with pytest.raises(UnavailableError) as caught:
             await call()  # type: ignore[misc]  # each returns a coroutine, of various results
-        assert refused.value.outcome == "not-applied"
+        assert caught.value.outcome == "not-applied"
 
 
 async def test_the_disk_thread_does_one_thing_at_a_time() -> None:
@@ -281,7 +281,7 @@ async def test_the_disk_thread_does_one_thing_at_a_time() -> None:
         raise ZeroDivisionError
 
     async def worker(number: int) -> None:
-        await thread.turn()
+        await thread.wait_idle()
         assert running == []
         running.append(number)
         with pytest.raises(ZeroDivisionError):
@@ -293,10 +293,10 @@ async def test_the_disk_thread_does_one_thing_at_a_time() -> None:
 
 
 @contextmanager
-def full_disk(room_bytes: int = 0) -> Iterator[None]:
+def full_disk(max_bytes: int = 0) -> Iterator[None]:
     """Refuse every write of this process beyond the first bytes of a file."""
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
-    resource.setrlimit(resource.RLIMIT_FSIZE, (room_bytes, hard))
+    resource.setrlimit(resource.RLIMIT_FSIZE, (max_bytes, hard))
     try:
         yield
     finally:
@@ -308,20 +308,20 @@ async def test_the_outcome_of_a_failed_commit_is_unknown(store: SqliteStore) -> 
     await store.apply([put("key", 1), Mutation("deleted", Entry(version(1)))])
     later = Version("f" * 24)
     with full_disk():
-        with pytest.raises(UnavailableError) as failed:
+        with pytest.raises(UnavailableError) as caught:
             await store.apply([put("key", 2, bytes(10_000)), create("new")])
-        assert failed.value.outcome == "unknown"
+        assert caught.value.outcome == "unknown"
         assert list(await store.get(["key", "new"])) == [put("key", 1).entry, None]
         for call in (store.ping(), store.purge(later, 100)):
             with pytest.raises(UnavailableError):
                 await call
     await store.ping()
     # The request was not remembered either: sent again, it is applied.
-    assert list(await store.apply([create("new", 3)])) == [Outcome(Verdict.APPLIED, version(3), True)]
+    assert list(await store.apply([create("new", 3)])) == [ApplyResult(ApplyStatus.APPLIED, version(3), True)]
     assert (await store.purge(later, 100)).removed == 2
 
 
-async def test_writes_go_on_after_the_log_did_not_fit_into_the_file(store: SqliteStore, database: Database) -> None:
+async def test_writes_continue_after_the_log_did_not_fit_into_the_file(store: SqliteStore, database: Database) -> None:
     """SQLite has moved only a part of the log into the database file when the disk is full."""
     await store.apply([put("key", 1, bytes(1_000_000))])
     with full_disk(500_000), pytest.raises(apsw.IOError):
@@ -333,9 +333,9 @@ async def test_a_write_that_does_not_fit_is_not_applied(store: SqliteStore, data
     """If the database is full, no part of a batch is applied, and smaller ones still are."""
     await store.apply([put("a")])
     database.writer.pragma("max_page_count", database.writer.pragma("page_count") + 5)
-    with pytest.raises(UnavailableError) as failed:
+    with pytest.raises(UnavailableError) as caught:
         await store.apply([put("a", 2), put("b", 2, bytes(100_000))])
-    assert failed.value.outcome == "not-applied"
+    assert caught.value.outcome == "not-applied"
     assert list(await store.get(["a", "b"])) == [put("a").entry, None]
     await store.apply([put("b")])
     assert list(await store.get(["b"])) == [put("b").entry]
@@ -346,9 +346,9 @@ async def test_does_not_wait_for_another_program(store: SqliteStore, database: D
     assert database.writer.pragma("busy_timeout") == database.reader.pragma("busy_timeout") == 0
     with closing(apsw.Connection(str(path))) as other:
         other.execute("BEGIN IMMEDIATE")
-        with pytest.raises(UnavailableError) as failed:
+        with pytest.raises(UnavailableError) as caught:
             await store.apply([put("key")])
-        assert failed.value.outcome == "not-applied"
+        assert caught.value.outcome == "not-applied"
         other.execute("ROLLBACK")
     await store.apply([put("key")])
 
@@ -364,26 +364,26 @@ def truncate(path: Path) -> None:
     os.truncate(path, 5000)
 
 
-@pytest.mark.parametrize("end", ["", "-wal", "-shm"])
+@pytest.mark.parametrize("suffix", ["", "-wal", "-shm"])
 @pytest.mark.parametrize("damage", [Path.unlink, replace, truncate])
 async def test_refuses_writes_that_a_restart_would_lose(
-    path: Path, store: SqliteStore, end: str, damage: Callable[[Path], None]
+    path: Path, store: SqliteStore, suffix: str, damage: Callable[[Path], None]
 ) -> None:
     """If a file of the database was removed, replaced or truncated, writes and pings fail, and reads go on."""
-    if (end, damage) == ("-shm", truncate):
+    if (suffix, damage) == ("-shm", truncate):
         pytest.skip("SQLite maps this file into memory: the process would crash, and lose nothing")
     await store.apply([put("key")])
     store._transactions.committed_at = float("-inf")  # as a second later
-    damage(Path(f"{path}{end}"))
+    damage(Path(f"{path}{suffix}"))
     for call in (store.apply([put("late")]), store.purge(version(9), 1), store.ping()):
-        with pytest.raises(UnavailableError) as refused:
+        with pytest.raises(UnavailableError) as caught:
             await call
-        assert refused.value.outcome in ("not-applied", "unknown")
-    if (end, damage) != ("-wal", truncate):
+        assert caught.value.outcome in ("not-applied", "unknown")
+    if (suffix, damage) != ("-wal", truncate):
         assert list(await store.get(["key", "late"])) == [put("key").entry, None]
 
 
-async def test_writes_go_on_when_the_file_is_back(path: Path, store: SqliteStore) -> None:
+async def test_writes_continue_when_the_file_is_back(path: Path, store: SqliteStore) -> None:
     """A database that was moved can be moved back while the node runs."""
     path.rename(path.with_name("moved"))
     with pytest.raises(UnavailableError):
@@ -399,8 +399,8 @@ async def test_a_refused_write_saves_all_data_if_the_log_was_removed(path: Path,
     with pytest.raises(UnavailableError):
         await store.ping()
     copy = shutil.copy(path, f"{path}.killed")
-    async with open_sqlite(SqliteSettings(path=copy)) as again:
-        assert list(await again.get(["key"])) == [put("key").entry]
+    async with open_sqlite(SqliteSettings(path=copy)) as reopened:
+        assert list(await reopened.get(["key"])) == [put("key").entry]
 
 
 async def test_stopping_saves_all_data_if_the_log_was_removed(path: Path, store: SqliteStore) -> None:
@@ -408,5 +408,5 @@ async def test_stopping_saves_all_data_if_the_log_was_removed(path: Path, store:
     await store.apply([put("key")])
     Path(f"{path}-wal").unlink()
     await store.aclose()
-    async with open_sqlite(SqliteSettings(path=str(path))) as again:
-        assert list(await again.get(["key"])) == [put("key").entry]
+    async with open_sqlite(SqliteSettings(path=str(path))) as reopened:
+        assert list(await reopened.get(["key"])) == [put("key").entry]

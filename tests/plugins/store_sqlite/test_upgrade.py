@@ -10,11 +10,11 @@ import pytest
 
 from kvcore.backends import RecordId
 from kvcore.errors import SettingsError
-from kvcore.model import ZERO, Entry, Mutation, Outcome, Verdict, version_at
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.samples import version
 from kvcore_store_sqlite import SqliteSettings, open_sqlite, rows
 from kvcore_store_sqlite.database import Database
-from kvcore_store_sqlite.diagnosis import diagnose
+from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.sql import migrations
 
 ENTRIES = {
@@ -38,12 +38,12 @@ def path(path: Path) -> Path:
 
 
 async def test_an_upgrade_keeps_the_data_and_starts_a_new_log(path: Path) -> None:
-    """Entries and remembered outcomes are there, and a purge finds the old tombstones and expired values."""
+    """Entries and remembered results are there, and a purge finds the old tombstones and expired values."""
     async with open_sqlite(SqliteSettings(path=str(path))) as store:
         assert list(await store.get(list(ENTRIES))) == list(ENTRIES.values())
         repeated = Mutation("new", Entry(version(9), b""), ZERO, b"request")
-        assert list(await store.apply([repeated])) == [Outcome(Verdict.CONFLICT)]
-        assert (await store.log_ends()).epoch != 7
+        assert list(await store.apply([repeated])) == [ApplyResult(ApplyStatus.CONFLICT)]
+        assert (await store.log_watermarks()).epoch != 7
         assert (await store.purge(version_at(1000), 9)).removed == 2
         assert list(await store.log_records([RecordId(0, 1)])) == [{"expired": version(4)}]
 

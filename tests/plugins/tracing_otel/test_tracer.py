@@ -15,14 +15,14 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from deploy.servers.nodes import running_node
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
 from kvcore.errors import SettingsError
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
+from kvcore.plugins import load_plugins
 from kvcore.secret import Secret
 from kvcore.testing.waiting import eventually
-from kvcore.tracing import Tracer, trace_id_of, traceparent_in
-from kvcore_tracing_otel import TRACING, OtelSettings
+from kvcore.tracing import Tracer, get_trace_id, parse_traceparent
+from kvcore_tracing_otel import FACTORY, OtelSettings
 
 SAMPLED = f"00-{'a1' * 16}-{'b2' * 8}-01"
 OTHER = f"00-{'c3' * 16}-{'d4' * 8}-01"
@@ -30,7 +30,7 @@ NOT_SAMPLED = f"00-{'e5' * 16}-{'f6' * 8}-00"
 
 
 class Collector:
-    """Receives spans by OTLP over HTTP, and answers with `status`."""
+    """Receives spans by OTLP over HTTP, and responds with `status`."""
 
     def __init__(self) -> None:
         self.spans: list[Any] = []
@@ -41,7 +41,7 @@ class Collector:
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                collector.take(dict(self.headers), self.rfile.read(int(self.headers["content-length"])))
+                collector.receive(dict(self.headers), self.rfile.read(int(self.headers["content-length"])))
                 self.send_response(collector.status)
                 self.send_header("content-length", "0")
                 self.end_headers()
@@ -52,18 +52,20 @@ class Collector:
         self.server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self.endpoint = f"http://127.0.0.1:{self.server.server_port}/v1/traces"
 
-    def take(self, headers: dict[str, str], body: bytes) -> None:
+    def receive(self, headers: dict[str, str], body: bytes) -> None:
         """Keep what was sent, unless it is refused."""
         self.headers.append({name.lower(): value for name, value in headers.items()})
         if self.status == 200:
-            for sent in ExportTraceServiceRequest.FromString(body).resource_spans:
-                self.resources.append({one.key: one.value.string_value for one in sent.resource.attributes})
-                self.spans += [span for scope in sent.scope_spans for span in scope.spans]
+            for batch in ExportTraceServiceRequest.FromString(body).resource_spans:
+                self.resources.append(
+                    {attribute.key: attribute.value.string_value for attribute in batch.resource.attributes}
+                )
+                self.spans += [span for scope in batch.scope_spans for span in scope.spans]
 
     @asynccontextmanager
     async def tracer(self, **settings: Any) -> AsyncIterator[Tracer]:
         """Open a tracer that sends its spans here; they have arrived when it is closed."""
-        async with TRACING.open(OtelSettings(endpoint=self.endpoint, **settings), "node-1") as tracer:
+        async with FACTORY.open(OtelSettings(endpoint=self.endpoint, **settings), "node-1") as tracer:
             yield tracer
 
 
@@ -92,7 +94,9 @@ async def test_a_span_has_a_parent_links_attributes_and_a_status(collector: Coll
     good, bad = collector.spans
     assert (good.trace_id.hex(), good.parent_span_id.hex()) == ("a1" * 16, "b2" * 8)
     assert [(link.trace_id.hex(), link.span_id.hex()) for link in good.links] == [("c3" * 16, "d4" * 8)]
-    attributes = {one.key: one.value.string_value or one.value.int_value for one in good.attributes}
+    attributes = {
+        attribute.key: attribute.value.string_value or attribute.value.int_value for attribute in good.attributes
+    }
     assert attributes == {"count": 2, "done": "yes"}
     assert good.status.code == 0
     assert (bad.status.code, bad.status.message) == (2, "UnavailableError")
@@ -104,8 +108,8 @@ async def test_a_traceparent_makes_its_span_the_parent(collector: Collector) -> 
     """The traceparent of a span is well-formed, and a span begun with it is a child."""
     async with collector.tracer() as tracer:
         parent = tracer.begin("outer", "server", (SAMPLED,), {})
-        assert traceparent_in(parent.traceparent.encode()) == parent.traceparent
-        assert trace_id_of(parent.traceparent) == "a1" * 16
+        assert parse_traceparent(parent.traceparent.encode()) == parent.traceparent
+        assert get_trace_id(parent.traceparent) == "a1" * 16
         tracer.begin("inner", "client", (parent.traceparent,), {}).end({})
         parent.end({})
     inner, outer = collector.spans
@@ -155,13 +159,13 @@ async def test_a_write_is_one_trace(collector: Collector, ack: str, steps: list[
         transport = httpx.ASGITransport(app=build_app(node, plugins))  # type: ignore[arg-type]  # Litestar's message types are narrower
         async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
             document = {"data": {"key": "k", "value": 1}}
-            answer = await client.put(f"/kv?ack={ack}", json=document, headers={"traceparent": SAMPLED})
-        assert answer.is_success
+            response = await client.put(f"/kv?ack={ack}", json=document, headers={"traceparent": SAMPLED})
+        assert response.is_success
 
-        async def complete() -> bool:
+        async def has_all_spans() -> bool:
             return {"PUT", *steps, "store.apply"} <= {span.name for span in list(collector.spans)}
 
-        await eventually(complete, within_s=60, what="the spans of the write")
+        await eventually(has_all_spans, timeout_s=60, what="the spans of the write")
     spans = {span.name: span for span in collector.spans}
     request = spans["PUT"]
     assert {span.trace_id.hex() for span in collector.spans} == {"a1" * 16}
@@ -173,12 +177,12 @@ async def test_a_write_is_one_trace(collector: Collector, ack: str, steps: list[
 
 
 async def test_sends_headers_and_never_logs_them(collector: Collector, caplog: pytest.LogCaptureFixture) -> None:
-    """Each field of `headers` is sent decoded, and does not appear in the log when the collector refuses."""
+    """Each header in `headers` is sent decoded, and does not appear in the log when the collector refuses."""
     collector.status = 403
     async with collector.tracer(headers=Secret("authorization=Bearer%20s3cret,x-tenant=one")) as tracer:
         tracer.begin("work", "server", (), {}).end({})
-    sent = collector.headers[0]
-    assert (sent["authorization"], sent["x-tenant"]) == ("Bearer s3cret", "one")
+    headers = collector.headers[0]
+    assert (headers["authorization"], headers["x-tenant"]) == ("Bearer s3cret", "one")
     assert "403" in caplog.text
     assert "s3cret" not in caplog.text
 
@@ -191,17 +195,17 @@ async def test_an_outage_is_logged_once(collector: Collector, caplog: pytest.Log
             collector.status = status
             tracer.begin("work", "server", (), {}).end({})
 
-            async def asked(times: int = number) -> bool:
+            async def has_received(times: int = number) -> bool:
                 return len(collector.headers) >= times
 
-            await eventually(asked, within_s=60, what="the next batch")
+            await eventually(has_received, timeout_s=60, what="the next batch")
     assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("listens", [False, True], ids=["unreachable", "silent"])
 def test_a_node_serves_and_stops_without_its_collector(listens: bool) -> None:
-    """A collector that is unreachable or never answers delays no request, and the node still stops cleanly."""
+    """A collector that is unreachable or never responds delays no request, and the node still stops cleanly."""
     with socket.socket() as silent:
         silent.bind(("127.0.0.1", 0))
         if listens:
@@ -232,14 +236,14 @@ def test_a_node_serves_and_stops_without_its_collector(listens: bool) -> None:
 )
 async def test_refuses_invalid_settings(settings: dict[str, Any]) -> None:
     """The error names the setting and does not repeat a secret."""
-    with pytest.raises(SettingsError, match=rf"tracing\.otel\.{next(iter(settings))}") as refused:
-        async with TRACING.open(OtelSettings(**settings), "node"):
+    with pytest.raises(SettingsError, match=rf"tracing\.otel\.{next(iter(settings))}") as caught:
+        async with FACTORY.open(OtelSettings(**settings), "node"):
             pass
-    assert "s3cret" not in str(refused.value)
+    assert "s3cret" not in str(caught.value)
 
 
 def test_headers_are_hidden_in_the_configuration() -> None:
-    """`[tracing.otel]` is part of the configuration, which does not show the header fields."""
+    """`[tracing.otel]` is part of the configuration, which does not show the headers."""
     resolved = resolve(load_plugins(), environment={}, flags=flags("http://c/") | {"tracing.otel.headers": "a=s3cret"})
-    assert "s3cret" not in str(resolved.flat())
+    assert "s3cret" not in str(resolved.flatten())
     assert isinstance(resolved.tracing, OtelSettings)

@@ -17,7 +17,7 @@ from deploy.servers.reaper import Reaper
 from kvcore.secret import Secret
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
-from tests.fixtures import required
+from tests.support.fixtures import required
 
 StartRedis = Callable[..., ServerProcess]
 
@@ -32,19 +32,21 @@ def start_redis(tmp_path_factory: pytest.TempPathFactory) -> Iterator[StartRedis
         root = tmp_path_factory.mktemp("servers")
         stack.callback(Reaper(root).close)
 
-        def start(*arguments: str, tls: bool = False, sentinel: bool = False, more: str = "") -> ServerProcess:
+        def start(*arguments: str, tls: bool = False, sentinel: bool = False, extra_config: str = "") -> ServerProcess:
             folder, port = root / secrets.token_hex(4), free_port()
             folder.mkdir()
             config = folder / "redis.conf"
             ports = f"tls-port {port}\nport 0" if tls else f"port {port}"
-            config.write_text(f"bind 127.0.0.1\n{ports}\ndir {folder}\n" + ("" if sentinel else _SERVER_CONF) + more)
+            config.write_text(
+                f"bind 127.0.0.1\n{ports}\ndir {folder}\n" + ("" if sentinel else _SERVER_CONF) + extra_config
+            )
             command = [executable, str(config), *arguments, *(["--sentinel"] if sentinel else [])]
 
-            def listens() -> bool:
+            def is_listening() -> bool:
                 socket.create_connection(("127.0.0.1", port), timeout=1).close()
                 return True
 
-            server = ServerProcess("redis", command, folder=folder, port=port, is_ready=listens, stop_within_s=5)
+            server = ServerProcess("redis", command, folder=folder, port=port, is_ready=is_listening, stop_timeout_s=5)
             stack.callback(server.stop)
             server.start()
             return server
@@ -59,7 +61,7 @@ def server(start_redis: StartRedis) -> ServerProcess:
 
 
 @pytest.fixture
-def own_server(start_redis: StartRedis) -> Iterator[ServerProcess]:
+def private_server(start_redis: StartRedis) -> Iterator[ServerProcess]:
     """Yield a single server for one test."""
     server = start_redis()
     yield server
@@ -68,33 +70,35 @@ def own_server(start_redis: StartRedis) -> Iterator[ServerProcess]:
 
 
 @pytest.fixture(scope="session")
-def settings_of() -> Callable[..., RedisSettings]:
-    """Return a function that makes the settings for a single server, patient enough for a busy machine."""
-    given: dict[str, Any] = {"connect_timeout_s": 10.0}
-    return lambda server, **more: RedisSettings(**({"url": Secret(f"redis://{server.address}")} | given | more))
+def make_settings() -> Callable[..., RedisSettings]:
+    """Return a function that makes the settings for a single server, with a timeout long enough for a busy machine."""
+    defaults: dict[str, Any] = {"connect_timeout_s": 10.0}
+    return lambda server, **overrides: RedisSettings(
+        **({"url": Secret(f"redis://{server.address}")} | defaults | overrides)
+    )
 
 
 @pytest.fixture
-async def cache(server: ServerProcess, settings_of: Callable[..., RedisSettings]) -> AsyncIterator[RedisCache]:
+async def cache(server: ServerProcess, make_settings: Callable[..., RedisSettings]) -> AsyncIterator[RedisCache]:
     """Yield a cache on the server that no test changes."""
-    async with open_redis(settings_of(server)) as cache:
+    async with open_redis(make_settings(server)) as cache:
         yield cache
 
 
 @pytest.fixture
 def sentinel_settings(redis_servers: RedisServers) -> Callable[..., RedisSettings]:
     """Return a function that makes settings for the servers with Sentinel, with a namespace for this test."""
-    given: dict[str, Any] = {
+    defaults: dict[str, Any] = {
         "sentinels": tuple(sentinel.address for sentinel in redis_servers.sentinels),
         "master_name": redis_servers.master_name,
         "password": Secret(redis_servers.password),
         "namespace": secrets.token_hex(4),
     }
-    return lambda **more: RedisSettings(**(given | more))
+    return lambda **overrides: RedisSettings(**(defaults | overrides))
 
 
 @pytest.fixture
-def harmed_servers(redis_servers: RedisServers) -> Iterator[RedisServers]:
-    """Yield the servers with Sentinel to a test that harms them, and restore them afterwards."""
+def faulty_servers(redis_servers: RedisServers) -> Iterator[RedisServers]:
+    """Yield the servers with Sentinel to a test that breaks them, and restore them afterwards."""
     yield redis_servers
     redis_servers.restore()

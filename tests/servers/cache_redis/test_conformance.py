@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from deploy.servers import ServerProcess
-from kvcore.backends import Cache, Factory
+from kvcore.backends import BackendFactory, Cache
 from kvcore.testing import CacheConformance
 from kvcore_cache_redis import RedisSettings, kvcore_caches
 
@@ -17,7 +17,7 @@ from kvcore_cache_redis import RedisSettings, kvcore_caches
 class TestSentinels(CacheConformance):
     """The suite, through Sentinel."""
 
-    factory: ClassVar[Factory[Cache]] = next(iter(kvcore_caches()))
+    factory: ClassVar[BackendFactory[Cache]] = next(iter(kvcore_caches()))
 
     @pytest.fixture
     def settings(self, sentinel_settings: Callable[..., RedisSettings]) -> msgspec.Struct:
@@ -29,9 +29,9 @@ class TestSentinels(CacheConformance):
 class TestOneServer(CacheConformance):
     """The suite, on a single server."""
 
-    factory: ClassVar[Factory[Cache]] = next(iter(kvcore_caches()))
+    factory: ClassVar[BackendFactory[Cache]] = next(iter(kvcore_caches()))
 
     @pytest.fixture
-    def settings(self, server: ServerProcess, settings_of: Callable[..., RedisSettings]) -> msgspec.Struct:
+    def settings(self, server: ServerProcess, make_settings: Callable[..., RedisSettings]) -> msgspec.Struct:
         """Return the settings for the suite."""
-        return settings_of(server, namespace="conformance", database=1)
+        return make_settings(server, namespace="conformance", database=1)

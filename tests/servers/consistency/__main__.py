@@ -35,9 +35,9 @@ class _Totals:
 
     def __str__(self) -> str:
         rows = [f"{count:10,}  {name}" for name, count in sorted(self.faults.items()) + sorted(self.operations.items())]
-        done = f"{self.operations.total():,} operations on {self.keys:,} keys, {self.faults.total()} faults"
-        found = f"{self.violations} violations, longest staleness {self.longest_staleness_s:.2f} s"
-        return "\n".join([*rows, f"{done}: {found}"])
+        summary = f"{self.operations.total():,} operations on {self.keys:,} keys, {self.faults.total()} faults"
+        result = f"{self.violations} violations, longest staleness {self.longest_staleness_s:.2f} s"
+        return "\n".join([*rows, f"{summary}: {result}"])
 
 
 def main() -> int:
@@ -67,15 +67,15 @@ def main() -> int:
 
 
 def _run(topology: LinkedTopology, totals: _Totals, random: Random, minutes: float) -> None:
-    began_s = time.monotonic()
-    for make in itertools.chain([None], schedule(random)):
-        if (passed := (time.monotonic() - began_s) / 60) >= minutes:
+    started_at = time.monotonic()
+    for make_fault in itertools.chain([None], schedule(random)):
+        if (elapsed_minutes := (time.monotonic() - started_at) / 60) >= minutes:
             return
-        print(f"{passed:5.1f} min: {make.__name__ if make else 'no fault'}: ", end="", flush=True)
-        lasts_s = random.uniform(1, 2.5 * MAX_STALENESS_S)
-        fault = partial(inject, topology, make, totals.faults, lasts_s=lasts_s) if make else None
-        history = asyncio.run(Round(topology.urls, random).record(fault, operations=200 if make else 3000))
-        _check(history, totals, faults=make is not None)
+        print(f"{elapsed_minutes:5.1f} min: {make_fault.__name__ if make_fault else 'no fault'}: ", end="", flush=True)
+        duration_s = random.uniform(1, 2.5 * MAX_STALENESS_S)
+        fault = partial(inject, topology, make_fault, totals.faults, duration_s=duration_s) if make_fault else None
+        history = asyncio.run(Round(topology.urls, random).record(fault, operations=200 if make_fault else 3000))
+        _check(history, totals, faults=make_fault is not None)
 
 
 def _check(history: Sequence[Operation], totals: _Totals, *, faults: bool) -> None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write
-from tests.servers.connection import Answer, Connection, NoAnswerError
+from tests.servers.connection import Connection, NoResponseError, Response
 
 __all__ = ("NO_CACHE", "Recorder")
 
@@ -29,7 +29,7 @@ class Recorder(Connection):
         start = time.monotonic()
         try:
             response = await self.request("GET", f"/kv/{key}", {} if mode == "cached" else NO_CACHE)
-        except NoAnswerError:
+        except NoResponseError:
             return None
         if response.status == 503:
             return None
@@ -82,10 +82,10 @@ class Recorder(Connection):
 
     async def _send(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes
-    ) -> tuple[Result, Answer | None]:
+    ) -> tuple[Result, Response | None]:
         try:
             response = await self.request(method, target, headers, body)
-        except NoAnswerError as error:
+        except NoResponseError as error:
             return "unknown" if error.sent else "not-applied", None
         if response.status == 503:
             return response.document["outcome"], response

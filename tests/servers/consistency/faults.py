@@ -8,7 +8,7 @@ from typing import Final
 
 import httpx
 
-from tests.servers.endurance import Fault
+from tests.servers.fault_runner import Fault
 from tests.servers.feed.faults import FAULTS
 from tests.servers.links import Direction, LinkedTopology
 
@@ -34,11 +34,11 @@ def partition(*cuts: str, direction: Direction = Direction.BOTH, ending: str = "
     In the end, what was held back is "delivered" late or "dropped". With "killed", the first process dies too.
     """
 
-    def make(topology: LinkedTopology) -> Fault:
+    def make_fault(topology: LinkedTopology) -> Fault:
         links = [topology.links[process, tier] for process, tier in map(str.split, cuts)]
         first = next(process for process in topology.service.processes if cuts[0].startswith(process.name))
 
-        def strike() -> None:
+        def inject() -> None:
             for link in links:
                 link.cut(direction)
 
@@ -48,23 +48,23 @@ def partition(*cuts: str, direction: Direction = Direction.BOTH, ending: str = "
             for link in links:
                 link.heal(drop=ending != "delivered")
 
-        return Fault(strike=strike, is_over=first.is_ready, repair=repair)
+        return Fault(inject=inject, has_recovered=first.is_ready, repair=repair)
 
-    make.__name__ = f"cut {', '.join(cuts)} ({direction.name}, {ending})".lower()
-    return make
+    make_fault.__name__ = f"cut {', '.join(cuts)} ({direction.name}, {ending})".lower()
+    return make_fault
 
 
 def cache_cleared_during_backlog(topology: LinkedTopology) -> Fault:
     """The cache loses accepted writes that the paused workers have not stored."""
 
-    def strike() -> None:
+    def inject() -> None:
         for worker in topology.service.workers:
             worker.pause()
 
     def clear() -> None:
         httpx.post(f"{topology.urls[0]}/admin/cache/clear", json={}, timeout=60, trust_env=False).raise_for_status()
 
-    return Fault(strike=strike, is_over=topology.service.workers[0].is_ready, repair=clear)
+    return Fault(inject=inject, has_recovered=topology.service.workers[0].is_ready, repair=clear)
 
 
 def schedule(random: Random) -> Iterator[MakeFault]:

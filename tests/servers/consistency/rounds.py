@@ -26,8 +26,8 @@ MAX_STALENESS_S: Final = 5.0
 
 _WRITERS_PER_NODE: Final = 3
 _TICK_S: Final = 0.1
-_WRITTEN_FOR_S: Final = 0.2
-_READ_FOR_S: Final = 2 * MAX_STALENESS_S
+_WRITE_WINDOW_S: Final = 0.2
+_READ_WINDOW_S: Final = 2 * MAX_STALENESS_S
 
 
 class Round:
@@ -38,14 +38,14 @@ class Round:
         self._random = random
         self._name = f"consistency/{secrets.token_hex(4)}"
         self._history: list[Operation] = []
-        self._began_s = 0.0
+        self._started_at = 0.0
         self._stopped = False
 
     async def record(self, fault: Callable[[], Awaitable[None]] | None, *, operations: int = 200) -> list[Operation]:
         """Return the history. It has at least `operations` before the fault, and as many after its repair."""
         nodes = range(len(self._urls))
-        await asyncio.gather(*map(self._uses_cache, nodes))
-        self._began_s = time.monotonic()
+        await asyncio.gather(*map(self._wait_for_cache, nodes))
+        self._started_at = time.monotonic()
         readers = [partial(self._read, "cached"), partial(self._read, "cached"), partial(self._read, "no-cache")]
         async with asyncio.TaskGroup() as group:
             for node in nodes:
@@ -53,14 +53,14 @@ class Round:
                     group.create_task(self._repeat(node, self._write))
                 for reader in readers:
                     group.create_task(self._repeat(node, reader))
-            await self._grows_by(operations)
+            await self._wait_for_operations(operations)
             if fault:
                 await fault()
-                await self._grows_by(operations)
+                await self._wait_for_operations(operations)
             self._stopped = True
         await self._drain(wait_ms=10_000 if fault else 1000)
         keys = sorted({operation.key for operation in self._history})
-        await asyncio.gather(*(self._read_finally(node, keys[part::4]) for node in nodes for part in range(4)))
+        await asyncio.gather(*(self._read_final_state(node, keys[part::4]) for node in nodes for part in range(4)))
         return self._history
 
     def _client(self, node: int) -> closing[Recorder]:
@@ -68,7 +68,7 @@ class Round:
 
     def _keys(self, *, ago_s: float = 0.0) -> tuple[str, list[str]]:
         """Return the prefix and the keys that the writers used at some time."""
-        prefix = f"{self._name}/{int(max(0.0, time.monotonic() - self._began_s - ago_s) / _WRITTEN_FOR_S)}/"
+        prefix = f"{self._name}/{int(max(0.0, time.monotonic() - self._started_at - ago_s) / _WRITE_WINDOW_S)}/"
         return prefix, [f"{prefix}a", f"{prefix}b"]
 
     async def _repeat(self, node: int, step: Callable[[Recorder, Random], Awaitable[None]]) -> None:
@@ -81,24 +81,24 @@ class Round:
 
     async def _write(self, client: Recorder, random: Random) -> None:
         prefix, keys = self._keys()
-        key, method, drawn = random.choice(keys), random.choice(["PUT", "PUT", "DELETE"]), random.random()
-        if drawn < 0.03:
+        key, method, roll = random.choice(keys), random.choice(["PUT", "PUT", "DELETE"]), random.random()
+        if roll < 0.03:
             await client.delete_prefix(prefix, keys)
-        elif drawn < 0.5:
+        elif roll < 0.5:
             await client.write(method, key, ack=random.choice(["accepted", "accepted", "stored"]))
-        elif drawn < 0.6:
+        elif roll < 0.6:
             await client.write(method, key, condition="present")
-        elif drawn < 0.7:
+        elif roll < 0.7:
             await client.write("PUT", key, condition="absent")
         elif (read := await client.read(key, "cached")) and read.value is not None:
             await client.write(method, key, condition="match", etag=read.etag)
         await client.read(key, "cached" if random.random() < 0.6 else "no-cache")
 
     async def _read(self, mode: ReadMode, client: Recorder, random: Random) -> None:
-        _, keys = self._keys(ago_s=_READ_FOR_S * random.random() ** 2)
+        _, keys = self._keys(ago_s=_READ_WINDOW_S * random.random() ** 2)
         await client.read(random.choice(keys), mode)
 
-    async def _grows_by(self, operations: int) -> None:
+    async def _wait_for_operations(self, operations: int) -> None:
         goal = len(self._history) + operations
 
         async def has_grown() -> bool:
@@ -106,7 +106,7 @@ class Round:
 
         await eventually(has_grown, what="that the history grows")
 
-    async def _uses_cache(self, node: int) -> None:
+    async def _wait_for_cache(self, node: int) -> None:
         async def is_hit() -> bool:
             return (await client.request("GET", f"/kv/{self._name}")).headers.get("cache-status") == "kvcore; hit"
 
@@ -129,7 +129,7 @@ class Round:
                 if time.monotonic() > deadline_s:
                     break
 
-    async def _read_finally(self, node: int, keys: Sequence[str]) -> None:
+    async def _read_final_state(self, node: int, keys: Sequence[str]) -> None:
         """Read the store, and then the cache until it agrees or has broken its bound."""
         with self._client(node) as client:
             finals = [await eventually(partial(client.read, key, "final"), what="a final read") for key in keys]

@@ -14,7 +14,7 @@ from tests.servers.consistency.rounds import MAX_STALENESS_S, Round
 from tests.servers.feed.faults import inject
 from tests.servers.links import Direction, LinkedTopology
 from tests.servers.test_faults import redis_master_killed
-from tests.topology import Topology
+from tests.support.topology import Topology
 
 
 async def test_without_faults(topology: Topology, seed: int) -> None:
@@ -36,6 +36,6 @@ async def test_without_faults(topology: Topology, seed: int) -> None:
 )
 async def test_with_a_fault(linked: LinkedTopology, make: MakeFault, seed: int) -> None:
     """No guarantee is broken by a fault that lasts longer than the cache may be stale."""
-    fault = partial(inject, linked, make, Counter[str](), lasts_s=2 * MAX_STALENESS_S)
+    fault = partial(inject, linked, make, Counter[str](), duration_s=2 * MAX_STALENESS_S)
     history = await Round(linked.urls, Random(seed)).record(fault)
     assert check(history, faults=True, max_staleness_s=MAX_STALENESS_S).violations == []

@@ -16,7 +16,7 @@ from tests.servers.feed.checker import Checker
 from tests.servers.feed.database import Sql
 from tests.servers.feed.faults import FAULTS, inject
 from tests.servers.feed.watchers import Totals
-from tests.topology import Topology
+from tests.support.topology import Topology
 
 
 def main() -> int:
@@ -34,7 +34,7 @@ def main() -> int:
     ):
         print(f"seed {arguments.seed}, {database.version}, {redis.version}, {rabbit.version}", flush=True)
         checker = Checker(topology.urls, Sql(database, topology.database_name), Random(arguments.seed))
-        began_s = time.monotonic()
+        started_at = time.monotonic()
         try:
             asyncio.run(checker.run(_faults(topology, checker.totals, Random(arguments.seed), arguments.minutes)))
         except Exception:  # show the logs, then raise it again
@@ -42,21 +42,21 @@ def main() -> int:
                 print(f"log of {process.name}:\n{process.log_tail()}", file=sys.stderr)
             raise
         finally:
-            print(f"after {(time.monotonic() - began_s) / 60:.1f} minutes:\n{checker.totals}", flush=True)
+            print(f"after {(time.monotonic() - started_at) / 60:.1f} minutes:\n{checker.totals}", flush=True)
     return 1 if checker.totals.violations else 0
 
 
 def _faults(
     topology: Topology, totals: Totals, random: Random, minutes: float
 ) -> Iterator[Callable[[], Awaitable[None]]]:
-    began_s = time.monotonic()
+    started_at = time.monotonic()
     while True:
         for fault in random.sample(FAULTS, len(FAULTS)):
-            if (passed := (time.monotonic() - began_s) / 60) >= minutes:
+            if (elapsed_minutes := (time.monotonic() - started_at) / 60) >= minutes:
                 return
-            found = f"{totals.counts['events']:,} events, {len(totals.violations)} violations"
-            print(f"{passed:5.1f} min: {found}; next: {fault.__name__}", flush=True)
-            yield partial(inject, topology, fault, totals.faults, lasts_s=random.uniform(1, 8))
+            summary = f"{totals.counts['events']:,} events, {len(totals.violations)} violations"
+            print(f"{elapsed_minutes:5.1f} min: {summary}; next: {fault.__name__}", flush=True)
+            yield partial(inject, topology, fault, totals.faults, duration_s=random.uniform(1, 8))
 
 
 if __name__ == "__main__":

@@ -28,7 +28,7 @@ _EVENTS: Final = 1500
 """How many events the watchers get before and after each fault."""
 _GRACE_S: Final = 5.0
 """A change is missed if a watcher is told this much later that it has caught up."""
-_STUCK_S: Final = 180.0
+_STALL_TIMEOUT_S: Final = 180.0
 
 
 @dataclass
@@ -43,23 +43,23 @@ class Checker:
     async def run(self, faults: Iterable[Callable[[], Awaitable[None]]]) -> None:
         """Run a round for each fault, and add the results to `totals`. A watcher that is stuck or gets 410 ends the run."""
         a, b = _PREFIXES
-        watcher = partial(Watcher, totals=self.totals)
+        make_watcher = partial(Watcher, totals=self.totals)
         watchers = [
-            watcher("stream", stream=True),
-            watcher("stream with values", stream=True, prefix=a, values=True),
-            watcher("hopping stream", stream=True, values=True, hop_after=37),
-            watcher("slow stream", stream=True, prefix=b, hop_after=400, pause_s=4),
-            watcher("poll", cursor="beginning"),
-            watcher("small pages", prefix=b, values=True, limit=5, pause_s=0.02),
-            watcher("hopping poll", prefix=a, hop_after=11),
-            watcher("slow poll", values=True, pause_s=3),
+            make_watcher("stream", stream=True),
+            make_watcher("stream with values", stream=True, prefix=a, values=True),
+            make_watcher("hopping stream", stream=True, values=True, switch_node_after=37),
+            make_watcher("slow stream", stream=True, prefix=b, switch_node_after=400, pause_s=4),
+            make_watcher("poll", cursor="beginning"),
+            make_watcher("small pages", prefix=b, values=True, limit=5, pause_s=0.02),
+            make_watcher("hopping poll", prefix=a, switch_node_after=11),
+            make_watcher("slow poll", values=True, pause_s=3),
         ]
 
         async def have_started() -> bool:
-            return all(one.caught_up_s for one in watchers)
+            return all(watcher.caught_up_at for watcher in watchers)
 
-        transactions = (self.sql.hold_transactions(self._fork(), self.totals.counts) for _ in range(2))
-        async with self.sql.late_commits(), _running(transactions), self._following(watchers):
+        transactions = (self.sql.hold_transactions(self._child_random(), self.totals.counts) for _ in range(2))
+        async with self.sql.late_commits(), _background_tasks(transactions), self._run_watchers(watchers):
             await eventually(have_started, what="that every watcher has a cursor")
             for number, fault in enumerate(faults):
                 await self._round(watchers, (f"{a}{number}/", f"{b}{number}/"), fault)
@@ -68,52 +68,56 @@ class Checker:
     async def _round(
         self, watchers: Sequence[Watcher], prefixes: tuple[str, str], fault: Callable[[], Awaitable[None]]
     ) -> None:
-        joiner = partial(Watcher, totals=self.totals, cursor="beginning", values=self.random.random() < 0.5)
-        joiners = [
-            joiner("joining stream", prefix=prefixes[0], stream=True, hop_after=23, pause_s=0.1),
-            joiner("joining poll", prefix=prefixes[1], limit=7, hop_after=8),
+        make_watcher = partial(Watcher, totals=self.totals, cursor="beginning", values=self.random.random() < 0.5)
+        late_watchers = [
+            make_watcher("joining stream", prefix=prefixes[0], stream=True, switch_node_after=23, pause_s=0.1),
+            make_watcher("joining poll", prefix=prefixes[1], limit=7, switch_node_after=8),
         ]
         stop = asyncio.Event()
-        work = [write(self._nodes(n), prefixes, self._fork(), self.totals.counts, stop) for n in range(_WRITERS)]
+        work = [
+            write(self._nodes(n), prefixes, self._child_random(), self.totals.counts, stop) for n in range(_WRITERS)
+        ]
         if self.sql.is_postgresql:
-            work.append(self._write_with_sql(prefixes, self._fork(), stop))
-        async with _running(work) as writers:
-            await self._events_arrive()
-            async with self._following(joiners):
+            work.append(self._write_with_sql(prefixes, self._child_random(), stop))
+        async with _background_tasks(work) as writers:
+            await self._wait_for_events()
+            async with self._run_watchers(late_watchers):
                 await fault()
-                await self._events_arrive()
+                await self._wait_for_events()
                 stop.set()
                 await asyncio.wait(writers)
-                await self._compare([*watchers, *joiners], prefixes)
+                await self._compare([*watchers, *late_watchers], prefixes)
 
     async def _write_with_sql(self, prefixes: Sequence[str], random: Random, stop: asyncio.Event) -> None:
         while not stop.is_set():
             key = f"{random.choice(prefixes)}sql/{random.getrandbits(64):x}"
             await self.sql.write_slowly(key, random, self.totals.counts)
 
-    async def _events_arrive(self) -> None:
+    async def _wait_for_events(self) -> None:
         goal = self.totals.counts["events"] + _EVENTS
 
         async def have_arrived() -> bool:
             return self.totals.counts["events"] >= goal
 
-        await eventually(have_arrived, within_s=_STUCK_S, what="that watchers get events")
+        await eventually(have_arrived, timeout_s=_STALL_TIMEOUT_S, what="that watchers get events")
 
     async def _compare(self, watchers: Sequence[Watcher], prefixes: tuple[str, ...]) -> None:
         """Wait until each watcher agrees with the store or has caught up, and record the differences."""
         stored: dict[str, State] = {}
-        changed_s = time.monotonic()
+        changed_at = time.monotonic()
 
         def is_behind(watcher: Watcher) -> bool:
             watcher.compare(stored, prefixes, trial := Totals())
-            return bool(trial.violations) and watcher.caught_up_s < changed_s + _GRACE_S
+            return bool(trial.violations) and watcher.caught_up_at < changed_at + _GRACE_S
 
         while True:
             # Workers may still be applying accepted writes.
             if (latest := await self.sql.stored(prefixes)) != stored:
-                stored, changed_s = latest, time.monotonic()
+                stored, changed_at = latest, time.monotonic()
             elif behind := [watcher for watcher in watchers if is_behind(watcher)]:
-                assert time.monotonic() < changed_s + _STUCK_S, f"stuck: {[(one.name, one.cursor) for one in behind]}"
+                assert time.monotonic() < changed_at + _STALL_TIMEOUT_S, (
+                    f"stuck: {[(watcher.name, watcher.cursor) for watcher in behind]}"
+                )
             else:
                 break
             await asyncio.sleep(0.5)  # each comparison reads the store
@@ -121,21 +125,21 @@ class Checker:
             watcher.compare(stored, prefixes, self.totals)
 
     @asynccontextmanager
-    async def _following(self, watchers: Sequence[Watcher]) -> AsyncIterator[None]:
-        async with _running(watcher.follow(self._nodes(number)) for number, watcher in enumerate(watchers)):
+    async def _run_watchers(self, watchers: Sequence[Watcher]) -> AsyncIterator[None]:
+        async with _background_tasks(watcher.follow(self._nodes(number)) for number, watcher in enumerate(watchers)):
             yield
 
     def _nodes(self, number: int) -> Sequence[str]:
         return self.urls[::-1] if number % 2 else self.urls
 
-    def _fork(self) -> Random:
+    def _child_random(self) -> Random:
         return Random(self.random.random())
 
 
 @asynccontextmanager
-async def _running(work: Iterable[Coroutine[Any, Any, None]]) -> AsyncIterator[list[asyncio.Task[None]]]:
+async def _background_tasks(coroutines: Iterable[Coroutine[Any, Any, None]]) -> AsyncIterator[list[asyncio.Task[None]]]:
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(one) for one in work]
+        tasks = [group.create_task(coroutine) for coroutine in coroutines]
         try:
             yield tasks
         finally:

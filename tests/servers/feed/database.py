@@ -48,13 +48,13 @@ class Sql:
 
     async def stored(self, prefixes: tuple[str, ...]) -> dict[str, State]:
         """Return all keys with these prefixes, including tombstones."""
-        found = {}
+        states = {}
         async with await self._connect() as connection:
             for prefix in prefixes:
                 rows = await connection.execute("SELECT key, version, value FROM kv WHERE key LIKE %s", [f"{prefix}%"])
                 for key, version, value in await rows.fetchall():
-                    found[key] = State(version, value is None, value and json.loads(value))
-        return found
+                    states[key] = State(version, value is None, value and json.loads(value))
+        return states
 
     @asynccontextmanager
     async def late_commits(self) -> AsyncIterator[None]:

@@ -22,11 +22,11 @@ from tests.servers.test_faults import (
     redis_master_killed,
     worker_killed,
 )
-from tests.topology import Topology
+from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow
 
-# One lane without a lock. A node answers 410 at a gap or a changed time, so the view hides both.
+# One partition without a lock. A node returns 410 at a gap or a changed time, so the view hides both.
 NUMBER_BY_SEQUENCE = """
 DROP TABLE changes;
 CREATE TABLE numbered (id BIGSERIAL PRIMARY KEY, keys TEXT[], versions TEXT[]);
@@ -45,17 +45,17 @@ $$;
 
 
 @pytest.mark.timeout(900)
-async def test_watchers_miss_nothing_during_faults(harmed: Topology, seed: int) -> None:
+async def test_watchers_miss_nothing_during_faults(fault_topology: Topology, seed: int) -> None:
     """Every watcher ends with what the store holds, and never sees a version go back."""
-    checker = Checker(harmed.urls, Sql(harmed.database, harmed.database_name), Random(seed))
+    checker = Checker(fault_topology.urls, Sql(fault_topology.database, fault_topology.database_name), Random(seed))
     faults = (node_killed, worker_killed, redis_master_killed, rabbitmq_leader_paused, database_killed)
-    await checker.run(partial(inject, harmed, fault, checker.totals.faults, lasts_s=1) for fault in faults)
+    await checker.run(partial(inject, fault_topology, fault, checker.totals.faults, duration_s=1) for fault in faults)
     print(checker.totals)
     assert checker.totals.violations == []
 
 
 @pytest.fixture
-def on_a_sequence(
+def sequence_checker(
     redis_servers: RedisServers, rabbitmq_cluster: RabbitCluster, database: Database, seed: int
 ) -> Iterator[Checker]:
     """A checker for two nodes whose log is numbered by a sequence."""
@@ -70,7 +70,7 @@ def on_a_sequence(
         yield Checker(service.urls, sql, Random(seed))
 
 
-async def test_the_checker_reports_missed_changes_if_the_cursor_is_a_sequence(on_a_sequence: Checker) -> None:
+async def test_the_checker_reports_missed_changes_if_the_cursor_is_a_sequence(sequence_checker: Checker) -> None:
     """Watchers pass the number of a transaction that commits late, even without a fault."""
 
     async def no_fault() -> None:
@@ -79,8 +79,8 @@ async def test_the_checker_reports_missed_changes_if_the_cursor_is_a_sequence(on
     def missed_a_late_commit() -> bool:
         return any("/late/" in miss for miss in totals.missed)
 
-    totals = on_a_sequence.totals
-    await on_a_sequence.run(no_fault for _ in range(5) if not missed_a_late_commit())
+    totals = sequence_checker.totals
+    await sequence_checker.run(no_fault for _ in range(5) if not missed_a_late_commit())
     print(totals)
     assert missed_a_late_commit()
     assert len(totals.missed) < totals.counts["comparisons"] / 4, "most changes must still arrive"

@@ -29,23 +29,23 @@ class State(NamedTuple):
 
 @dataclass
 class Totals:
-    """What was done and found. `wrong`: a watcher has something that the store does not have."""
+    """The statistics and violations of a run. `wrong`: a watcher has something that the store does not have."""
 
     counts: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     missed: set[str] = field(default_factory=set)
-    gone_back: set[str] = field(default_factory=set)
+    regressions: set[str] = field(default_factory=set)
     wrong: set[str] = field(default_factory=set)
 
     @property
     def violations(self) -> list[str]:
         """Every broken guarantee."""
-        return sorted(self.missed | self.gone_back | self.wrong)
+        return sorted(self.missed | self.regressions | self.wrong)
 
     def __str__(self) -> str:
         rows = [*sorted(self.counts.items()), ("faults", self.faults.total())]
         rows += [(f"  {name}", count) for name, count in sorted(self.faults.items())]
-        rows += [("missed", len(self.missed)), ("gone back", len(self.gone_back)), ("wrong", len(self.wrong))]
+        rows += [("missed", len(self.missed)), ("gone back", len(self.regressions)), ("wrong", len(self.wrong))]
         return "\n".join([*self.violations[:20], *(f"{name:36}{count:12,}" for name, count in rows)])
 
 
@@ -55,10 +55,10 @@ class Watcher:
 
     Attributes:
         stream: Whether it uses Server-Sent Events instead of long polling.
-        pause_s: How long it rests between two requests.
-        hop_after: After this many changes it drops the rest of an answer. Each request goes to another node.
+        pause_s: How long it waits between two requests.
+        switch_node_after: After this many changes it drops the rest of a response. Each request goes to another node.
         cursor: Where it continues.
-        caught_up_s: When it was last told that there are no more changes.
+        caught_up_at: When it was last told that there are no more changes.
     """
 
     name: str
@@ -68,9 +68,9 @@ class Watcher:
     values: bool = False
     limit: int = 1000
     pause_s: float = 0.05
-    hop_after: int | None = None
+    switch_node_after: int | None = None
     cursor: str = "now"
-    caught_up_s: float = 0.0
+    caught_up_at: float = 0.0
 
     def __post_init__(self) -> None:
         self._copy: dict[str, State] = {}
@@ -89,10 +89,10 @@ class Watcher:
         async with httpx.AsyncClient(params=query, timeout=15, trust_env=False) as http:
             while True:
                 try:
-                    stays = await read(http, f"{url}/changes")
+                    keep_node = await read(http, f"{url}/changes")
                 except httpx.TransportError:
-                    stays = False
-                if not stays or self.hop_after:
+                    keep_node = False
+                if not keep_node or self.switch_node_after:
                     url = next(nodes)
                     self.totals.counts["moves to another node"] += 1
                 await asyncio.sleep(self.pause_s)  # sets the pace of this watcher
@@ -103,25 +103,25 @@ class Watcher:
         keys |= {key for key in self._copy if key.startswith(prefixes)}
         totals.counts["comparisons"] += len(keys)
         for key in keys:
-            seen, held = self._copy.get(key, State()), stored.get(key, State())
-            if self._start == "beginning" and held.deleted and key not in self._copy:
+            actual, expected = self._copy.get(key, State()), stored.get(key, State())
+            if self._start == "beginning" and expected.deleted and key not in self._copy:
                 continue  # a listing leaves out deleted keys
-            if seen.version < held.version:
-                totals.missed.add(f"{self.name} missed {key}: has {seen.version}, not {held.version}")
-            elif seen != (held if self.values else held._replace(value=None)):
-                totals.wrong.add(f"{self.name} is wrong about {key}: has {seen}, not {held}")
+            if actual.version < expected.version:
+                totals.missed.add(f"{self.name} missed {key}: has {actual.version}, not {expected.version}")
+            elif actual != (expected if self.values else expected._replace(value=None)):
+                totals.wrong.add(f"{self.name} is wrong about {key}: has {actual}, not {expected}")
 
     async def _poll(self, http: httpx.AsyncClient, url: str) -> bool:
-        answer = await http.get(url, params={"after": self.cursor, "limit": self.limit, "wait": 2})
-        page = answer.json()
-        if answer.status_code != 200:
-            self._take_problem(page)
+        response = await http.get(url, params={"after": self.cursor, "limit": self.limit, "wait": 2})
+        page = response.json()
+        if response.status_code != 200:
+            self._on_problem(page)
             return False
         for count, change in enumerate(page["data"], 1):
-            self._take_change(change, change["cursor"])
-            if count == self.hop_after:
+            self._on_change(change, change["cursor"])
+            if count == self.switch_node_after:
                 return False
-        self._take_heartbeat(page["cursor"], more=page["more"])
+        self._on_heartbeat(page["cursor"], more=page["more"])
         return True
 
     async def _stream(self, http: httpx.AsyncClient, url: str) -> bool:
@@ -129,44 +129,44 @@ class Watcher:
         headers = {"Accept": "text/event-stream"}
         if self.cursor != self._start:
             headers["Last-Event-ID"] = self.cursor
-        async with http.stream("GET", url, params={"after": self._start}, headers=headers) as answer:
-            if answer.status_code != 200:
-                self._take_problem(json.loads(await answer.aread()))
+        async with http.stream("GET", url, params={"after": self._start}, headers=headers) as response:
+            if response.status_code != 200:
+                self._on_problem(json.loads(await response.aread()))
                 return False
             event: dict[str, str] = {}
             count = 0
-            async for line in answer.aiter_lines():
+            async for line in response.aiter_lines():
                 if line:
                     name, _, value = line.partition(":")
                     event[name] = value.removeprefix(" ")
                     continue
                 match event:
                     case {"event": "problem", "data": data}:
-                        self._take_problem(json.loads(data))
+                        self._on_problem(json.loads(data))
                     case {"event": "heartbeat", "data": data}:
-                        self._take_heartbeat(event["id"], more=json.loads(data)["more"])
+                        self._on_heartbeat(event["id"], more=json.loads(data)["more"])
                     case {"data": data}:
-                        self._take_change(json.loads(data), event["id"])
+                        self._on_change(json.loads(data), event["id"])
                         count += 1
-                if count == self.hop_after:
+                if count == self.switch_node_after:
                     break
                 event = {}
         return False
 
-    def _take_change(self, change: Mapping[str, Any], cursor: str) -> None:
+    def _on_change(self, change: Mapping[str, Any], cursor: str) -> None:
         key, version = sys.intern(change["key"]), sys.intern(change["version"])  # the copies share their strings
-        if version < (known := self._copy.get(key, State()).version):
-            self.totals.gone_back.add(f"{self.name} went back on {key}: got {version} after {known}")
+        if version < (known_version := self._copy.get(key, State()).version):
+            self.totals.regressions.add(f"{self.name} went back on {key}: got {version} after {known_version}")
         if not key.startswith(self.prefix):
             self.totals.wrong.add(f"{self.name} got {key}, which is outside its prefix")
         self._copy[key] = State(version, change["deleted"], change.get("value"))
         self.cursor = cursor
         self.totals.counts["events"] += 1
 
-    def _take_heartbeat(self, cursor: str, *, more: bool) -> None:
+    def _on_heartbeat(self, cursor: str, *, more: bool) -> None:
         self.cursor = cursor
         if not more:
-            self.caught_up_s = time.monotonic()
+            self.caught_up_at = time.monotonic()
 
-    def _take_problem(self, problem: Mapping[str, Any]) -> None:
+    def _on_problem(self, problem: Mapping[str, Any]) -> None:
         assert problem["status"] == 503, f"{self.name} got {problem} after {self.cursor}"

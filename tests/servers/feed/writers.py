@@ -10,8 +10,8 @@ from contextlib import closing, suppress
 from random import Random
 
 from kvcore.model import ZERO
-from tests.servers.connection import Connection, NoAnswerError
-from tests.servers.history import Fate, History
+from tests.servers.connection import Connection, NoResponseError
+from tests.servers.history import History, WriteStatus
 from tests.servers.load import Client
 
 __all__ = ("write",)
@@ -28,32 +28,32 @@ async def write(
             prefix = random.choice(prefixes)
             # Random names land before and after the position of a listing.
             unique = f"{random.getrandbits(64):x}"
-            hot, once = f"{prefix}hot/{random.randrange(5)}", f"{prefix}once/{unique}"
+            hot_key, unique_key = f"{prefix}hot/{random.randrange(5)}", f"{prefix}once/{unique}"
             ack = random.choice(["accepted", "stored"])
-            drawn = random.random()
-            if drawn < 0.03:
+            roll = random.random()
+            if roll < 0.03:
                 # With a condition, the node commits the write. Without one, a worker does.
                 await client.put(f"{prefix}late/{unique}", expected=random.choice([ZERO, None]))
-            elif drawn < 0.35:
-                await client.put(once, ack=ack)
-            elif drawn < 0.65:
-                await client.put(hot, ack=ack)
-            elif drawn < 0.75:
-                await client.delete(random.choice(history.writes).key if history.writes else hot)
-            elif drawn < 0.85:
-                keys = [hot, *(f"{once}/{number}" for number in range(random.randrange(20)))]
+            elif roll < 0.35:
+                await client.put(unique_key, ack=ack)
+            elif roll < 0.65:
+                await client.put(hot_key, ack=ack)
+            elif roll < 0.75:
+                await client.delete(random.choice(history.writes).key if history.writes else hot_key)
+            elif roll < 0.85:
+                keys = [hot_key, *(f"{unique_key}/{number}" for number in range(random.randrange(20)))]
                 counts.update(writes=await _batch(connection, keys, ack, value=unique))
-            elif (read := await client.get(random.choice([hot, once]))).found is not None:
-                await client.put(read.key, expected=read.found.version)
+            elif (read := await client.get(random.choice([hot_key, unique_key]))).state is not None:
+                await client.put(read.key, expected=read.state.version)
             await asyncio.sleep(random.uniform(0, 0.2))  # limits the load
-    counts["writes"] += sum(done.fate is Fate.ACKNOWLEDGED for done in history.writes)
+    counts["writes"] += sum(operation.status is WriteStatus.ACKNOWLEDGED for operation in history.writes)
 
 
 async def _batch(connection: Connection, keys: Sequence[str], ack: str, *, value: str) -> int:
     """Return how many writes were acknowledged."""
     body = json.dumps({"operations": [{"op": "put", "key": key, "value": value} for key in keys]}).encode()
-    with suppress(NoAnswerError):
-        answer = await connection.request("POST", f"/batch?ack={ack}", {"Content-Type": "application/json"}, body)
-        assert answer.status in (200, 503), answer
-        return sum("version" in result for result in answer.document.get("data", []))
+    with suppress(NoResponseError):
+        response = await connection.request("POST", f"/batch?ack={ack}", {"Content-Type": "application/json"}, body)
+        assert response.status in (200, 503), response
+        return sum("version" in result for result in response.document.get("data", []))
     return 0

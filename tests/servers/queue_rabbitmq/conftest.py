@@ -14,11 +14,11 @@ from deploy.servers import RabbitCluster
 from kvcore.secret import Secret
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq.queue import RabbitQueue
-from tests.servers.queue_rabbitmq.steps import opened
+from tests.servers.queue_rabbitmq.helpers import connected_queue
 
 
 @asynccontextmanager
-async def channel_to(cluster: RabbitCluster) -> AsyncIterator[AbstractChannel]:
+async def open_channel(cluster: RabbitCluster) -> AsyncIterator[AbstractChannel]:
     """Open a channel to the first node."""
     url = f"amqp://{cluster.username}:{cluster.password}@{cluster.hosts[0]}/"
     async with await aio_pika.connect(url, timeout=30) as connection:
@@ -27,7 +27,7 @@ async def channel_to(cluster: RabbitCluster) -> AsyncIterator[AbstractChannel]:
 
 @pytest.fixture
 def cluster(rabbitmq_cluster: RabbitCluster) -> Iterator[RabbitCluster]:
-    """Yield the cluster to a test that harms it, and restore it afterwards."""
+    """Yield the cluster to a test that breaks it, and restore it afterwards."""
     yield rabbitmq_cluster
     rabbitmq_cluster.restore()
 
@@ -35,7 +35,7 @@ def cluster(rabbitmq_cluster: RabbitCluster) -> Iterator[RabbitCluster]:
 @pytest.fixture
 async def channel(rabbitmq_cluster: RabbitCluster) -> AsyncIterator[AbstractChannel]:
     """Yield a channel for what the plugin never does."""
-    async with channel_to(rabbitmq_cluster) as channel:
+    async with open_channel(rabbitmq_cluster) as channel:
         yield channel
 
 
@@ -49,7 +49,7 @@ async def settings(rabbitmq_cluster: RabbitCluster) -> AsyncIterator[RabbitSetti
         prefix=f"test-{secrets.token_hex(6)}",
     )
     yield settings
-    async with channel_to(rabbitmq_cluster) as channel:
+    async with open_channel(rabbitmq_cluster) as channel:
         for name in settings.queues():
             await channel.queue_delete(name, timeout=30)
 
@@ -57,5 +57,5 @@ async def settings(rabbitmq_cluster: RabbitCluster) -> AsyncIterator[RabbitSetti
 @pytest.fixture
 async def queue(settings: RabbitSettings) -> AsyncIterator[RabbitQueue]:
     """Yield a connected queue."""
-    async with opened(settings) as queue:
+    async with connected_queue(settings) as queue:
         yield queue

@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import Factory, Queue
+from kvcore.backends import BackendFactory, Queue
 from kvcore.testing import QueueConformance
 from kvcore_queue_rabbitmq import FACTORY
 from kvcore_queue_rabbitmq.settings import RabbitSettings
@@ -16,7 +16,7 @@ from kvcore_queue_rabbitmq.settings import RabbitSettings
 class TestRabbitQueue(QueueConformance):
     """The suite."""
 
-    factory: ClassVar[Factory[Queue]] = FACTORY
+    factory: ClassVar[BackendFactory[Queue]] = FACTORY
 
     @pytest.fixture
     def settings(self, settings: RabbitSettings) -> msgspec.Struct:

@@ -16,9 +16,9 @@ from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import RabbitSettings
-from kvcore_queue_rabbitmq.diagnosis import diagnose
+from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
-from tests.servers.queue_rabbitmq.steps import APPLIED, mutations
+from tests.servers.queue_rabbitmq.helpers import APPLIED, mutations
 
 pytestmark = pytest.mark.slow
 
@@ -39,27 +39,27 @@ class Load:
         """Write and work until leaving. Then wait until every confirmed write is applied."""
         tasks = [asyncio.create_task(step) for step in (self._write(), self._work())]
         try:
-            await self.more()
+            await self.wait_for_confirms()
             yield
-            await self.more()
+            await self.wait_for_confirms()
 
-            async def complete() -> bool:
+            async def all_applied() -> bool:
                 return self.confirmed <= self.applied
 
-            await eventually(complete, what="the confirmed writes")
+            await eventually(all_applied, what="the confirmed writes")
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def more(self) -> None:
+    async def wait_for_confirms(self) -> None:
         """Wait until writes that begin now are confirmed."""
         count = len(self.confirmed) + 4
 
-        async def more() -> bool:
+        async def has_more_confirms() -> bool:
             return len(self.confirmed) >= count
 
-        await eventually(more, what="more writes")
+        await eventually(has_more_confirms, what="more writes")
 
     async def _write(self) -> None:
         for number in itertools.count():
@@ -84,7 +84,7 @@ class Load:
 
 def connected_node(queue: RabbitQueue, cluster: RabbitCluster) -> ServerProcess:
     """Return the node that the queue is connected to."""
-    return next(node for node in cluster.nodes if queue.session.consuming.server.endswith(node.address))
+    return next(node for node in cluster.nodes if queue.session.consumer_connection.server.endswith(node.address))
 
 
 @pytest.mark.parametrize("which", ["connected", "leader"])
@@ -97,7 +97,7 @@ async def test_losing_a_node_loses_no_confirmed_write(
     async with load.running():
         leader = await asyncio.to_thread(cluster.queue_leader, f"{settings.prefix}.writes")
         getattr(connected_node(queue, cluster) if which == "connected" else leader, failure)()
-        await load.more()
+        await load.wait_for_confirms()
         await asyncio.to_thread(cluster.restore)
     assert (await queue.stats()).dead_letters == 0
 
@@ -110,14 +110,14 @@ async def test_killing_the_cluster_loses_no_confirmed_write(queue: RabbitQueue, 
         for node in cluster.nodes:
             node.kill()
 
-        async def refused() -> bool:
+        async def is_refused() -> bool:
             try:
                 await queue.ping()
             except UnavailableError as error:
                 return error.outcome == "not-applied"
             return False
 
-        await eventually(refused, what="the refusal")
+        await eventually(is_refused, what="the refusal")
         await asyncio.to_thread(cluster.restore)
 
 
@@ -141,17 +141,17 @@ async def test_a_missing_majority_is_noticed(
 ) -> None:
     """With one node of three, pings and writes fail, and the doctor says why."""
     await queue.ping()
-    left = connected_node(queue, cluster)
+    survivor = connected_node(queue, cluster)
     for node in cluster.nodes:
-        if node is not left:
+        if node is not survivor:
             getattr(node, failure)()
     queue.session.publisher.confirmed_at = 0  # the last confirm was before
     for call in (queue.ping(), queue.publish("writes", mutations(1))):
         with pytest.raises((UnavailableError, TimeoutError)):
             async with asyncio.timeout(DEADLINE_S):
                 await call
-    found = (await diagnose(msgspec.structs.replace(settings, hosts=(left.address,)))).findings
-    assert [finding for finding in found if finding.level == "error" and "quorum_status" in finding.remedy]
+    findings = (await diagnose(msgspec.structs.replace(settings, hosts=(survivor.address,)))).findings
+    assert [finding for finding in findings if finding.level == "error" and "quorum_status" in finding.remedy]
 
 
 async def test_opens_without_a_server_and_closes_while_it_hangs(
@@ -167,19 +167,19 @@ async def test_opens_without_a_server_and_closes_while_it_hangs(
         assert queue.pool().open == 0
         await asyncio.to_thread(cluster.restore)
 
-        async def answered() -> bool:
+        async def is_connected() -> bool:
             try:
                 return bool(await queue.ping()) and queue.pool().open == 2
             except UnavailableError:
                 return False
 
-        await eventually(answered, what="the connections")
+        await eventually(is_connected, what="the connections")
         assert queue.pool().retries > 0
         async with queue.consume("writes", 1):
             for node in cluster.nodes:
                 node.pause()
 
-    async def ended() -> bool:
+    async def all_tasks_ended() -> bool:
         return asyncio.all_tasks() <= before
 
-    await eventually(ended, what="the end of all tasks")
+    await eventually(all_tasks_ended, what="the end of all tasks")

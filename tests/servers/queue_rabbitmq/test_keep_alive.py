@@ -15,6 +15,6 @@ async def test_a_write_is_held_while_its_queue_is_full() -> None:
     channel.get_queue.return_value.get.side_effect = [None, write, None]
     publisher.move.side_effect = [UnavailableError("full", outcome="not-applied"), None]
     guard = PolicyGuard(Mock())
-    assert await guard._use_idle_queues(channel, publisher, None) is write
-    assert await guard._use_idle_queues(channel, publisher, write) is None
+    assert await guard._keep_idle_queues_alive(channel, publisher, None) is write
+    assert await guard._keep_idle_queues_alive(channel, publisher, write) is None
     write.nack.assert_not_called()

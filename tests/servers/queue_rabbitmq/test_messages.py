@@ -9,15 +9,15 @@ import pamqp.exceptions
 import pytest
 
 from kvcore.errors import UnavailableError
-from kvcore_queue_rabbitmq.connection import translated
-from kvcore_queue_rabbitmq.publishing import pack, unpack
-from tests.servers.queue_rabbitmq.steps import mutations
+from kvcore_queue_rabbitmq.connection import translate_errors
+from kvcore_queue_rabbitmq.publisher import pack, unpack
+from tests.servers.queue_rabbitmq.helpers import mutations
 
 
 def test_ignores_fields_of_a_later_release() -> None:
     """A mutation with an additional field can be read."""
-    (written,) = msgspec.msgpack.decode(pack(mutations(1))[1:])
-    assert unpack(b"\x01" + msgspec.msgpack.encode([[*written, "added"]])) == mutations(1)
+    (fields,) = msgspec.msgpack.decode(pack(mutations(1))[1:])
+    assert unpack(b"\x01" + msgspec.msgpack.encode([[*fields, "added"]])) == mutations(1)
 
 
 @pytest.mark.parametrize("body", [b"", b"\x02\x90", b"\x01", b"\x01\x91\x01", b"\x01\xff", b"\x01\x90\x90"])
@@ -28,10 +28,10 @@ def test_recognises_unreadable_messages(body: bytes) -> None:
 
 
 DRIVER_ERRORS = {
-    found
+    member
     for module in (aio_pika.exceptions, aiormq.exceptions, pamqp.exceptions)
-    for found in vars(module).values()
-    if isinstance(found, type) and issubclass(found, Exception)
+    for member in vars(module).values()
+    if isinstance(member, type) and issubclass(member, Exception)
 }
 
 
@@ -39,6 +39,6 @@ DRIVER_ERRORS = {
 def test_translates_every_error_of_the_driver(kind: type[Exception]) -> None:
     """No exception of aio-pika, aiormq or pamqp leaves the plugin."""
     error = kind.__new__(kind)
-    with pytest.raises(UnavailableError) as caught, translated("not-applied"):
+    with pytest.raises(UnavailableError) as caught, translate_errors("not-applied"):
         raise error
     assert (caught.value.outcome, caught.value.__cause__) == ("not-applied", error)

@@ -19,8 +19,8 @@ from kvcore_queue_rabbitmq import RabbitSettings
 )
 def test_other_settings_fill_in_a_url(url: str, expected: tuple[object, ...]) -> None:
     """Each scheme has its usual port, and the parts are percent-decoded."""
-    found = RabbitSettings(url=Secret(url), virtual_host="other", password=Secret("separate")).expanded()
-    assert (*found.hosts, found.tls, found.virtual_host, found.username, found.password) == expected
+    settings = RabbitSettings(url=Secret(url), virtual_host="other", password=Secret("separate")).expanded()
+    assert (*settings.hosts, settings.tls, settings.virtual_host, settings.username, settings.password) == expected
 
 
 @pytest.mark.parametrize(
@@ -28,8 +28,8 @@ def test_other_settings_fill_in_a_url(url: str, expected: tuple[object, ...]) ->
 )
 def test_a_wrong_address_is_not_repeated(text: str) -> None:
     """The error names the setting only."""
-    with pytest.raises(SettingsError, match=r"queue\.rabbitmq\.url") as as_url:
+    with pytest.raises(SettingsError, match=r"queue\.rabbitmq\.url") as url_error:
         RabbitSettings(url=Secret(text))
-    with pytest.raises(SettingsError, match=r"queue\.rabbitmq\.hosts") as as_host:
+    with pytest.raises(SettingsError, match=r"queue\.rabbitmq\.hosts") as host_error:
         RabbitSettings(hosts=(text,))
-    assert "sesame" not in f"{as_url.value} {as_host.value}"
+    assert "sesame" not in f"{url_error.value} {host_error.value}"

@@ -18,7 +18,7 @@ from kvcore_store_cockroach.store import CockroachStore
 from kvcore_store_cockroach.target import Target
 from tests.servers.store_cockroach.external import URL, database_kind
 
-__all__ = ("calls", "local_only", "postgresql_only", "put", "query", "refuses")
+__all__ = ("assert_unavailable", "calls", "local_only", "postgresql_only", "put", "query")
 
 postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
@@ -26,7 +26,7 @@ local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the s
 
 async def query(settings: CockroachSettings, text: str) -> list[TupleRow]:
     """Run statements on a new connection, and return the rows of the last one."""
-    async with await connect(settings, Target.of(settings).hosts[0]) as connection:
+    async with await connect(settings, Target.from_settings(settings).hosts[0]) as connection:
         return (await connection.run_script(text))[-1]
 
 
@@ -48,7 +48,7 @@ def calls(store: CockroachStore) -> list[Callable[[], Coroutine[Any, Any, object
     ]
 
 
-async def refuses(store: CockroachStore, reason: str) -> None:
+async def assert_unavailable(store: CockroachStore, reason: str) -> None:
     """Assert that the store soon refuses every call for a reason, and that nothing was done."""
     for call in calls(store):
         with pytest.raises(UnavailableError, match=reason) as caught:

@@ -17,7 +17,7 @@ from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import CockroachStore, open_cockroach
 from tests.servers.store_cockroach.external import URL, ExternalDatabase
 
-SettingsOf = Callable[[str], CockroachSettings]
+SettingsFactory = Callable[[str], CockroachSettings]
 
 if URL:
 
@@ -29,7 +29,7 @@ if URL:
 
 
 @pytest.fixture(scope="session")
-def settings_of(database: Database | ExternalDatabase) -> SettingsOf:
+def make_settings(database: Database | ExternalDatabase) -> SettingsFactory:
     """Return a function that makes the settings for a database."""
     password = None if database.password is None else Secret(database.password)
     url = database.options_url if isinstance(database, ExternalDatabase) else None
@@ -39,52 +39,52 @@ def settings_of(database: Database | ExternalDatabase) -> SettingsOf:
 
 
 @pytest.fixture
-def empty(database: Database, settings_of: SettingsOf) -> Iterator[CockroachSettings]:
+def empty_db(database: Database, make_settings: SettingsFactory) -> Iterator[CockroachSettings]:
     """Yield the settings of an empty database for one test."""
     name = database.create_database()
-    yield settings_of(name)
+    yield make_settings(name)
     database.drop_database(name)
 
 
 @pytest.fixture
-async def own(empty: CockroachSettings) -> CockroachSettings:
+async def test_db(empty_db: CockroachSettings) -> CockroachSettings:
     """Return the settings of a migrated database for one test."""
-    await migrate(empty)
-    return empty
+    await migrate(empty_db)
+    return empty_db
 
 
 @pytest.fixture
-async def store(own: CockroachSettings) -> AsyncIterator[CockroachStore]:
+async def store(test_db: CockroachSettings) -> AsyncIterator[CockroachStore]:
     """Yield a store on the database of this test."""
-    async with open_cockroach(own) as store:
+    async with open_cockroach(test_db) as store:
         yield store
 
 
 @pytest.fixture(scope="session")
-async def migrated(database: Database, settings_of: SettingsOf) -> CockroachSettings:
+async def shared_db(database: Database, make_settings: SettingsFactory) -> CockroachSettings:
     """Return the settings of a migrated database that tests share."""
-    settings = settings_of(database.create_database())
+    settings = make_settings(database.create_database())
     await migrate(settings)
     return settings
 
 
 @pytest.fixture
-def execute(empty: CockroachSettings) -> Callable[[str], Awaitable[None]]:
+def execute(empty_db: CockroachSettings) -> Callable[[str], Awaitable[None]]:
     """Return a function that runs a statement in the database of this test."""
 
     async def run(text: str) -> None:
-        async with await connect(empty, empty.hosts[0]) as connection:
+        async with await connect(empty_db, empty_db.hosts[0]) as connection:
             await connection.execute(text.encode())
 
     return run
 
 
 @pytest.fixture
-async def ordinary(own: CockroachSettings) -> AsyncIterator[CockroachSettings]:
+async def unprivileged(test_db: CockroachSettings) -> AsyncIterator[CockroachSettings]:
     """Yield the settings of a PostgreSQL user who may only read and write the tables."""
     name, password = f"kvcore_test_{secrets.token_hex(4)}", secrets.token_hex()
-    async with await connect(own, own.hosts[0]) as admin:
+    async with await connect(test_db, test_db.hosts[0]) as admin:
         await admin.execute(f"CREATE USER {name} PASSWORD '{password}'")
         await admin.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}")
-        yield msgspec.structs.replace(own, username=name, password=Secret(password))
+        yield msgspec.structs.replace(test_db, username=name, password=Secret(password))
         await admin.execute(f"DROP OWNED BY {name}; DROP USER {name}")

@@ -24,7 +24,7 @@ class ExternalDatabase:
     """The part of `deploy.servers.Database` that needs no control over the processes."""
 
     def __init__(self) -> None:
-        self._target = Target.of(CockroachSettings(url=Secret(URL)))
+        self._target = Target.from_settings(CockroachSettings(url=Secret(URL)))
         self._created: set[str] = set()
         options: dict[str, Any] = dict(self._target.parameters)
         self.hosts, self.user, self.password = self._target.hosts, options.pop("user"), options.pop("password")

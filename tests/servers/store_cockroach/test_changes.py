@@ -9,55 +9,61 @@ import msgspec
 import pytest
 
 from deploy.servers import PostgresServer
-from kvcore.backends import Factory, Finding, RecordId, Store
+from kvcore.backends import BackendFactory, Finding, RecordId, Store
 from kvcore.secret import Secret
 from kvcore.testing import eventually
-from kvcore.testing.store_changes import ChangeLogTests
+from kvcore.testing.store.changes import ChangeLogTests
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores
 from kvcore_store_cockroach.connection import Server, connect
-from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
 from kvcore_store_cockroach.store import CockroachStore, open_cockroach
-from tests.fixtures import required
 from tests.servers.store_cockroach.calls import local_only, postgresql_only, put
+from tests.support.fixtures import required
 
 Execute = Callable[[str], Awaitable[None]]
 PLAIN_WRITE = "INSERT INTO kv VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
 """A write of a program that does not know of the log."""
 
 
-async def logged(store: CockroachStore) -> set[str]:
+async def logged_keys(store: CockroachStore) -> set[str]:
     """Return all keys in the log."""
-    ids = [RecordId(lane, n + 1) for lane, end in enumerate((await store.log_ends()).numbers) for n in range(end)]
+    ids = [
+        RecordId(partition, n + 1)
+        for partition, end in enumerate((await store.log_watermarks()).numbers)
+        for n in range(end)
+    ]
     return {key for record in await store.log_records(ids) for key in record or ["a gap"]}
 
 
 async def findings(settings: CockroachSettings) -> list[Finding]:
     """Return the findings about the feed."""
-    return [one for one in (await diagnose(settings)).findings if one.about == "change feed"]
+    return [finding for finding in (await diagnose(settings)).findings if finding.about == "change feed"]
 
 
 @postgresql_only
 @pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
-async def test_an_open_transaction_holds_nothing_back(own: CockroachSettings, store: CockroachStore, end: str) -> None:
+async def test_an_open_transaction_delays_no_other_write(
+    test_db: CockroachSettings, store: CockroachStore, end: str
+) -> None:
     """Later writes appear at once. Its own write appears when it commits, and leaves no gap otherwise."""
-    async with await connect(own, own.hosts[0]) as slow:
+    async with await connect(test_db, test_db.hosts[0]) as slow:
         await slow.execute("BEGIN")
         await slow.execute(PLAIN_WRITE, ["slow"])
         await store.apply([put("fast")])
-        assert await logged(store) == {"fast"}
+        assert await logged_keys(store) == {"fast"}
         await slow.execute(end)
     await store.apply([put("last")])
-    assert await logged(store) == {"fast", "last"} | ({"slow"} if end == "COMMIT" else set())
+    assert await logged_keys(store) == {"fast", "last"} | ({"slow"} if end == "COMMIT" else set())
 
 
 @postgresql_only
 async def test_truncating_the_log_changes_its_epoch(store: CockroachStore, execute: Execute) -> None:
     """Operators do this to expire all cursors."""
-    before = await store.log_ends()
+    before = await store.log_watermarks()
     await execute("TRUNCATE changes")
-    assert (await store.log_ends()).epoch != before.epoch
+    assert (await store.log_watermarks()).epoch != before.epoch
 
 
 @pytest.mark.slow
@@ -73,51 +79,51 @@ async def test_a_promotion_changes_the_epoch() -> None:
         )
         await migrate(settings)
         async with open_cockroach(settings) as store:
-            first = await store.log_ends()
+            first = await store.log_watermarks()
             node.stop()
             node.start()
-            assert await store.log_ends() == first
+            assert await store.log_watermarks() == first
             node.stop()
             (node.folder / "data" / "standby.signal").touch()
             node.start()
             server.execute("SELECT pg_promote()")
-            assert (await store.log_ends()).epoch != first.epoch
+            assert (await store.log_watermarks()).epoch != first.epoch
 
         admin = msgspec.structs.replace(settings, username=server.user, password=Secret(server.password))
         async with await connect(admin, admin.hosts[0]) as connection:
             await connection.execute("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")
         async with open_cockroach(settings) as store, open_cockroach(settings) as other:
-            first = await store.log_ends()
-            assert await other.log_ends() == first
+            first = await store.log_watermarks()
+            assert await other.log_watermarks() == first
             node.stop()
             node.start()
-            assert (await store.log_ends()).epoch != first.epoch
+            assert (await store.log_watermarks()).epoch != first.epoch
 
 
 @postgresql_only
 @pytest.mark.slow
-async def test_doctor_names_what_holds_the_feed_back(own: CockroachSettings, execute: Execute) -> None:
+async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, execute: Execute) -> None:
     """It names the program that locks a table, and a disabled trigger."""
-    async with await connect(own, own.hosts[0]) as other:
+    async with await connect(test_db, test_db.hosts[0]) as other:
         await other.execute("SET application_name = 'nightly report'; BEGIN; LOCK TABLE changes")
-        (found,) = await eventually(lambda: findings(own))
-        assert "nightly report" in found.evidence
-        assert f"pg_terminate_backend({other.info.backend_pid})" in found.remedy
+        (finding,) = await eventually(lambda: findings(test_db))
+        assert "nightly report" in finding.evidence
+        assert f"pg_terminate_backend({other.info.backend_pid})" in finding.remedy
     await execute("ALTER TABLE kv DISABLE TRIGGER log_updates")
-    assert [one.level for one in await findings(own)] == ["error"]
+    assert [finding.level for finding in await findings(test_db)] == ["error"]
 
 
 @postgresql_only
 class TestStatementsForCockroach(ChangeLogTests):
     """PostgreSQL can run them too, so they are tested on machines without CockroachDB."""
 
-    factory: ClassVar[Factory[Store]] = next(iter(kvcore_stores()))
+    factory: ClassVar[BackendFactory[Store]] = next(iter(kvcore_stores()))
 
     @pytest.fixture
     async def settings(
-        self, own: CockroachSettings, execute: Execute, monkeypatch: pytest.MonkeyPatch
+        self, test_db: CockroachSettings, execute: Execute, monkeypatch: pytest.MonkeyPatch
     ) -> msgspec.Struct:
-        """Return the settings of a database with lanes in a table, and without triggers."""
+        """Return the settings of a database with partitions in a table, and without triggers."""
         scripts = migrations(Server("CockroachDB", (21, 2)))
         await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0006_lanes']} {scripts['0007_lane_rows']}")
         monkeypatch.setattr(
@@ -126,4 +132,4 @@ class TestStatementsForCockroach(ChangeLogTests):
                 name, "PostgreSQL" if name in ("session", "connection_limit", "writers") else "CockroachDB"
             ),
         )
-        return own
+        return test_db

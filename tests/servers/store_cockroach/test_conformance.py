@@ -7,7 +7,7 @@ from typing import ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import Factory, Store
+from kvcore.backends import BackendFactory, Store
 from kvcore.testing import StoreConformance
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores
 
@@ -15,9 +15,9 @@ from kvcore_store_cockroach import CockroachSettings, kvcore_stores
 class TestCockroachStore(StoreConformance):
     """The suite."""
 
-    factory: ClassVar[Factory[Store]] = next(iter(kvcore_stores()))
+    factory: ClassVar[BackendFactory[Store]] = next(iter(kvcore_stores()))
 
     @pytest.fixture
-    def settings(self, migrated: CockroachSettings) -> msgspec.Struct:
+    def settings(self, shared_db: CockroachSettings) -> msgspec.Struct:
         """Return the settings of a migrated database."""
-        return migrated
+        return shared_db

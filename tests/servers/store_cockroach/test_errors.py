@@ -11,9 +11,9 @@ import psycopg
 import pytest
 
 from kvcore.errors import UnavailableError
-from kvcore_store_cockroach import CockroachSettings, database
-from kvcore_store_cockroach.database import Database
-from kvcore_store_cockroach.errors import _BY_STATE, RefusedError, Retry, explain
+from kvcore_store_cockroach import CockroachSettings, pool
+from kvcore_store_cockroach.errors import _BY_STATE, RefusedError, Retry, classify_error
+from kvcore_store_cockroach.pool import Database
 
 
 def classes(root: type[psycopg.Error]) -> Iterator[type[psycopg.Error]]:
@@ -43,14 +43,14 @@ async def test_translates_every_exception_of_the_driver(
     kind: type[psycopg.Error], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each has an explanation, and the caller learns whether the statement may have run."""
-    monkeypatch.setattr(database, "_PAUSE_S", 0.0)
+    monkeypatch.setattr(pool, "_RETRY_DELAY_S", 0.0)
     if state := kind.sqlstate:
         assert state in _BY_STATE or state[:2] in _BY_STATE
-    retry = explain(kind("words")).retry
-    doubts: list[None] = []
+    retry = classify_error(kind("words")).retry
+    in_doubt_calls: list[None] = []
     with pytest.raises(RefusedError if retry is Retry.REFUSED else UnavailableError, match="words"):
-        await FailingDatabase(kind("words")).run("upsert", in_doubt=lambda: doubts.append(None))
-    assert bool(doubts) == (retry is Retry.IN_DOUBT)
+        await FailingDatabase(kind("words")).run("upsert", on_in_doubt=lambda: in_doubt_calls.append(None))
+    assert bool(in_doubt_calls) == (retry is Retry.IN_DOUBT)
 
 
 @pytest.mark.parametrize(
@@ -81,11 +81,11 @@ async def test_translates_every_exception_of_the_driver(
 )
 def test_repeats_only_what_may_succeed(kind: type[psycopg.Error], retry: Retry) -> None:
     """The code of the server tells whether a statement was undone, is in doubt, or will always be refused."""
-    assert explain(kind("words")).retry is retry
+    assert classify_error(kind("words")).retry is retry
 
 
 def test_a_transaction_over_the_licence_limit_did_not_run() -> None:
     """CockroachDB refuses it with a code among the internal errors."""
     error = psycopg.InternalError("words")
     error.sqlstate = "XXC02"
-    assert explain(error).retry is Retry.SAME_CONNECTION
+    assert classify_error(error).retry is Retry.SAME_CONNECTION

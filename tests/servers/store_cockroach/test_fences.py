@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from kvcore.errors import ClockSkewError
-from kvcore.model import FENCED, ZERO, Entry, Mutation, Outcome, Verdict, successor
+from kvcore.model import FENCED, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings
@@ -21,13 +21,13 @@ BLOCKED = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids
 
 @postgresql_only
 async def test_a_fence_waits_for_writes_that_cannot_see_it(
-    own: CockroachSettings, store: CockroachStore, monkeypatch: pytest.MonkeyPatch
+    test_db: CockroachSettings, store: CockroachStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A listing after the fence finds their keys; the fence blocks no other write, and does not wait for a dump."""
     run = Connection.run
     statements: list[str] = []
 
-    async def recording(connection: Connection, name: str, parameters: Any = None) -> Any:
+    async def record_run(connection: Connection, name: str, parameters: Any = None) -> Any:
         statements.append(name)
         return await run(connection, name, parameters)
 
@@ -37,11 +37,11 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
     async def has_polled() -> bool:
         return fence.done() or statements.count("writers") > 2
 
-    monkeypatch.setattr(Connection, "run", recording)
+    monkeypatch.setattr(Connection, "run", record_run)
     await store.apply([put("a")])
     async with (
-        await connect(own, own.hosts[0]) as blocker,
-        await connect(own, own.hosts[0]) as dump,
+        await connect(test_db, test_db.hosts[0]) as blocker,
+        await connect(test_db, test_db.hosts[0]) as dump,
         asyncio.timeout(30),
     ):
         await dump.execute("BEGIN; LOCK TABLE kv, kvcore_fences IN ACCESS SHARE MODE")
@@ -50,36 +50,36 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
         await eventually(is_blocked)
         fence = asyncio.create_task(store.fence("p/", version(5)))
         await eventually(has_polled)
-        outcomes = await store.apply([put("p/late", 2), put("other", 2)])
-        assert [outcome.verdict for outcome in outcomes] == [Verdict.SUPERSEDED, Verdict.APPLIED]
+        results = await store.apply([put("p/late", 2), put("other", 2)])
+        assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
         assert not fence.done()
         await blocker.execute("COMMIT")
         await fence
-        assert [line.key for line in (await store.scan("p/", None, 10)).listed] == ["p/early"]
+        assert [item.key for item in (await store.scan("p/", None, 10)).items] == ["p/early"]
         await write
 
 
-@pytest.mark.parametrize("meanwhile", ["deletion", "write"])
-async def test_a_write_passes_a_fence_only_in_the_state_that_was_judged(
-    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, meanwhile: str
+@pytest.mark.parametrize("concurrent_change", ["deletion", "write"])
+async def test_a_write_passes_a_fence_only_in_the_state_that_was_evaluated(
+    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, concurrent_change: str
 ) -> None:
-    """It is judged again if the key changes before it is written. Only a deletion stops it."""
-    held, newer = successor(version(1), version(6)), successor(version(1), version(9))
-    await store.apply([Mutation("key", Entry(held, b""), ZERO)])
+    """It is evaluated again if the key changes before it is written. Only a deletion stops it."""
+    stored, newer = successor(version(1), version(6)), successor(version(1), version(9))
+    await store.apply([Mutation("key", Entry(stored, b""), ZERO)])
     await store.fence("k", version(8))
     run = Connection.run
 
-    async def interfering(connection: Connection, name: str, parameters: Any = None) -> Any:
+    async def run_after_change(connection: Connection, name: str, parameters: Any = None) -> Any:
         if name == "update":
             monkeypatch.setattr(Connection, "run", run)
-            await store.apply([Mutation("key", Entry(newer, b"" if meanwhile == "write" else None), held)])
+            await store.apply([Mutation("key", Entry(newer, b"" if concurrent_change == "write" else None), stored)])
         return await run(connection, name, parameters)
 
-    monkeypatch.setattr(Connection, "run", interfering)
+    monkeypatch.setattr(Connection, "run", run_after_change)
     assert await store.apply([put("key", 2)]) == [
-        Outcome(Verdict.SUPERSEDED, version(8), False, FENCED)
-        if meanwhile == "deletion"
-        else Outcome(Verdict.APPLIED, version(2), True)
+        ApplyResult(ApplyStatus.SUPERSEDED, version(8), False, FENCED)
+        if concurrent_change == "deletion"
+        else ApplyResult(ApplyStatus.APPLIED, version(2), True)
     ]
 
 
@@ -87,4 +87,4 @@ async def test_a_fence_from_the_future_is_refused(store: CockroachStore) -> None
     """It would stop the writes of all nodes whose clocks are right."""
     with pytest.raises(ClockSkewError):
         await store.fence("", version(2**95))
-    assert [outcome.verdict for outcome in await store.apply([put("key", 1)])] == [Verdict.APPLIED]
+    assert [result.status for result in await store.apply([put("key", 1)])] == [ApplyStatus.APPLIED]

@@ -11,17 +11,17 @@ import psycopg
 import pytest
 
 from deploy.servers import Database, PgBouncer
-from kvcore.backends import Factory, Store
+from kvcore.backends import BackendFactory, Store
 from kvcore.model import Entry, Mutation
 from kvcore.secret import Secret
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import PostgresSettings, kvcore_stores
-from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_cockroach
-from tests.fixtures import required
 from tests.servers.store_cockroach.calls import calls, local_only, postgresql_only, put, query
+from tests.support.fixtures import required
 
 pytestmark = [postgresql_only, local_only, pytest.mark.slow]
 
@@ -52,7 +52,7 @@ def pooler(database: Database) -> Iterator[PgBouncer]:
 
 
 @pytest.fixture(scope="module")
-async def pooled(pooler: PgBouncer) -> PostgresSettings:
+async def pooled_db(pooler: PgBouncer) -> PostgresSettings:
     """Return the settings of a schema that several runs at once have migrated through the pooler."""
     settings = PostgresSettings(url=Secret(pooler.url(pooler.create_database())), schema="pooled")
     await asyncio.gather(*(migrate(settings) for _ in range(3)))
@@ -62,12 +62,12 @@ async def pooled(pooler: PgBouncer) -> PostgresSettings:
 class TestPooledStore(StoreConformance):
     """The conformance suite."""
 
-    factory: ClassVar[Factory[Store]] = list(kvcore_stores())[1]
+    factory: ClassVar[BackendFactory[Store]] = list(kvcore_stores())[1]
 
     @pytest.fixture
-    def settings(self, pooled: PostgresSettings) -> msgspec.Struct:
+    def settings(self, pooled_db: PostgresSettings) -> msgspec.Struct:
         """Return the settings of a migrated database."""
-        return pooled
+        return pooled_db
 
 
 async def test_other_clients_find_their_session_unchanged(database: Database) -> None:
@@ -80,7 +80,7 @@ async def test_other_clients_find_their_session_unchanged(database: Database) ->
             before = set(await (await other.execute(SESSION)).fetchall())
             await migrate(settings)
             async with open_cockroach(settings) as store:
-                await asyncio.gather(*(call() for call in [*calls(store), store.log_ends] * 7))
+                await asyncio.gather(*(call() for call in [*calls(store), store.log_watermarks] * 7))
             assert [finding.level for finding in (await diagnose(settings)).findings] == ["ok"]
             assert set(await (await other.execute(SESSION)).fetchall()) == before
             await other.execute("SELECT FROM public.kv")
@@ -90,16 +90,16 @@ async def test_other_clients_find_their_session_unchanged(database: Database) ->
 async def test_dangerous_defaults_are_overridden(database: Database, pooler: PgBouncer, path: str) -> None:
     """A write runs with safe settings, is logged, and keeps every byte."""
     name = database.create_database()
-    defaults = [f"{variable} = '{given}'" for variable, (given, _) in DEFAULTS.items()]
+    defaults = [f"{variable} = '{default}'" for variable, (default, _) in DEFAULTS.items()]
     defaults.append("default_transaction_isolation = serializable")
     database.execute(";".join(f"ALTER DATABASE {name} SET {default}" for default in defaults))
     settings = PostgresSettings(url=Secret((pooler if path == "pooler" else database).url(name)))
     await migrate(settings)
-    checks = [f"current_setting('{variable}') = '{wanted}'" for variable, (_, wanted) in DEFAULTS.items()]
+    checks = [f"current_setting('{variable}') = '{expected}'" for variable, (_, expected) in DEFAULTS.items()]
     checks.append("current_setting('transaction_isolation') = 'read committed'")
     await query(settings, f"ALTER TABLE kv ADD CHECK ({' AND '.join(checks)}); SELECT 1")
     writes = [Mutation("\\'\"{,} %s;--", Entry(version(1), bytes(range(256)))), put("NULL", value=None)]
     async with open_cockroach(settings) as store:
         await store.apply(writes)
         assert await store.get([write.key for write in writes]) == [write.entry for write in writes]
-        assert sum((await store.log_ends()).numbers) == 1
+        assert sum((await store.log_watermarks()).numbers) == 1

@@ -16,12 +16,12 @@ from kvcore.secret import Secret
 from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings, PostgresSettings
 from kvcore_store_cockroach.connection import connect
-from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_cockroach
 from kvcore_store_cockroach.target import Target
-from tests.fixtures import required
 from tests.servers.store_cockroach.calls import local_only, postgresql_only, put
+from tests.support.fixtures import required
 
 pytestmark = [postgresql_only, pytest.mark.slow]
 
@@ -34,20 +34,20 @@ async def problems(settings: CockroachSettings) -> list[Finding]:
 async def repair(settings: CockroachSettings, admin: CockroachSettings) -> None:
     """Run the commands of the only remedy, and check that all is well afterwards."""
 
-    async def is_well() -> bool:
+    async def is_healthy() -> bool:
         return not await problems(settings)
 
     (finding,) = await eventually(lambda: problems(settings))
-    async with await connect(admin, Target.of(admin).hosts[0]) as connection:
+    async with await connect(admin, Target.from_settings(admin).hosts[0]) as connection:
         for command in re.findall("`(.*?)`", finding.remedy):
             if command == "kvctl store migrate":
                 await migrate(replace(admin, database=settings.database))
             else:
                 await connection.execute(command)
-    await eventually(is_well)
+    await eventually(is_healthy)
     async with open_cockroach(settings) as store:
         await store.apply([put("key")])
-        assert sum((await store.log_ends()).numbers) == 1
+        assert sum((await store.log_watermarks()).numbers) == 1
 
 
 async def warnings(settings: CockroachSettings) -> str:
@@ -58,7 +58,7 @@ async def warnings(settings: CockroachSettings) -> str:
 
 
 @pytest.mark.parametrize(
-    ("harm", "warning"),
+    ("breaking_sql", "warning"),
     [
         ("ALTER TABLE kv SET UNLOGGED", "unlogged"),
         ("ALTER TABLE kv DISABLE TRIGGER log_inserts", "disabled"),
@@ -72,17 +72,17 @@ async def warnings(settings: CockroachSettings) -> str:
     ],
 )
 async def test_remedies_for_the_database(
-    own: CockroachSettings,
-    ordinary: CockroachSettings,
+    test_db: CockroachSettings,
+    unprivileged: CockroachSettings,
     execute: Callable[[str], Awaitable[None]],
-    harm: str,
+    breaking_sql: str,
     warning: str | None,
 ) -> None:
     """What a ping survives is also a warning of the store."""
-    await execute(harm.format(ordinary))
-    assert warning is None or warning in await warnings(ordinary)
-    await repair(ordinary, own)
-    assert not await warnings(ordinary)
+    await execute(breaking_sql.format(unprivileged))
+    assert warning is None or warning in await warnings(unprivileged)
+    await repair(unprivileged, test_db)
+    assert not await warnings(unprivileged)
 
 
 @pytest.fixture(scope="module")
@@ -93,9 +93,9 @@ def server() -> Iterator[PostgresServer]:
 
 
 @local_only
-async def test_the_remedy_for_a_missing_database(migrated: CockroachSettings) -> None:
+async def test_the_remedy_for_a_missing_database(shared_db: CockroachSettings) -> None:
     """It creates the database and the tables."""
-    await repair(replace(migrated, database="Not there"), migrated)
+    await repair(replace(shared_db, database="Not there"), shared_db)
 
 
 @local_only
@@ -112,7 +112,7 @@ async def test_unsafe_storage_settings_are_reported(server: PostgresServer, name
 
 
 @local_only
-async def test_a_standby_is_in_order_beside_its_primary() -> None:
+async def test_a_standby_is_healthy_beside_its_primary() -> None:
     """Asynchronous replication is a warning, and a second primary is an error."""
     with required(PostgresServer) as primary, PostgresServer() as standby:
         admin = PostgresSettings(url=Secret(primary.url()))
@@ -129,7 +129,7 @@ async def test_a_standby_is_in_order_beside_its_primary() -> None:
         standby.password = primary.password
         primary.start()
         standby.start()
-        wait_until(lambda: bool(primary.execute("TABLE pg_stat_replication")), within_s=30, what="replication")
+        wait_until(lambda: bool(primary.execute("TABLE pg_stat_replication")), timeout_s=30, what="replication")
         both = PostgresSettings(url=Secret(primary.url().replace("@", f"@{standby.hosts[0]},")))
         assert [finding.level for finding in (await diagnose(both)).findings] == ["ok", "ok", "warning"]
         await repair(both, admin)

@@ -11,13 +11,13 @@ from psycopg.rows import TupleRow
 from deploy.servers import Database
 from kvcore.backends import RecordId
 from kvcore.errors import UnavailableError
-from kvcore.model import Entry, Verdict, version_at
+from kvcore.model import ApplyStatus, Entry, version_at
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
 from kvcore_store_cockroach.store import open_cockroach
-from tests.servers.store_cockroach.calls import put, refuses
+from tests.servers.store_cockroach.calls import assert_unavailable, put
 
 Execute = Callable[[str], Awaitable[None]]
 
@@ -43,27 +43,27 @@ WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_na
 
 @pytest.mark.slow
 async def test_the_migrations_produce_the_documented_schema(
-    database: Database, own: CockroachSettings, settings_of: Callable[[str], CockroachSettings]
+    database: Database, test_db: CockroachSettings, make_settings: Callable[[str], CockroachSettings]
 ) -> None:
     """A new database has the schema that `schema.sql` documents, with keys that sort by their bytes."""
 
-    async def described(settings: CockroachSettings, *statements: str) -> list[TupleRow]:
+    async def describe(settings: CockroachSettings, *statements: str) -> list[TupleRow]:
         async with await connect(settings, settings.hosts[0]) as connection:
-            for one in statements:
-                await connection.execute(one.encode())
+            for sql in statements:
+                await connection.execute(sql.encode())
             return [
                 row for query in (COLUMNS, KEYS, INDEXES) for row in await (await connection.execute(query)).fetchall()
             ]
 
-    written = statement("schema", {"cockroachdb": "CockroachDB", "postgresql": "PostgreSQL"}[database.kind]).split(
+    documented = statement("schema", {"cockroachdb": "CockroachDB", "postgresql": "PostgreSQL"}[database.kind]).split(
         ";\n"
     )[:-1]
-    assert await described(own) == await described(settings_of(database.create_database()), *written)
+    assert await describe(test_db) == await describe(make_settings(database.create_database()), *documented)
 
 
-async def test_migrations_for_cockroachdb_can_run_twice(empty: CockroachSettings) -> None:
+async def test_migrations_for_cockroachdb_can_run_twice(empty_db: CockroachSettings) -> None:
     """A run may have ended before it recorded its migration."""
-    async with await connect(empty, empty.hosts[0]) as connection:
+    async with await connect(empty_db, empty_db.hosts[0]) as connection:
         is_postgresql = connection.server.kind == "PostgreSQL"
         await connection.execute(
             "CREATE DOMAIN string AS text" if is_postgresql else "SET disallow_full_table_scans = off"
@@ -76,35 +76,35 @@ async def test_migrations_for_cockroachdb_can_run_twice(empty: CockroachSettings
 def test_keys_sort_by_their_bytes() -> None:
     """This holds on both kinds of server."""
     for server, text in ((Server("PostgreSQL", (15,)), 'TEXT COLLATE "C"'), (Server("CockroachDB", (21, 2)), "STRING")):
-        known = migrations(server)
-        assert f"key {text} PRIMARY KEY" in known["0002_kv"]
+        scripts = migrations(server)
+        assert f"key {text} PRIMARY KEY" in scripts["0002_kv"]
 
 
 @pytest.mark.slow
-async def test_a_waiting_store_works_after_concurrent_migrations(empty: CockroachSettings) -> None:
+async def test_a_waiting_store_works_after_concurrent_migrations(empty_db: CockroachSettings) -> None:
     """A store without a schema names the command to run; of several runs at once, one applies each migration."""
-    async with open_cockroach(empty) as store:
-        await refuses(store, "kvctl store migrate")
-        runs = await asyncio.gather(*(migrate(empty) for _ in range(6)))
+    async with open_cockroach(empty_db) as store:
+        await assert_unavailable(store, "kvctl store migrate")
+        runs = await asyncio.gather(*(migrate(empty_db) for _ in range(6)))
         names = [name for run in runs for name in run]
         assert len(names) == len(set(names)) >= 3
-        assert list(await migrate(empty)) == []
-        assert [outcome.verdict for outcome in await store.apply([put("key")])] == [Verdict.APPLIED]
+        assert list(await migrate(empty_db)) == []
+        assert [result.status for result in await store.apply([put("key")])] == [ApplyStatus.APPLIED]
 
 
 @pytest.mark.slow
-async def test_an_older_schema_is_updated_and_keeps_its_data(empty: CockroachSettings) -> None:
+async def test_an_older_schema_is_updated_and_keeps_its_data(empty_db: CockroachSettings) -> None:
     """It is refused until it was migrated; then its rows are read and purged, and its log has another epoch."""
     entries = {
         "live": Entry(version_at(5), b"value"),
         "deleted": Entry(version_at(0xABCDEF01234)),
         "expired": Entry(version_at(5), b"value", expires_at_ms=6),
     }
-    async with await connect(empty, empty.hosts[0]) as old:
+    async with await connect(empty_db, empty_db.hosts[0]) as old:
         for name, script in migrations(old.server).items():
             if name < "0008":
                 await old.execute(script)
-                await old.run("record", {"name": name})
+                await old.run("record_migration", {"name": name})
         for key, entry in entries.items():
             await old.execute(
                 "INSERT INTO kv VALUES (%s, %s, %s, %s, %s)",
@@ -116,11 +116,11 @@ async def test_an_older_schema_is_updated_and_keeps_its_data(empty: CockroachSet
         else:
             await old.execute(OLD_TRIGGERS)
         ((epoch,),) = await (await old.execute("SELECT 'changes'::regclass::oid::int8")).fetchall()
-    async with open_cockroach(empty) as store:
-        await refuses(store, "kvctl store migrate")
-        await migrate(empty)
+    async with open_cockroach(empty_db) as store:
+        await assert_unavailable(store, "kvctl store migrate")
+        await migrate(empty_db)
         assert await store.get(list(entries)) == list(entries.values())
-        assert (await store.log_ends()).epoch != epoch
+        assert (await store.log_watermarks()).epoch != epoch
         assert await store.log_records([RecordId(0, 1)]) == [None]
         await store.purge(entries["deleted"].version, 10)
         assert await store.get(list(entries)) == [entries["live"], entries["deleted"], None]
@@ -129,10 +129,10 @@ async def test_an_older_schema_is_updated_and_keeps_its_data(empty: CockroachSet
 
 
 @pytest.mark.slow
-async def test_a_later_schema_is_refused(own: CockroachSettings, execute: Execute) -> None:
+async def test_a_later_schema_is_refused(test_db: CockroachSettings, execute: Execute) -> None:
     """The store and the migration both say what to do."""
     await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future')")
-    async with open_cockroach(own) as store:
-        await refuses(store, "9999_future: update")
+    async with open_cockroach(test_db) as store:
+        await assert_unavailable(store, "9999_future: update")
     with pytest.raises(UnavailableError, match="9999_future: update"):
-        await migrate(own)
+        await migrate(test_db)

@@ -13,7 +13,7 @@ from psycopg.types.numeric import Int8
 from deploy.servers import Database
 from kvcore_store_cockroach import CockroachSettings, sql
 from kvcore_store_cockroach.connection import connect
-from kvcore_store_cockroach.sql import Blobs, Integers, Texts
+from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 from tests.servers.store_cockroach.calls import postgresql_only
 
 TYPES: dict[str, Any] = {
@@ -21,9 +21,9 @@ TYPES: dict[str, Any] = {
     "bytea": b"a",
     "bool": False,
     "int8": Int8(1),
-    "text[]": Texts(["a"]),
-    "bytea[]": Blobs([b"a"]),
-    "int8[]": Integers([1]),
+    "text[]": TextArray(["a"]),
+    "bytea[]": ByteaArray([b"a"]),
+    "int8[]": Int8Array([1]),
 }
 OWN_TABLES = ("kv", "answered", "changes", "kvcore_fences", "kvcore_migrations")
 STATEMENTS = sorted(
@@ -33,29 +33,29 @@ STATEMENTS = sorted(
 )
 
 
-def parts(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
+def plan_nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
     """Return all parts of a plan."""
     yield plan
-    for part in plan.get("Plans", []):
-        yield from parts(part)
+    for node in plan.get("Plans", []):
+        yield from plan_nodes(node)
 
 
-@pytest.mark.parametrize("name", [*STATEMENTS, "log_ends"])
-async def test_no_statement_reads_a_whole_table(database: Database, migrated: CockroachSettings, name: str) -> None:
+@pytest.mark.parametrize("name", [*STATEMENTS, "log_watermarks"])
+async def test_no_statement_reads_a_whole_table(database: Database, shared_db: CockroachSettings, name: str) -> None:
     """Each looks up keys in an index, however large the table is, and a listing needs no sorting. CockroachDB refuses any other."""
     text = sql.statement(name, "CockroachDB" if database.kind == "cockroachdb" else "PostgreSQL")
-    parameters = {found[1]: TYPES[found[2]] for found in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
-    async with await connect(migrated, migrated.hosts[0]) as connection:
+    parameters = {match[1]: TYPES[match[2]] for match in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
+    async with await connect(shared_db, shared_db.hosts[0]) as connection:
         if connection.server.kind == "CockroachDB":
             cursor = await connection.execute(f"EXPLAIN {text}".encode(), parameters)
             assert "sort" not in str(await cursor.fetchall()) or not name.startswith("scan")
             return
         cursor = await connection.execute(f"EXPLAIN (FORMAT JSON) {text}".encode(), parameters)
-        ((found,),) = await cursor.fetchall()
-    for part in parts(found[0]["Plan"]):
-        if part.get("Relation Name") in OWN_TABLES and part["Node Type"] != "ModifyTable":
-            assert "Index Cond" in part
-        assert part["Node Type"] != "Sort" or not name.startswith("scan")
+        ((plans,),) = await cursor.fetchall()
+    for node in plan_nodes(plans[0]["Plan"]):
+        if node.get("Relation Name") in OWN_TABLES and node["Node Type"] != "ModifyTable":
+            assert "Index Cond" in node
+        assert node["Node Type"] != "Sort" or not name.startswith("scan")
 
 
 def test_a_statement_changes_each_table_once() -> None:
@@ -78,15 +78,15 @@ BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE 
 @postgresql_only
 @pytest.mark.slow
 @pytest.mark.parametrize("statistics", ["SELECT 1", "VACUUM ANALYZE kv, answered, kvcore_fences"], ids=["new", "empty"])
-async def test_cached_plans_read_few_pages_of_large_tables(own: CockroachSettings, statistics: str) -> None:
+async def test_cached_plans_read_few_pages_of_large_tables(test_db: CockroachSettings, statistics: str) -> None:
     """This holds for plans that were made while the tables were empty, and for those made afterwards."""
-    async with await connect(own, own.hosts[0]) as connection:
+    async with await connect(test_db, test_db.hosts[0]) as connection:
 
         async def buffers(name: str) -> int:
-            wanted = re.findall(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", sql.statement(name))
+            placeholders = re.findall(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", sql.statement(name))
             async with connection.transaction():
                 ((before,),) = await (await connection.execute(BUFFERS)).fetchall()
-                await connection.run(name, {parameter: TYPES[kind] for parameter, kind in wanted})
+                await connection.run(name, {parameter: TYPES[kind] for parameter, kind in placeholders})
                 ((after,),) = await (await connection.execute(BUFFERS)).fetchall()
             return int(after - before)
 

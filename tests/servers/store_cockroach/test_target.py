@@ -9,7 +9,7 @@ import pytest
 from kvcore.errors import SettingsError
 from kvcore.secret import Secret
 from kvcore_store_cockroach import CockroachSettings, PostgresSettings
-from kvcore_store_cockroach.diagnosis import diagnose
+from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.target import Target
 
 
@@ -27,14 +27,16 @@ from kvcore_store_cockroach.target import Target
 )
 def test_a_url_names_the_servers(url: str, servers: list[str]) -> None:
     """The default port is that of the scheme."""
-    target = Target.of(CockroachSettings(url=Secret(url), hosts=("other",)))
+    target = Target.from_settings(CockroachSettings(url=Secret(url), hosts=("other",)))
     assert ["{host} {port}".format_map(target.parameters_for(host)) for host in target.hosts] == servers
 
 
 def test_other_settings_fill_in_what_the_url_lacks() -> None:
     """The parameters of the URL reach the driver."""
     url = Secret("postgres://m%40e@db/shop?sslmode=verify-ca&channel_binding=require&connect_timeout=9")
-    target = Target.of(PostgresSettings(url=url, username="other", password=Secret("word"), ca_file="ca.crt"))
+    target = Target.from_settings(
+        PostgresSettings(url=url, username="other", password=Secret("word"), ca_file="ca.crt")
+    )
     names = ("user", "password", "dbname", "sslmode", "sslrootcert", "channel_binding")
     assert [target.parameters[name] for name in names] == ["m@e", "word", "shop", "verify-ca", "ca.crt", "require"]
     assert target.timeout_s == 9
@@ -58,7 +60,7 @@ async def test_a_wrong_url_is_refused_without_its_password(url: str) -> None:
     """Neither the traceback nor the doctor shows it."""
     settings = PostgresSettings(url=Secret(url))
     with pytest.raises(SettingsError, match=r"store\.postgres\.url") as caught:
-        Target.of(settings)
+        Target.from_settings(settings)
     assert "hunter2" not in str([traceback.format_exception(caught.value), await diagnose(settings)])
 
 
@@ -70,7 +72,7 @@ def test_a_url_without_a_host_and_with_hints_for_other_clients(query: str, monke
     monkeypatch.delenv("PGHOST", raising=False)
     monkeypatch.setenv("PGSSLMODE", "verify-full")
     monkeypatch.setenv("PGSSLROOTCERT", "ca.pem")
-    target = Target.of(PostgresSettings(url=Secret(f"postgres:///shop{query}")))
+    target = Target.from_settings(PostgresSettings(url=Secret(f"postgres:///shop{query}")))
     assert target.hosts[0].startswith("/")
     assert [target.parameters[name] for name in ("dbname", "sslmode", "sslrootcert")] == [
         "shop",

@@ -1,4 +1,4 @@
-"""Both clients, one after the other, connected to a node that answers as the test says."""
+"""Both clients, one after the other, connected to a node with scripted responses."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from kvcore.client import AsyncAdmin, AsyncClient, Client
-from tests.unit.answering import FakeNode
+from tests.support.fake_node import FakeNode
 
 
 class Clock:
@@ -29,7 +29,7 @@ class Clock:
         self.slept_s.append(seconds)
 
 
-class Blocking:
+class SyncAdapter:
     """An `AsyncClient`, or its `admin`, with the methods of a `Client`."""
 
     def __init__(self, client: AsyncClient | AsyncAdmin, runner: asyncio.Runner) -> None:
@@ -39,17 +39,17 @@ class Blocking:
     def __getattr__(self, name: str) -> Any:
         member = getattr(self._client, name)
         if isinstance(member, AsyncAdmin):
-            return Blocking(member, self._runner)
+            return SyncAdapter(member, self._runner)
 
         def call(*arguments: Any, **options: Any) -> Any:
             result = member(*arguments, **options)
             if isinstance(result, AsyncClient):
-                return Blocking(result, self._runner)
-            return self._each(result) if inspect.isasyncgen(result) else self._runner.run(result)
+                return SyncAdapter(result, self._runner)
+            return self._iterate(result) if inspect.isasyncgen(result) else self._runner.run(result)
 
         return call
 
-    def _each(self, generator: Any) -> Iterator[Any]:
+    def _iterate(self, generator: Any) -> Iterator[Any]:
         while True:
             try:
                 yield self._runner.run(anext(generator))
@@ -59,13 +59,13 @@ class Blocking:
 
 @pytest.fixture
 def clock() -> Clock:
-    """Give a clock."""
+    """Return a clock."""
     return Clock()
 
 
 @pytest.fixture(params=["sync", "async"])
 def connect(request: pytest.FixtureRequest, node: FakeNode, clock: Clock) -> Iterator[Callable[..., Any]]:
-    """Give a function that makes a client of the node."""
+    """Return a function that makes a client of the node."""
     transport = httpx.MockTransport(node)
     if request.param == "sync":
         with httpx.Client(transport=transport) as http:
@@ -73,7 +73,7 @@ def connect(request: pytest.FixtureRequest, node: FakeNode, clock: Clock) -> Ite
         return
     with asyncio.Runner() as runner:
         async_http = httpx.AsyncClient(transport=transport)
-        yield lambda **options: Blocking(
+        yield lambda **options: SyncAdapter(
             AsyncClient("http://node", http=async_http, sleep=clock.sleep, clock=clock, **options), runner
         )
         runner.run(async_http.aclose())
@@ -81,5 +81,5 @@ def connect(request: pytest.FixtureRequest, node: FakeNode, clock: Clock) -> Ite
 
 @pytest.fixture
 def client(connect: Callable[..., Any]) -> Any:
-    """Give a client of the node."""
+    """Return a client of the node."""
     return connect()

@@ -1,4 +1,4 @@
-"""`client.admin`: what it sends, how it reads the answers, and what is repeated. Each test runs with both clients."""
+"""`client.admin`: what it sends, how it reads the responses, and what is retried. Each test runs with both clients."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from kvcore.client import Channel, DeadLetter, QueueStats, Restore, Restored, Setting, Value
 from kvcore.errors import RejectedError, RequestError, UnavailableError
-from tests.unit.answering import VERSION, FakeNode, data, done, failed, problem
+from tests.support.fake_node import VERSION, FakeNode, data_response, failed_result, problem, stored_result
 
 JSON = "application/json"
 LETTER = {
@@ -23,30 +23,32 @@ LETTER = {
     "size": 3,
     "media_type": JSON,
 }
-AWAY = problem(503, "unavailable", {"retry-after": "1"}, outcome="unknown")
-ENDS = datetime(2030, 1, 1, tzinfo=UTC)
+UNAVAILABLE = problem(503, "unavailable", {"retry-after": "1"}, outcome="unknown")
+EXPIRES_AT = datetime(2030, 1, 1, tzinfo=UTC)
 ENTRY = Restore("a", b"1", JSON, VERSION)
 
 
 def test_settings_plugins_and_queue_are_read(node: FakeNode, client: Any) -> None:
-    """Plugins include broken ones; a number that the queue does not know is None."""
-    node.says(data([{"setting": "cache.ttl_s", "value": 60.0, "source": "file kvcore.toml"}]))
+    """Plugins include broken ones; a count that the queue does not know is None."""
+    node.respond_with(data_response([{"setting": "cache.ttl_s", "value": 60.0, "source": "file kvcore.toml"}]))
     assert client.admin.config() == [Setting(setting="cache.ttl_s", value=60.0, source="file kvcore.toml")]
-    backend = {"kind": "store", "name": "sqlite", "abilities": ["durable"]}
+    backend = {"kind": "store", "name": "sqlite", "capabilities": ["durable"]}
     plugin = {"name": "store-sqlite", "distribution": "x 1", "backends": [backend], "hooks": ["kvcore_stores"]}
-    node.says(data([plugin], broken=[{"name": "mine", "distribution": "mine 1", "reason": "ImportError"}]))
+    node.respond_with(
+        data_response([plugin], broken=[{"name": "mine", "distribution": "mine 1", "reason": "ImportError"}])
+    )
     plugins = client.admin.plugins()
-    assert plugins.loaded[0].backends[0].abilities == ["durable"]
+    assert plugins.loaded[0].backends[0].capabilities == ["durable"]
     assert plugins.broken[0].reason == "ImportError"
-    writes = {"waiting": 3, "unsettled": None, "consumers": 1}
-    node.says(data({"channels": {"writes": writes}, "dead_letters": None}))
+    writes = {"waiting": 3, "unacked": None, "consumers": 1}
+    node.respond_with(data_response({"channels": {"writes": writes}, "dead_letters": None}))
     assert client.admin.queue() == QueueStats(channels={"writes": Channel(waiting=3, consumers=1)})
-    assert [one.url.path for one in node.requests] == ["/admin/config", "/admin/plugins", "/admin/queue"]
+    assert [request.url.path for request in node.requests] == ["/admin/config", "/admin/plugins", "/admin/queue"]
 
 
 def test_the_lag_is_measured_only_once(node: FakeNode, client: Any) -> None:
     """The node has already waited for its probe, so repeating the request would not help."""
-    node.says(data({"lag_s": 0.25}), problem(503, "unavailable", outcome="not-applied"))
+    node.respond_with(data_response({"lag_s": 0.25}), problem(503, "unavailable", outcome="not-applied"))
     assert client.admin.lag() == 0.25
     with pytest.raises(UnavailableError):
         client.admin.lag()
@@ -55,23 +57,25 @@ def test_the_lag_is_measured_only_once(node: FakeNode, client: Any) -> None:
 
 def test_dead_letters_are_read(node: FakeNode, client: Any) -> None:
     """A list has no values; a single letter has its value as JSON or bytes, and a delete has none."""
-    image = LETTER | {"value_base64": "AP8=", "media_type": "image/png", "expires_at": ENDS.isoformat()}
+    image = LETTER | {"value_base64": "AP8=", "media_type": "image/png", "expires_at": EXPIRES_AT.isoformat()}
     delete = LETTER | {"op": "delete", "media_type": None}
-    node.says(data([LETTER]), data(LETTER | {"value": 1.10}), data(image), data(delete))
+    node.respond_with(
+        data_response([LETTER]), data_response(LETTER | {"value": 1.10}), data_response(image), data_response(delete)
+    )
     assert client.admin.dead_letters(limit=7) == [
         DeadLetter(id="3f0c/0", key="k", op="put", version=VERSION, reason="a rule", size_bytes=3, media_type=JSON)
     ]
-    assert node.last.url.raw_path == b"/admin/dead-letters?limit=7"
+    assert node.last_request.url.raw_path == b"/admin/dead-letters?limit=7"
     assert client.admin.dead_letter("3f0c/0").value == Value(data=b"1.1", media_type=JSON, version=VERSION)
-    assert node.last.url.raw_path == b"/admin/dead-letters/3f0c%2F0"
-    shown = client.admin.dead_letter("x")
-    assert (shown.value.data, shown.expires_at) == (b"\x00\xff", ENDS)
+    assert node.last_request.url.raw_path == b"/admin/dead-letters/3f0c%2F0"
+    letter = client.admin.dead_letter("x")
+    assert (letter.value.data, letter.expires_at) == (b"\x00\xff", EXPIRES_AT)
     assert client.admin.dead_letter("x").value is None
 
 
 def test_a_missing_dead_letter_is_none(node: FakeNode, client: Any) -> None:
     """A missing path is an error, and an id that would name another path is not sent."""
-    node.says(problem(404, "no-such-dead-letter"), problem(404, "no-such-resource"))
+    node.respond_with(problem(404, "no-such-dead-letter"), problem(404, "no-such-resource"))
     assert client.admin.dead_letter("x") is None
     for name in ("x", "", ".."):
         with pytest.raises(RequestError):
@@ -84,69 +88,77 @@ def test_dead_letters_are_settled_a_thousand_at_a_time(node: FakeNode, client: A
     """The counts are added up; without ids nothing is sent."""
     assert getattr(client.admin, method)([]) == 0
     assert node.requests == []
-    node.says(data({member: 1000}), data({member: 1}))
+    node.respond_with(data_response({member: 1000}), data_response({member: 1}))
     assert getattr(client.admin, method)(str(number) for number in range(1500)) == 1001
-    assert [one.url.path for one in node.requests] == [f"/admin/dead-letters/{method}"] * 2
-    assert [len(json.loads(one.content)["ids"]) for one in node.requests] == [1000, 500]
+    assert [request.url.path for request in node.requests] == [f"/admin/dead-letters/{method}"] * 2
+    assert [len(json.loads(request.content)["ids"]) for request in node.requests] == [1000, 500]
 
 
 def test_a_purge_continues_until_nothing_is_left(node: FakeNode, client: Any) -> None:
     """Each request removes a part, and the total is reported after it."""
-    node.says(data({"removed": 1000, "more": True}), AWAY, data({"removed": 7, "more": False}))
+    node.respond_with(
+        data_response({"removed": 1000, "more": True}), UNAVAILABLE, data_response({"removed": 7, "more": False})
+    )
     progress: list[int] = []
     assert client.admin.purge(progress.append) == 1007
     assert progress == [1000, 1007]
 
 
-def test_administrative_requests_are_repeated(node: FakeNode, client: Any) -> None:
+def test_administrative_requests_are_retried(node: FakeNode, client: Any) -> None:
     """Doing any of these twice has the same effect as doing it once."""
     admin = client.admin
-    for ask, answer in (
+    for call, response in (
         (admin.config, []),
         (admin.queue, {"channels": {}}),
         (admin.clear_cache, {}),
         (lambda: admin.replay(["x"]), {"replayed": 1}),
-        (lambda: admin.restore([ENTRY]), [done("a") | {"detail": "restored"}]),
+        (lambda: admin.restore([ENTRY]), [stored_result("a") | {"detail": "restored"}]),
     ):
         node.requests.clear()
-        node.says(AWAY, httpx.ReadTimeout("slow"), data(answer))
-        ask()
+        node.respond_with(UNAVAILABLE, httpx.ReadTimeout("slow"), data_response(response))
+        call()
         assert len(node.requests) == 3
 
 
 def test_restore_sends_versions_and_returns_a_result_for_each_key(node: FakeNode, client: Any) -> None:
     """JSON is sent unchanged, and everything that would not come back from JSON in base64."""
-    node.says(
-        data(
-            [done("a") | {"detail": "restored"}, done("b") | {"detail": "newer"}, failed("c", 400, "rejected-by-store")]
+    node.respond_with(
+        data_response(
+            [
+                stored_result("a") | {"detail": "restored"},
+                stored_result("b") | {"detail": "newer"},
+                failed_result("c", 400, "rejected-by-store"),
+            ]
         )
     )
-    one, two, three = client.admin.restore(
-        [Restore("a", b'{"n":1.0}', JSON, VERSION, ENDS), Restore("b", b"\xff", "image/png", VERSION), ENTRY]
+    result_a, result_b, result_c = client.admin.restore(
+        [Restore("a", b'{"n":1.0}', JSON, VERSION, EXPIRES_AT), Restore("b", b"\xff", "image/png", VERSION), ENTRY]
     )
-    assert (one, two) == (Restored("a", VERSION, "restored"), Restored("b", VERSION, "newer"))
-    assert isinstance(three, RejectedError)
-    assert node.last.url.path == "/admin/restore"
-    assert b'"value":{"n":1.0}' in node.last.content
-    first, second, _ = json.loads(node.last.content)["entries"]
+    assert (result_a, result_b) == (Restored("a", VERSION, "restored"), Restored("b", VERSION, "newer"))
+    assert isinstance(result_c, RejectedError)
+    assert node.last_request.url.path == "/admin/restore"
+    assert b'"value":{"n":1.0}' in node.last_request.content
+    first, second, _ = json.loads(node.last_request.content)["entries"]
     assert (first["version"], first["expires_at"]) == (VERSION, "2030-01-01T00:00:00Z")
     assert (second["value_base64"], second["media_type"], second["expires_at"]) == ("/w==", "image/png", None)
 
 
-def test_restore_repeats_all_entries_if_one_may_succeed_later(node: FakeNode, client: Any) -> None:
+def test_restore_retries_all_entries_if_one_may_succeed_later(node: FakeNode, client: Any) -> None:
     """An entry must not be lost because a tier is down for a moment."""
-    restored = done("a") | {"detail": "restored"}
-    node.says(data([restored, failed("b", 503, "store-unavailable")]), data([restored, restored]))
+    restored = stored_result("a") | {"detail": "restored"}
+    node.respond_with(
+        data_response([restored, failed_result("b", 503, "store-unavailable")]), data_response([restored, restored])
+    )
     assert [result.detail for result in client.admin.restore([ENTRY, ENTRY])] == ["restored", "restored"]
     assert node.requests[0].content == node.requests[1].content
 
 
-def test_restore_refuses_invalid_json_and_incomplete_answers(node: FakeNode, client: Any) -> None:
+def test_restore_refuses_invalid_json_and_incomplete_responses(node: FakeNode, client: Any) -> None:
     """Invalid JSON could end the request that contains it."""
     with pytest.raises(RequestError):
         client.admin.restore([Restore("a", b'1},{"key":"b"', JSON, VERSION)])
     assert node.requests == []
-    for answer in ([], [{"status": 200, "key": "a", "version": VERSION}]):
-        node.says(data(answer))
+    for response in ([], [{"status": 200, "key": "a", "version": VERSION}]):
+        node.respond_with(data_response(response))
         with pytest.raises(RequestError):
             client.admin.restore([ENTRY])

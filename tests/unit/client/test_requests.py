@@ -1,4 +1,4 @@
-"""What the clients send, and how they read the answers. Each test runs with both clients."""
+"""What the clients send, and how they read the responses. Each test runs with both clients."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ import httpx
 import msgspec
 import pytest
 
-from kvcore.client import Admin, AsyncAdmin, AsyncClient, Client, Listed, Value
+from kvcore.client import Admin, AsyncAdmin, AsyncClient, Client, ListedKey, Value
 from kvcore.errors import InvalidKeyError, KvcoreError, RequestError, UnavailableError
 from kvcore.secret import Secret
-from tests.unit.answering import VERSION, FakeNode, data, problem, value, written
+from tests.support.fake_node import VERSION, FakeNode, data_response, problem, value_response, write_response
 
-Ask = Callable[[Any], Any]
+ClientCall = Callable[[Any], Any]
 TOKEN = "kvcore-very-secret"  # noqa: S105 - made up
 WITH_PASSWORD = f"http://me:{TOKEN}@node"
 ODD_KEYS = ["a", ".", "..", "../..", "a/./b", "/", "//", "%", "%2F", "a+b c", "?&=#;:@", "\\", "\x01", "é", "🗝️", "..."]
-ENDS = datetime(2030, 1, 2, 3, 4, 5, 678000, tzinfo=UTC)
-LINE = {"key": "a", "version": VERSION, "size": 1, "media_type": "application/json", "expires_at": None}
+EXPIRES_AT = datetime(2030, 1, 2, 3, 4, 5, 678000, tzinfo=UTC)
+LISTED_KEY = {"key": "a", "version": VERSION, "size": 1, "media_type": "application/json", "expires_at": None}
 
 
 @pytest.mark.parametrize(("sync", "asynchronous"), [(Client, AsyncClient), (Admin, AsyncAdmin)])
@@ -36,9 +36,9 @@ def test_both_clients_have_the_same_methods(sync: type, asynchronous: type) -> N
 @pytest.mark.parametrize("key", ODD_KEYS, ids=ascii)
 def test_any_key_becomes_one_path_segment(node: FakeNode, client: Any, key: str) -> None:
     """A key is percent-encoded, so that no proxy can resolve its dots and slashes."""
-    node.says(value())
+    node.respond_with(value_response())
     client.get(key)
-    segment = node.last.url.raw_path.removeprefix(b"/kv/")
+    segment = node.last_request.url.raw_path.removeprefix(b"/kv/")
     assert unquote_to_bytes(segment) == key.encode()
     assert b"/" not in segment
     assert segment not in (b".", b"..")
@@ -46,7 +46,7 @@ def test_any_key_becomes_one_path_segment(node: FakeNode, client: Any, key: str)
 
 
 @pytest.mark.parametrize(
-    ("given", "media_type", "body", "sent_type"),
+    ("payload", "media_type", "body", "sent_type"),
     [
         ("text", None, b'"text"', "application/json"),
         ({"a": [1, None]}, None, b'{"a":[1,null]}', "application/json"),
@@ -59,15 +59,19 @@ def test_any_key_becomes_one_path_segment(node: FakeNode, client: Any, key: str)
     ids=repr,
 )
 def test_bytes_are_sent_unchanged_and_everything_else_as_json(
-    node: FakeNode, client: Any, given: Any, media_type: str | None, body: bytes, sent_type: str
+    node: FakeNode, client: Any, payload: Any, media_type: str | None, body: bytes, sent_type: str
 ) -> None:
     """The type of a value decides how it is stored; text is a JSON string."""
-    client.put("k", given, media_type=media_type)
-    assert (node.last.method, node.last.content, node.last.headers["content-type"]) == ("PUT", body, sent_type)
+    client.put("k", payload, media_type=media_type)
+    assert (node.last_request.method, node.last_request.content, node.last_request.headers["content-type"]) == (
+        "PUT",
+        body,
+        sent_type,
+    )
 
 
 @pytest.mark.parametrize(
-    ("ask", "error"),
+    ("call", "error"),
     [
         (lambda client: client.get(""), InvalidKeyError),
         (lambda client: client.put("\ud800", 1), InvalidKeyError),
@@ -80,7 +84,7 @@ def test_bytes_are_sent_unchanged_and_everything_else_as_json(
         (lambda client: client.put("k", {1, 2}), RequestError),
         (lambda client: client.put("k", {1: "a"}), RequestError),
         (lambda client: client.put("k", {"a": [b"xy"]}), RequestError),
-        (lambda client: client.put("k", ENDS), RequestError),
+        (lambda client: client.put("k", EXPIRES_AT), RequestError),
         (lambda client: client.get(1), TypeError),
         (lambda client: client.put(b"k", 1), TypeError),
         (lambda client: list(client.keys(b"p")), TypeError),
@@ -91,114 +95,124 @@ def test_bytes_are_sent_unchanged_and_everything_else_as_json(
     ],
 )
 def test_invalid_arguments_are_refused_before_anything_is_sent(
-    node: FakeNode, client: Any, ask: Ask, error: type[Exception]
+    node: FakeNode, client: Any, call: ClientCall, error: type[Exception]
 ) -> None:
     """This includes values that would come back from JSON as something else, such as a set as a list."""
     with pytest.raises(error):
-        ask(client)
+        call(client)
     assert node.requests == []
 
 
 def test_options_become_parameters_and_headers(node: FakeNode, client: Any) -> None:
     """Options that are not given are not sent."""
-    node.says(written(status=201), written(status=202), written())
+    node.respond_with(write_response(status=201), write_response(status=202), write_response())
     created = client.put("k", 1, ttl_s=60, ack="stored", if_absent=True)
     assert (created.created, created.stored) == (True, True)
-    assert dict(node.last.url.params) == {"ttl": "60", "ack": "stored"}
-    assert node.last.headers["if-none-match"] == "*"
+    assert dict(node.last_request.url.params) == {"ttl": "60", "ack": "stored"}
+    assert node.last_request.headers["if-none-match"] == "*"
     queued = client.delete("k", ack="accepted", if_match=VERSION, idempotency_key="order-4711")
     assert (queued.created, queued.stored) == (False, False)
-    assert dict(node.last.url.params) == {"ack": "accepted"}
-    assert node.last.headers["if-match"] == f'"{VERSION}"'
-    assert node.last.headers["idempotency-key"] == "order-4711"
+    assert dict(node.last_request.url.params) == {"ack": "accepted"}
+    assert node.last_request.headers["if-match"] == f'"{VERSION}"'
+    assert node.last_request.headers["idempotency-key"] == "order-4711"
     client.delete("k", if_match="*")
-    assert (node.last.url.query, node.last.headers["if-match"]) == (b"", "*")
+    assert (node.last_request.url.query, node.last_request.headers["if-match"]) == (b"", "*")
     client.put("k", 1)
-    assert not {"if-match", "if-none-match", "idempotency-key"} & set(node.last.headers)
-    node.says(value())
+    assert not {"if-match", "if-none-match", "idempotency-key"} & set(node.last_request.headers)
+    node.respond_with(value_response())
     client.get("k", from_store=True)
-    assert (node.last.url.query, node.last.headers["cache-control"]) == (b"", "no-cache")
+    assert (node.last_request.url.query, node.last_request.headers["cache-control"]) == (b"", "no-cache")
 
 
 def test_a_read_returns_the_value_with_its_metadata(node: FakeNode, client: Any) -> None:
     """A missing key is None, not an error."""
-    reply = value(b"\x00", media_type="image/png")
-    reply.headers["expires-at"] = "2030-01-02T03:04:05.678Z"
-    node.says(reply, problem(404, "key-not-found"))
-    assert client.get("k") == Value(data=b"\x00", media_type="image/png", version=VERSION, expires_at=ENDS)
+    response = value_response(b"\x00", media_type="image/png")
+    response.headers["expires-at"] = "2030-01-02T03:04:05.678Z"
+    node.respond_with(response, problem(404, "key-not-found"))
+    assert client.get("k") == Value(data=b"\x00", media_type="image/png", version=VERSION, expires_at=EXPIRES_AT)
     assert client.get("k") is None
 
 
 def test_a_value_that_the_caller_has_is_not_sent_again(node: FakeNode, client: Any) -> None:
     """If the key still has that version, the caller gets back what it passed: the value or the version."""
-    node.says(value(), httpx.Response(304), httpx.Response(304), value(b"2"))
-    held = client.get("k")
-    assert client.get("k", if_none_match=held) is held
-    assert node.last.headers["if-none-match"] == f'"{VERSION}"'
+    node.respond_with(value_response(), httpx.Response(304), httpx.Response(304), value_response(b"2"))
+    cached_value = client.get("k")
+    assert client.get("k", if_none_match=cached_value) is cached_value
+    assert node.last_request.headers["if-none-match"] == f'"{VERSION}"'
     assert client.get("k", if_none_match=VERSION) == VERSION
-    assert node.last.headers["if-none-match"] == f'"{VERSION}"'
+    assert node.last_request.headers["if-none-match"] == f'"{VERSION}"'
     assert client.get("k", if_none_match=VERSION).data == b"2"
 
 
 def test_head_returns_the_metadata_without_the_value(node: FakeNode, client: Any) -> None:
-    """The answer must not be compressed, or its length would not be the size of the value."""
+    """The response must not be compressed, or its length would not be the size of the value."""
     headers = {"etag": f'"{VERSION}"', "content-type": "image/png", "content-length": "7"}
-    node.says(httpx.Response(200, headers=headers | {"expires-at": "2030-01-02T03:04:05.678Z"}))
-    assert client.head("a/b", from_store=True, min_version=VERSION, wait_s=5) == Listed(
-        key="a/b", version=VERSION, size_bytes=7, media_type="image/png", expires_at=ENDS
+    node.respond_with(httpx.Response(200, headers=headers | {"expires-at": "2030-01-02T03:04:05.678Z"}))
+    assert client.head("a/b", from_store=True, min_version=VERSION, wait_s=5) == ListedKey(
+        key="a/b", version=VERSION, size_bytes=7, media_type="image/png", expires_at=EXPIRES_AT
     )
     (request,) = node.requests
     assert (request.method, request.url.raw_path) == ("HEAD", f"/kv/a%2Fb?min_version={VERSION}&wait=5000".encode())
     assert (request.headers["cache-control"], request.headers["accept-encoding"]) == ("no-cache", "identity")
 
 
-def test_head_asks_again_with_get_if_the_answer_is_not_clear(node: FakeNode, client: Any) -> None:
-    """An answer to HEAD has no body, so only GET tells a missing key from a wrong path."""
-    node.says(httpx.Response(404), problem(404, "key-not-found"))
+def test_head_retries_with_get_if_the_response_is_not_clear(node: FakeNode, client: Any) -> None:
+    """A response to HEAD has no body, so only GET tells a missing key from a wrong path."""
+    node.respond_with(httpx.Response(404), problem(404, "key-not-found"))
     assert client.head("k") is None
-    node.says(httpx.Response(404), problem(404, "no-such-resource"))
+    node.respond_with(httpx.Response(404), problem(404, "no-such-resource"))
     with pytest.raises(RequestError):
         client.head("k")
-    node.says(httpx.Response(200, headers={"etag": f'"{VERSION}"', "transfer-encoding": "chunked"}), value(b"12"))
+    node.respond_with(
+        httpx.Response(200, headers={"etag": f'"{VERSION}"', "transfer-encoding": "chunked"}), value_response(b"12")
+    )
     assert client.head("k").size_bytes == 2
-    node.says(httpx.Response(503), value(b"12"))
+    node.respond_with(httpx.Response(503), value_response(b"12"))
     assert client.head("k", min_version=VERSION, wait_s=2).size_bytes == 2
-    assert int(dict(node.last.url.params)["wait"]) < 2000  # the time that HEAD took is subtracted
+    assert int(dict(node.last_request.url.params)["wait"]) < 2000  # the time that HEAD took is subtracted
 
 
 def test_pages_are_requested_as_they_are_needed(node: FakeNode, client: Any) -> None:
     """An empty page does not end a listing; only a missing cursor does."""
-    node.says(data([LINE, LINE | {"key": "b"}], cursor="c1"), data([], cursor="c2"), data([LINE], cursor=None))
-    found = client.keys("p/ &", page_size=2)
-    assert next(found).key == "a"
+    node.respond_with(
+        data_response([LISTED_KEY, LISTED_KEY | {"key": "b"}], cursor="c1"),
+        data_response([], cursor="c2"),
+        data_response([LISTED_KEY], cursor=None),
+    )
+    entries = client.keys("p/ &", page_size=2)
+    assert next(entries).key == "a"
     assert len(node.requests) == 1
-    assert [line.key for line in found] == ["b", "a"]
-    assert dict(node.last.url.params) == {"prefix": "p/ &", "limit": "2", "cursor": "c2"}
+    assert [entry.key for entry in entries] == ["b", "a"]
+    assert dict(node.last_request.url.params) == {"prefix": "p/ &", "limit": "2", "cursor": "c2"}
     assert [request.url.params.get("cursor") for request in node.requests] == [None, "c1", "c2"]
 
 
 def test_a_listing_can_include_values(node: FakeNode, client: Any) -> None:
     """These can be JSON, including null, or bytes."""
     image = {"value_base64": "AA==", "media_type": "image/png"}
-    node.says(data([LINE | {"value": None}, LINE | image, LINE], cursor=None))
-    values = [line.value for line in client.keys(values=True)]
+    node.respond_with(data_response([LISTED_KEY | {"value": None}, LISTED_KEY | image, LISTED_KEY], cursor=None))
+    values = [entry.value for entry in client.keys(values=True)]
     assert [value and value.data for value in values] == [b"null", b"\x00", None]
-    assert node.last.url.params["values"] == "true"
+    assert node.last_request.url.params["values"] == "true"
 
 
 def test_a_prefix_is_deleted_page_by_page(node: FakeNode, client: Any) -> None:
     """The total is reported after each page."""
-    node.says(data({"deleted": 2}, cursor="c1"), data({"deleted": 0}, cursor="c2"), data({"deleted": 1}, cursor=None))
-    seen: list[int] = []
-    assert client.delete_prefix("p/", ack="stored", progress=seen.append) == 3
-    assert seen == [2, 2, 3]
-    assert dict(node.last.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "c2", "ack": "stored"}
+    node.respond_with(
+        data_response({"deleted": 2}, cursor="c1"),
+        data_response({"deleted": 0}, cursor="c2"),
+        data_response({"deleted": 1}, cursor=None),
+    )
+    totals: list[int] = []
+    assert client.delete_prefix("p/", ack="stored", progress=totals.append) == 3
+    assert totals == [2, 2, 3]
+    assert dict(node.last_request.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "c2", "ack": "stored"}
 
 
 def test_a_node_that_is_stopping_is_not_ready(node: FakeNode, client: Any) -> None:
-    """It says so with a 503; any answer of another server is an error."""
+    """It says so with a 503; any response of another server is an error."""
     ready = httpx.Response(200, json={"status": "ready"})
-    node.says(ready, problem(503, "draining"), httpx.Response(200, text="welcome"), httpx.Response(503))
+    node.respond_with(ready, problem(503, "draining"), httpx.Response(200, text="welcome"), httpx.Response(503))
     assert [client.is_ready(), client.is_ready()] == [True, False]
     with pytest.raises(RequestError):
         client.is_ready()
@@ -210,10 +224,10 @@ def test_a_node_that_is_stopping_is_not_ready(node: FakeNode, client: Any) -> No
 def test_the_token_is_sent_and_never_shown(node: FakeNode, connect: Callable[..., Any], token: str | Secret) -> None:
     """The token is in a header, and in no repr or error."""
     client = connect(token=token)
-    node.says(problem(401, "unauthenticated"))
+    node.respond_with(problem(401, "unauthenticated"))
     with pytest.raises(KvcoreError) as raised:
         client.session().get("k")
-    assert node.last.headers["authorization"] == f"Bearer {TOKEN}"
+    assert node.last_request.headers["authorization"] == f"Bearer {TOKEN}"
     assert TOKEN not in f"{raised.value!r} {vars(Client('http://n', token=token))}"
 
 
@@ -231,15 +245,15 @@ def test_an_invalid_token_is_refused_without_showing_it(connect: Callable[..., A
 )
 def test_an_invalid_url_is_refused(url: str) -> None:
     """A URL that ends in /kv would change every key, and a password in a URL would end up in logs."""
-    for kind in (Client, AsyncClient):
+    for client_class in (Client, AsyncClient):
         with pytest.raises(RequestError) as raised:
-            kind(url)
+            client_class(url)
         assert TOKEN not in str(raised.value)
 
 
 def test_a_node_can_be_below_a_path(node: FakeNode) -> None:
     """The path of the URL precedes that of the request, with or without a slash at its end."""
-    node.says(value())
+    node.respond_with(value_response())
     for url in ("http://node/below/it", "http://node/below/it/"):
         with Client(url) as client:
             client.get("..")
@@ -260,4 +274,4 @@ async def test_a_client_closes_only_its_own_connections() -> None:
     async with AsyncClient() as async_client:
         await async_client.session().close()
         assert not async_client._http.is_closed
-    assert [one._http.is_closed for one in (client, async_client)] == [True, True]
+    assert [instance._http.is_closed for instance in (client, async_client)] == [True, True]

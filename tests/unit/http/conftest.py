@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from tests.unit.core.conftest import anyio_backend
+from tests.unit.node.conftest import anyio_backend
 
 __all__ = ("anyio_backend",)

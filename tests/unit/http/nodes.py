@@ -9,35 +9,35 @@ from typing import Any
 import httpx
 
 from kvcore.config import resolve
-from kvcore.config.plugins import load_plugins
 from kvcore.http.app import build_app
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import Node, open_node
-from tests.unit.core.fakes import loop_ms
-from tests.unit.core.given_plugins import fake_plugins
+from kvcore.plugins import load_plugins
+from tests.support.fake_plugins import fake_plugins
+from tests.support.fakes import loop_ms
 
-__all__ = ("application", "serving")
+__all__ = ("open_app", "serve_node")
 
 
 @asynccontextmanager
-async def application(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, Any]]:
+async def open_app(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, Any]]:
     """Yield a node on the memory profile, or on the fakes of a plugin, and its app. `limits__page_bytes` sets `limits.page_bytes`."""
-    given = {name.replace("__", "."): value for name, value in settings.items()}
+    overrides = {name.replace("__", "."): value for name, value in settings.items()}
     if plugin is None:
         plugins, clock = load_plugins(), None
         flags = {"profile": "memory"}
     else:
         plugins, clock = fake_plugins(plugin), HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
         flags = {"cache.backend": "fake", "queue.backend": "none", "store.backend": "fake"}
-    async with open_node(resolve(plugins, environment={}, flags=flags | given), plugins, clock=clock) as node:
+    async with open_node(resolve(plugins, environment={}, flags=flags | overrides), plugins, clock=clock) as node:
         yield node, build_app(node, plugins)
 
 
 @asynccontextmanager
-async def serving(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
+async def serve_node(plugin: object | None = None, **settings: str) -> AsyncIterator[tuple[Node, httpx.AsyncClient]]:
     """Yield such a node, and a client of its application."""
     async with (
-        application(plugin, **settings) as (node, app),
+        open_app(plugin, **settings) as (node, app),
         httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client,
     ):
         yield node, client

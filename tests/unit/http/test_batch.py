@@ -1,4 +1,4 @@
-"""What batches and listings ask of the tiers, and how much they answer at once."""
+"""What batches and listings ask of the tiers, and how much they return at once."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ import pytest
 
 from kvcore.model import Entry, Version
 from kvcore.node.runtime import Node
-from tests.unit.core.given_plugins import FakePlugin
-from tests.unit.http.nodes import serving
+from tests.support.fake_plugins import FakePlugin
+from tests.unit.http.nodes import serve_node
 
 BULK_CALLS = {"read", "reserve", "install", "refresh", "publish writes", "get", "apply", "scan", "fence"}
 WRITES_BY_QUEUE = {
@@ -22,15 +22,15 @@ WRITES_BY_QUEUE = {
 
 def calls(node: Node) -> Counter[str]:
     """Return the bulk calls to all tiers since the last time."""
-    made: Counter[str] = Counter()
+    totals: Counter[str] = Counter()
     for tier in node.tiers.values():
-        counted = tier.backend.faults.calls
-        made += Counter({name: count for name, count in counted.items() if name in BULK_CALLS})
-        counted.clear()
-    return made
+        counts = tier.backend.faults.calls
+        totals += Counter({name: count for name, count in counts.items() if name in BULK_CALLS})
+        counts.clear()
+    return totals
 
 
-def names(count: int) -> list[str]:
+def make_keys(count: int) -> list[str]:
     """Return keys in their order."""
     return [f"key {number:03}" for number in range(count)]
 
@@ -43,9 +43,9 @@ def store(node: Node, keys: list[str], value: bytes = b"1") -> None:
 
 async def run(client: httpx.AsyncClient, *operations: dict[str, Any], **headers: str) -> list[dict[str, Any]]:
     """Run a batch and return its results."""
-    answer = await client.post("/batch", json={"operations": operations}, headers=headers)
-    assert answer.status_code == 200, answer.text
-    return answer.json()["data"]  # type: ignore[no-any-return]  # JSON
+    response = await client.post("/batch", json={"operations": operations}, headers=headers)
+    assert response.status_code == 200, response.text
+    return response.json()["data"]  # type: ignore[no-any-return]  # JSON
 
 
 async def get(client: httpx.AsyncClient, keys: list[str], **headers: str) -> list[dict[str, Any]]:
@@ -56,12 +56,12 @@ async def get(client: httpx.AsyncClient, keys: list[str], **headers: str) -> lis
 @pytest.mark.parametrize("queue", ["fake", "none"])
 async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
     """This holds for the puts and the deletes of a batch, and for the deletion of a page."""
-    async with serving(FakePlugin(), queue__backend=queue) as (node, client):
+    async with serve_node(FakePlugin(), queue__backend=queue) as (node, client):
         for operation in ({"op": "put", "value": 1}, {"op": "delete"}):
-            await run(client, *(operation | {"key": key} for key in names(200)))
+            await run(client, *(operation | {"key": key} for key in make_keys(200)))
             assert calls(node) == WRITES_BY_QUEUE[queue]
         node.tiers["cache"].backend.slots.clear()
-        store(node, names(201))
+        store(node, make_keys(201))
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted")
         assert page.json()["data"] == {"deleted": 200}
         assert calls(node) == WRITES_BY_QUEUE[queue] + (
@@ -71,45 +71,45 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
 
 async def test_many_reads_cost_the_bulk_calls_of_one() -> None:
     """With `Cache-Control: no-cache` only the store is asked."""
-    async with serving(FakePlugin()) as (node, client):
-        store(node, names(1000))
-        assert {result["value"] for result in await get(client, names(1000))} == {1}
+    async with serve_node(FakePlugin()) as (node, client):
+        store(node, make_keys(1000))
+        assert {result["value"] for result in await get(client, make_keys(1000))} == {1}
         assert calls(node) == Counter(read=1, reserve=1, install=1, get=1)
-        await get(client, names(1000))
+        await get(client, make_keys(1000))
         assert calls(node) == Counter(read=1)
-        store(node, names(1), b"2")
-        fresh = await get(client, names(200), **{"cache-control": "max-age=0, no-cache"})
+        store(node, make_keys(1), b"2")
+        fresh = await get(client, make_keys(200), **{"cache-control": "max-age=0, no-cache"})
         assert [result["value"] for result in fresh] == [2] + [1] * 199
         assert calls(node) == Counter(get=1)
 
 
-async def test_a_batch_answers_with_bounded_values() -> None:
+async def test_a_batch_responds_with_bounded_values() -> None:
     """A value that does not fit gets a problem. A single value is never too large."""
-    async with serving(FakePlugin(), limits__page_bytes="50") as (node, client):
-        store(node, names(3))
+    async with serve_node(FakePlugin(), limits__page_bytes="50") as (node, client):
+        store(node, make_keys(3))
         store(node, ["key 001"], b"1" * 100)
-        results = await get(client, names(3))
+        results = await get(client, make_keys(3))
         assert [result["status"] for result in results] == [200, 413, 200]
-        assert results[1]["problem"]["type"] == "/problems/answer-too-large"
+        assert results[1]["problem"]["type"] == "/problems/response-too-large"
         assert [result["status"] for result in await get(client, ["key 001"])] == [200]
 
 
-async def test_a_batch_reads_little_more_than_it_answers_with() -> None:
+async def test_a_batch_reads_little_more_than_it_responds_with() -> None:
     """The reads that still wait when there are enough values are given up."""
-    async with serving(FakePlugin(), limits__page_bytes="400000") as (node, client):
-        store(node, names(1000), b'"%s"' % (b"1" * 9_998))
-        node.tiers["store"].backend.gets_at_once = 10
-        results = await get(client, names(1000))
+    async with serve_node(FakePlugin(), limits__page_bytes="400000") as (node, client):
+        store(node, make_keys(1000), b'"%s"' % (b"1" * 9_998))
+        node.tiers["store"].backend.max_get_results = 10
+        results = await get(client, make_keys(1000))
         assert [result["status"] for result in results] == [200] * 40 + [413] * 960
-        left = [slot for slot, _ in node.tiers["cache"].backend.slots.values() if slot is not None]
-        assert len(left) < 100, "neither entries nor leases of the others are left"
+        slots = [slot for slot, _ in node.tiers["cache"].backend.slots.values() if slot is not None]
+        assert len(slots) < 100, "neither entries nor leases of the others are left"
 
 
 async def test_a_tier_that_is_down_fails_only_what_needs_it() -> None:
     """Each of these operations has its own problem, which says whether it happened."""
-    async with serving(FakePlugin()) as (node, client):
-        store(node, names(1))
-        await get(client, names(1))
+    async with serve_node(FakePlugin()) as (node, client):
+        store(node, make_keys(1))
+        await get(client, make_keys(1))
         node.tiers["store"].backend.faults.always = "before"
         results = await run(
             client,
@@ -119,12 +119,12 @@ async def test_a_tier_that_is_down_fails_only_what_needs_it() -> None:
         )
         assert [result["status"] for result in results] == [200, 503, 503]
         assert [result["problem"]["outcome"] for result in results[1:]] == ["not-applied"] * 2
-        counted = node.metrics.registry.get_sample_value
-        assert counted("kvcore_batch_operations_total", {"operation": "get", "status": "503"}) == 1
+        get_sample = node.metrics.registry.get_sample_value
+        assert get_sample("kvcore_batch_operations_total", {"operation": "get", "status": "503"}) == 1
 
 
 @pytest.mark.parametrize(
-    ("key_end", "query", "page_bytes", "pages"),
+    ("key_suffix", "query", "page_bytes", "pages"),
     [
         ("", "values=true&limit=10", 30, [3, 3, 3, 3]),
         ("\x01" * 100, "limit=10", 1850, [3, 3, 3, 3]),
@@ -133,19 +133,21 @@ async def test_a_tier_that_is_down_fails_only_what_needs_it() -> None:
         ("", "limit=10", 1_000_000, [10, 2]),
     ],
 )
-async def test_a_page_ends_before_it_is_too_large(key_end: str, query: str, page_bytes: int, pages: list[int]) -> None:
+async def test_a_page_ends_before_it_is_too_large(
+    key_suffix: str, query: str, page_bytes: int, pages: list[int]
+) -> None:
     """Keys and values count as they are written in JSON. The cursor misses no key, and a page has at least one."""
-    keys = [key + key_end for key in names(12)]
-    found: list[list[str]] = []
-    async with serving(FakePlugin(), limits__page_bytes=str(page_bytes)) as (node, client):
+    keys = [key + key_suffix for key in make_keys(12)]
+    page_keys: list[list[str]] = []
+    async with serve_node(FakePlugin(), limits__page_bytes=str(page_bytes)) as (node, client):
         store(node, keys)
         cursor: str | None = ""
         while cursor is not None:
             page = (await client.get(f"/keys?{query}" + (f"&cursor={cursor}" if cursor else ""))).json()
-            found.append([line["key"] for line in page["data"]])
+            page_keys.append([item["key"] for item in page["data"]])
             cursor = page["cursor"]
-    assert [len(page) for page in found] == pages
-    assert [key for page in found for key in page] == keys
+    assert [len(page) for page in page_keys] == pages
+    assert [key for page in page_keys for key in page] == keys
 
 
 @pytest.mark.parametrize(
@@ -155,19 +157,19 @@ async def test_a_page_ends_before_it_is_too_large(key_end: str, query: str, page
 )
 async def test_a_deletion_that_fails_says_what_happened(faults: list[Any], outcome: str) -> None:
     """If some keys of a page may have been deleted, the outcome is unknown."""
-    async with serving(FakePlugin(), store__batch="1") as (node, client):
-        store(node, names(3))
+    async with serve_node(FakePlugin(), store__batch="1") as (node, client):
+        store(node, make_keys(3))
         node.tiers["store"].backend.faults.planned.extend(faults)
-        answer = await client.delete("/keys?prefix=key")
-        assert (answer.status_code, answer.json()["outcome"]) == (503, outcome)
-        assert int(answer.headers["retry-after"]) >= 1
+        response = await client.delete("/keys?prefix=key")
+        assert (response.status_code, response.json()["outcome"]) == (503, outcome)
+        assert int(response.headers["retry-after"]) >= 1
 
 
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-async def test_a_store_without_listing_is_told_apart_from_a_failure(method: str) -> None:
+async def test_a_store_without_listing_is_distinguished_from_a_failure(method: str) -> None:
     """`/keys` is 501 there, and nothing is deleted."""
-    async with serving(FakePlugin(), store__backend="forgetful") as (node, client):
-        store(node, names(1))
-        answer = await client.request(method, "/keys?prefix=")
-        assert (answer.status_code, answer.json()["type"]) == (501, "/problems/unsupported")
+    async with serve_node(FakePlugin(), store__backend="volatile") as (node, client):
+        store(node, make_keys(1))
+        response = await client.request(method, "/keys?prefix=")
+        assert (response.status_code, response.json()["type"]) == (501, "/problems/unsupported")
         assert (await client.get("/kv?key=key 000")).status_code == 200

@@ -1,66 +1,66 @@
-"""The last answer of a connection: no client loses an answer."""
+"""The last response of a connection: no client loses a response."""
 
 from __future__ import annotations
 
 import pytest
 
-from tests.unit.http.wire import CLOSE, GET, PUT, Stage
+from tests.unit.http.protocol_harness import CLOSE, GET, PUT, ProtocolHarness
 
 
-async def test_a_draining_connection_ends_with_its_next_answer() -> None:
-    """That answer says `connection: close`. Later requests are ignored, and the client has time to read the answer."""
-    stage = Stage()
-    protocol, wire = stage.connect(GET)
-    await stage.settled()
-    stage.connections.is_draining = True
-    assert CLOSE not in wire.written
+async def test_a_draining_connection_ends_with_its_next_response() -> None:
+    """That response says `connection: close`. Later requests are ignored, and the client has time to read the response."""
+    harness = ProtocolHarness()
+    protocol, transport = harness.connect(GET)
+    await harness.finish_requests()
+    harness.connections.is_draining = True
+    assert CLOSE not in transport.written
     protocol.data_received(GET + GET)
-    await stage.settled()
-    assert (wire.answers(200), wire.written.count(CLOSE)) == (2, 1)
-    assert wire.is_half_closed
+    await harness.finish_requests()
+    assert (transport.count_responses(200), transport.written.count(CLOSE)) == (2, 1)
+    assert transport.is_half_closed
     protocol.data_received(GET)
-    await stage.settled()
-    assert not wire.is_closing()
-    stage.wait()
-    assert wire.is_closing()
-    assert wire.answers(200) == 2
+    await harness.finish_requests()
+    assert not transport.is_closing()
+    harness.advance()
+    assert transport.is_closing()
+    assert transport.count_responses(200) == 2
 
 
-@pytest.mark.parametrize("sent", [GET, (PUT % 3 + b"abc") * 3])
-async def test_requests_under_way_are_answered_at_shutdown(sent: bytes) -> None:
-    """The last answer says `connection: close`. A connection without a request is closed at once."""
-    stage = Stage(waits=True)
-    protocol, wire = stage.connect(sent)
-    idle, idle_wire = stage.connect()
+@pytest.mark.parametrize("payload", [GET, (PUT % 3 + b"abc") * 3])
+async def test_requests_in_progress_are_served_at_shutdown(payload: bytes) -> None:
+    """The last response says `connection: close`. A connection without a request is closed at once."""
+    harness = ProtocolHarness(paused=True)
+    protocol, transport = harness.connect(payload)
+    idle, idle_transport = harness.connect()
     protocol.shutdown()
     idle.shutdown()
-    assert idle_wire.ending == "closed"
-    await stage.settled()
-    assert wire.answers(200) == sent.count(b"HTTP/1.1")
-    assert CLOSE in wire.written[wire.written.rindex(b"HTTP/1.1 ") :]
-    assert stage.connections.held == 0
+    assert idle_transport.close_state == "closed"
+    await harness.finish_requests()
+    assert transport.count_responses(200) == payload.count(b"HTTP/1.1")
+    assert CLOSE in transport.written[transport.written.rindex(b"HTTP/1.1 ") :]
+    assert harness.connections.buffered_bytes == 0
 
 
 @pytest.mark.parametrize(
-    ("beginning", "drains"),
+    ("request_line", "is_draining"),
     [(b"PUT / HTTP/1.1", True), (b"PUT / HTTP/1.0", False), (b"PUT /\xff HTTP/1.1", False)],
     ids=["draining", "HTTP/1.0", "malformed"],
 )
-async def test_a_client_can_finish_sending_after_an_early_answer(beginning: bytes, drains: bool) -> None:
-    """If the node closed while the client still sends, a reset could destroy the answer before it is read."""
-    stage = Stage()
-    stage.connections.is_draining = drains
-    protocol, wire = stage.connect()
-    protocol.data_received(beginning + b"\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n" + b"x" * 100_000)
+async def test_a_client_can_finish_sending_after_an_early_response(request_line: bytes, is_draining: bool) -> None:
+    """If the node closed while the client still sends, a reset could destroy the response before it is read."""
+    harness = ProtocolHarness()
+    harness.connections.is_draining = is_draining
+    protocol, transport = harness.connect()
+    protocol.data_received(request_line + b"\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n" + b"x" * 100_000)
     if protocol.cycle is not None:
         protocol.cycle.more_body = False  # an application that does not read to the end
-    await stage.settled()
-    assert wire.written.count(CLOSE) == 1
-    assert wire.is_half_closed
-    assert wire.is_read
+    await harness.finish_requests()
+    assert transport.written.count(CLOSE) == 1
+    assert transport.is_half_closed
+    assert transport.reading_enabled
     protocol.data_received(b"x" * 900_000 + GET)
-    assert not wire.is_closing()
-    stage.wait()
-    assert wire.is_closing()
-    assert stage.connections.held == 0
-    assert wire.written.count(CLOSE) == 1
+    assert not transport.is_closing()
+    harness.advance()
+    assert transport.is_closing()
+    assert harness.connections.buffered_bytes == 0
+    assert transport.written.count(CLOSE) == 1

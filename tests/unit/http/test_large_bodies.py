@@ -4,24 +4,24 @@ from __future__ import annotations
 
 import asyncio
 
-from kvcore.http.operations.large_bodies import LargeAnswers
+from kvcore.http.large_bodies import LargeResponseThrottle
 
 
-async def test_many_large_answers_leave_turns_for_others() -> None:
+async def test_many_large_responses_leave_turns_for_others() -> None:
     """However many are ready together, one is made in a turn of the event loop; small ones do not wait."""
-    large = LargeAnswers()
-    made: list[int] = []
+    throttle = LargeResponseThrottle()
+    sent_sizes: list[int] = []
 
-    async def answer(size: int) -> None:
-        await large.wait(size)
-        made.append(size)
+    async def respond(size: int) -> None:
+        await throttle.wait(size)
+        sent_sizes.append(size)
 
     async with asyncio.TaskGroup() as group:
         for _ in range(10):
-            group.create_task(answer(1 << 20))
-        group.create_task(answer(1000))
-        while len(made) < 11:
-            before = len(made)
+            group.create_task(respond(1 << 20))
+        group.create_task(respond(1000))
+        while len(sent_sizes) < 11:
+            before = len(sent_sizes)
             await asyncio.sleep(0)  # one turn of the event loop
-            assert len(made) <= before + 1
-    assert made[0] == 1000
+            assert len(sent_sizes) <= before + 1
+    assert sent_sizes[0] == 1000

@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
-from tests.unit.http.nodes import serving
+from tests.unit.http.nodes import serve_node
 
 
-def odd_requests() -> Iterator[dict[str, Any]]:
-    """Give requests in which everything that a client chooses is new each time."""
+def random_requests() -> Iterator[dict[str, Any]]:
+    """Yield requests in which everything that a client chooses is new each time."""
     for method in ("GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "TRACE", f"M{secrets.token_hex(3).upper()}"):
         word = secrets.token_hex(4)
         headers = {"X-Request-Id": word, "Authorization": f"Bearer {word}", word: word, "traceparent": word}
@@ -24,10 +24,10 @@ def odd_requests() -> Iterator[dict[str, Any]]:
 
 async def test_clients_cannot_create_series() -> None:
     """Labels have a bounded number of values, whatever clients send."""
-    async with serving() as (node, client):
+    async with serve_node() as (node, client):
         series = []
         for _ in range(2):
-            for request in odd_requests():
+            for request in random_requests():
                 await client.request(**request)
             samples = [sample for family in node.metrics.registry.collect() for sample in family.samples]
             series.append({(sample.name, *sample.labels.values()) for sample in samples})
@@ -35,8 +35,8 @@ async def test_clients_cannot_create_series() -> None:
 
 
 async def test_the_hit_rate_counts_missing_keys_too() -> None:
-    """That a key does not exist is an answer of the cache like any other."""
-    async with serving() as (_, client):
+    """That a key does not exist is cached like any other result."""
+    async with serve_node() as (_, client):
         rates = [(await client.get("/cache/stats")).json()["node"]]
         for _ in range(3):
             await client.get("/kv?key=none")
@@ -49,8 +49,8 @@ async def test_the_hit_rate_counts_missing_keys_too() -> None:
 
 async def test_metrics_are_generated_ten_times_a_second_at_most() -> None:
     """Generating them blocks other requests, so more frequent scrapes get the last ones."""
-    async with serving() as (_, client):
-        began_s = time.monotonic()
+    async with serve_node() as (_, client):
+        started_at = time.monotonic()
         # Every text counts the requests before it, so no two are equal.
-        texts = {(await client.get("/metrics")).text for _ in range(200)}
-        assert 20 <= len(texts) <= 22 + 10 * (time.monotonic() - began_s)
+        bodies = {(await client.get("/metrics")).text for _ in range(200)}
+        assert 20 <= len(bodies) <= 22 + 10 * (time.monotonic() - started_at)

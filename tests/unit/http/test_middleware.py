@@ -10,50 +10,50 @@ from typing import Any
 
 import pytest
 
-from kvcore.logs import LineHandler, hashed
-from tests.unit.http.nodes import serving
+from kvcore.logs import LineHandler, hash_key
+from tests.unit.http.nodes import serve_node
 
 
 async def test_a_stalled_upload_is_not_a_request_in_progress() -> None:
     """Others are served while bodies arrive. Once they are complete, the limit holds for them too."""
-    may_go_on = asyncio.Event()
+    resume = asyncio.Event()
 
     async def body() -> AsyncIterator[bytes]:
-        await may_go_on.wait()
+        await resume.wait()
         yield b"1"
 
-    async with serving(limits__concurrent_requests="1") as (_, client):
+    async with serve_node(limits__concurrent_requests="1") as (_, client):
         uploads = [asyncio.create_task(client.put("/kv/a?ack=stored", content=body())) for _ in range(3)]
         for _ in range(100):
             await asyncio.sleep(0)
         assert (await client.get("/kv/b")).status_code == 404
-        may_go_on.set()
+        resume.set()
         assert sorted([(await upload).status_code for upload in uploads]) == [200, 503, 503]
 
 
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
-OTHER = f"00-{'c3' * 16}-{'d4' * 8}-01"
+OTHER_TRACEPARENT = f"00-{'c3' * 16}-{'d4' * 8}-01"
 
 
 @pytest.fixture
-def lines(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
+def log_lines(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
     """Return a list that receives the lines of the log, formatted when they are logged."""
-    seen: list[dict[str, Any]] = []
+    records: list[dict[str, Any]] = []
     caplog.set_level(logging.INFO)
 
-    def keep(record: logging.LogRecord) -> bool:
-        seen.append(json.loads(LineHandler(2, is_json=True).format(record)))
+    def capture(record: logging.LogRecord) -> bool:
+        records.append(json.loads(LineHandler(2, is_json=True).format(record)))
         return True
 
-    caplog.handler.addFilter(keep)
-    return seen
+    caplog.handler.addFilter(capture)
+    return records
 
 
-async def test_requests_are_not_logged_by_default(lines: list[dict[str, Any]]) -> None:
+async def test_requests_are_not_logged_by_default(log_lines: list[dict[str, Any]]) -> None:
     """They are logged only with `log.requests`."""
-    async with serving() as (_, client):
+    async with serve_node() as (_, client):
         await client.put("/kv/k?ack=stored", content=b"1")
-    assert [line for line in lines if "operation" in line or "verdict" in line] == []
+    assert [line for line in log_lines if "operation" in line or "apply_status" in line] == []
 
 
 @pytest.mark.parametrize(
@@ -68,62 +68,62 @@ async def test_requests_are_not_logged_by_default(lines: list[dict[str, Any]]) -
     ],
 )
 async def test_a_request_is_counted_and_logged(
-    lines: list[dict[str, Any]], method: str, path: str, operation: str, status: int, key: str | None
+    log_lines: list[dict[str, Any]], method: str, path: str, operation: str, status: int, key: str | None
 ) -> None:
     """The line has its operation, status, ids and client, and the hash of its key, if it has one."""
     headers = {"traceparent": TRACEPARENT, "x-request-id": "mine", "x-forwarded-for": "203.0.113.7"}
-    async with serving(log__requests="true", http__trusted_proxies='["127.0.0.1"]') as (node, client):
+    async with serve_node(log__requests="true", http__trusted_proxies='["127.0.0.1"]') as (node, client):
         await client.request(method, path, headers=headers)
-        told = {"operation": operation, "status": str(status)}
-        assert node.metrics.registry.get_sample_value("kvcore_http_request_duration_seconds_count", told) == 1
-    (line,) = [line for line in lines if "operation" in line]
+        labels = {"operation": operation, "status": str(status)}
+        assert node.metrics.registry.get_sample_value("kvcore_http_request_duration_seconds_count", labels) == 1
+    (line,) = [line for line in log_lines if "operation" in line]
     assert (line["operation"], line["status"], line["client"]) == (operation, status, "203.0.113.7")
     assert (line["request_id"], line["trace_id"]) == ("mine", "a1" * 16)
-    assert line.get("key") == (None if key is None else hashed(key))
+    assert line.get("key") == (None if key is None else hash_key(key))
 
 
-@pytest.mark.parametrize("given", [[TRACEPARENT, OTHER], [TRACEPARENT, TRACEPARENT], ["x"], []])
-async def test_an_ambiguous_trace_is_ignored(lines: list[dict[str, Any]], given: list[str]) -> None:
-    """Only a single, valid `traceparent` is believed."""
-    async with serving(log__requests="true") as (_, client):
-        await client.get("/kv?key=k", headers=[("traceparent", one) for one in given])
-    assert [line.get("trace_id") for line in lines if "operation" in line] == [None]
+@pytest.mark.parametrize("traceparents", [[TRACEPARENT, OTHER_TRACEPARENT], [TRACEPARENT, TRACEPARENT], ["x"], []])
+async def test_an_ambiguous_trace_is_ignored(log_lines: list[dict[str, Any]], traceparents: list[str]) -> None:
+    """Only a single, valid `traceparent` is trusted."""
+    async with serve_node(log__requests="true") as (_, client):
+        await client.get("/kv?key=k", headers=[("traceparent", value) for value in traceparents])
+    assert [line.get("trace_id") for line in log_lines if "operation" in line] == [None]
 
 
 async def test_a_missing_key_is_reported_in_the_same_words_everywhere() -> None:
-    """Clients look for this text in `detail`. No page of another site may load such an answer, or any other."""
+    """Clients look for this text in `detail`. No page of another site may load such a response, or any other."""
     batch = {"operations": [{"op": "get", "key": "k"}, {"op": "delete", "key": "l", "if_match": "*"}]}
-    async with serving() as (_, client):
-        answers = [
+    async with serve_node() as (_, client):
+        responses = [
             await client.get("/kv?key=k"),
             await client.get("/kv/k"),
             await client.delete("/kv/k", headers={"If-Match": "*"}),
             await client.post("/batch", json=batch),
             await client.get("/keys"),
         ]
-    problems = [answer.json() for answer in answers[:3]]
-    problems += [result["problem"] for result in answers[3].json()["data"]]
+    problems = [response.json() for response in responses[:3]]
+    problems += [result["problem"] for result in responses[3].json()["data"]]
     assert [problem["status"] for problem in problems] == [404, 404, 412, 404, 412]
     assert all("Key not found" in problem["detail"] for problem in problems)
-    assert {answer.headers["cross-origin-resource-policy"] for answer in answers} == {"same-origin"}
+    assert {response.headers["cross-origin-resource-policy"] for response in responses} == {"same-origin"}
 
 
 @pytest.mark.parametrize("path", ["/kv?key=k", "/keys"])
-async def test_a_fault_is_answered_500_and_logged(
-    lines: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, path: str
+async def test_an_unexpected_error_returns_500_and_is_logged(
+    log_lines: list[dict[str, Any]], monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
-    """The answer names the request id, and the log has the traceback, the trace and the hash of the key under it."""
+    """The response names the request id, and the log has the traceback, the trace and the hash of the key under it."""
 
     async def fail(*_: object, **__: object) -> None:
-        raise RuntimeError("a fault")
+        raise RuntimeError("a bug")
 
-    async with serving() as (node, client):
+    async with serve_node() as (node, client):
         monkeypatch.setattr(node.service, "read", fail)
         monkeypatch.setattr(node.service, "scan", fail)
-        answer = await client.get(path, headers={"traceparent": TRACEPARENT})
-    assert (answer.status_code, answer.json()["type"]) == (500, "/problems/internal")
-    (line,) = [line for line in lines if line["level"] == "error"]
-    assert line["request_id"] == answer.headers["x-request-id"]
-    assert line["request_id"] in answer.json()["detail"]
-    assert (line["trace_id"], line.get("key")) == ("a1" * 16, hashed("k") if "key=" in path else None)
-    assert "RuntimeError: a fault" in line["exception"]
+        response = await client.get(path, headers={"traceparent": TRACEPARENT})
+    assert (response.status_code, response.json()["type"]) == (500, "/problems/internal")
+    (line,) = [line for line in log_lines if line["level"] == "error"]
+    assert line["request_id"] == response.headers["x-request-id"]
+    assert line["request_id"] in response.json()["detail"]
+    assert (line["trace_id"], line.get("key")) == ("a1" * 16, hash_key("k") if "key=" in path else None)
+    assert "RuntimeError: a bug" in line["exception"]

@@ -8,23 +8,23 @@ from typing import Any
 
 import jsonschema_rs
 
-from tests.unit.http.nodes import serving
+from tests.unit.http.nodes import serve_node
 
 
-def schemas_in(part: Any) -> Iterator[dict[str, Any]]:
+def find_schemas_with_examples(part: Any) -> Iterator[dict[str, Any]]:
     """Yield every object in a document that has examples."""
     if isinstance(part, dict):
         if "examples" in part:
             yield part
         part = list(part.values())
     if isinstance(part, list):
-        for one in part:
-            yield from schemas_in(one)
+        for subschema in part:
+            yield from find_schemas_with_examples(subschema)
 
 
 async def test_every_operation_has_an_id_a_summary_and_tags() -> None:
     """Generators name methods by operation ids, and modules by tags."""
-    async with serving() as (_, client):
+    async with serve_node() as (_, client):
         schema = (await client.get("/docs/openapi.json")).json()
     operations = [operation for methods in schema["paths"].values() for operation in methods.values()]
     names = [operation["operationId"] for operation in operations]
@@ -38,10 +38,10 @@ async def test_every_operation_has_an_id_a_summary_and_tags() -> None:
 
 async def test_examples_match_their_schemas() -> None:
     """The documentation page fills in the examples of a request."""
-    async with serving() as (_, client):
+    async with serve_node() as (_, client):
         schema = (await client.get("/docs/openapi.json")).json()
-    described = list(schemas_in(schema))
-    assert described
-    for one in described:
-        for example in one["examples"]:
-            jsonschema_rs.validate(one | {"components": schema["components"]}, example)
+    subschemas = list(find_schemas_with_examples(schema))
+    assert subschemas
+    for subschema in subschemas:
+        for example in subschema["examples"]:
+            jsonschema_rs.validate(subschema | {"components": schema["components"]}, example)

@@ -15,18 +15,18 @@ from hypothesis import strategies as st
 
 from kvcore.access import UNRESTRICTED, Grant
 from kvcore.config.settings import LimitSettings
-from kvcore.http.operations.batch import parse_batch
-from kvcore.http.operations.keys import cursor_at, place_of
+from kvcore.http.headers import parse_write_headers
 from kvcore.http.problems import InvalidRequestError
-from kvcore.http.reading.headers import write_headers
-from kvcore.http.reading.requests import check_json, parse_put, read_query
-from kvcore.node.service import Write, _request_id
+from kvcore.http.requests import check_json, parse_put, parse_query
+from kvcore.http.routes.batch import parse_batch
+from kvcore.http.routes.keys import decode_cursor, encode_cursor
+from kvcore.node.service import Write, _idempotency_digest
 from kvcore.wire.keys import ListQuery
 from kvcore.wire.kv import KeyReadQuery, NoQuery, RawPutQuery, WriteQuery
 
 
 @pytest.mark.parametrize(
-    ("raw", "form", "named"),
+    ("raw", "schema", "parameter"),
     [
         (b"ttl=abc", RawPutQuery, "ttl"),
         (b"ttl=0", RawPutQuery, "ttl"),
@@ -44,14 +44,14 @@ from kvcore.wire.kv import KeyReadQuery, NoQuery, RawPutQuery, WriteQuery
         (b"key=k&wait=1&b=1&c=1&%zz&%zz", KeyReadQuery, "'b'"),
     ],
 )
-def test_a_wrong_parameter_is_named(raw: bytes, form: type, named: str) -> None:
+def test_a_wrong_parameter_is_named(raw: bytes, schema: type, parameter: str) -> None:
     """Queries are read strictly, and no further than the first unknown parameter."""
-    with pytest.raises(InvalidRequestError, match=named):
-        read_query(raw, form)
+    with pytest.raises(InvalidRequestError, match=parameter):
+        parse_query(raw, schema)
 
 
 @pytest.mark.parametrize(
-    ("body", "told"),
+    ("body", "message"),
     [
         (b"", "empty"),
         (b"\xef\xbb\xbf%s", "byte order mark"),
@@ -70,23 +70,23 @@ def test_a_wrong_parameter_is_named(raw: bytes, form: type, named: str) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_a_refusal_names_the_fault_in_json_and_its_place(body: bytes, told: str) -> None:
+def test_a_refusal_names_the_json_error_and_its_position(body: bytes, message: str) -> None:
     """The same holds for a value that is a small part of a batch."""
-    with pytest.raises(InvalidRequestError, match=re.escape(told)) as refused:
+    with pytest.raises(InvalidRequestError, match=re.escape(message)) as exc_info:
         parse_put(body)
-    assert refused.value.problem == "invalid-json"
+    assert exc_info.value.problem == "invalid-json"
 
 
 @pytest.mark.parametrize("value", [rb'"\udc00"', b'"\xff"', b"1e999", b'{"b": 1, "b": 2}'])
-def test_a_fault_in_a_batch_is_found_wherever_it_is(value: bytes) -> None:
+def test_a_json_error_in_a_batch_is_found_wherever_it_is(value: bytes) -> None:
     """Nothing of such a batch is done. Each value is checked by itself, and so are the members of the operations."""
     good = b'{"op": "put", "key": "a", "value": {"b": 1, "c": "1e999:"}}'
     batch = b'{"operations": [%s, {"op": "put", "key": "b", %s}]}'
     assert len(parse_batch(batch % (good, b'"value": 1'), LimitSettings())) == 2
     for member in (b'"value": ' + value, b'"value": 1, "value": 2'):
-        with pytest.raises(InvalidRequestError) as refused:
+        with pytest.raises(InvalidRequestError) as exc_info:
             parse_batch(batch % (good, member), LimitSettings())
-        assert refused.value.problem == "invalid-json"
+        assert exc_info.value.problem == "invalid-json"
 
 
 @pytest.mark.parametrize("part", [b"[],", b"[[]],", b"[" * 60 + b"]" * 60 + b","], ids=len)
@@ -95,16 +95,16 @@ def test_checking_many_brackets_costs_less_than_parsing_them(part: bytes) -> Non
     document = b"[" + part * (200_000 // len(part)) + b"1]"
 
     def cpu_s(parse: Callable[[bytes], object]) -> float:
-        began = time.process_time()
+        started_at = time.process_time()
         parse(document)
-        return time.process_time() - began
+        return time.process_time() - started_at
 
     assert min(cpu_s(check_json) for _ in range(3)) < min(cpu_s(json.loads) for _ in range(3))
 
 
 def test_a_valid_query_is_accepted() -> None:
     """The largest time to live is accepted."""
-    query = read_query(b"ttl=3162240000&ack=stored", RawPutQuery)
+    query = parse_query(b"ttl=3162240000&ack=stored", RawPutQuery)
     assert (query.ttl, query.ack) == (3_162_240_000, "stored")
 
 
@@ -114,33 +114,33 @@ TEXT = st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0")
 @given(prefix=TEXT, other=TEXT, rest=TEXT)
 def test_a_cursor_works_for_its_own_prefix_only(prefix: str, other: str, rest: str) -> None:
     """It needs no encoding in a query, and a listing never continues at a wrong place."""
-    cursor = cursor_at(prefix, prefix + rest)
-    assert place_of(prefix, cursor) == prefix + rest
+    cursor = encode_cursor(prefix, prefix + rest)
+    assert decode_cursor(prefix, cursor) == prefix + rest
     assert cursor.replace("-", "").replace("_", "").isalnum()
     if prefix != other:
         with pytest.raises(InvalidRequestError):
-            place_of(other, cursor)
+            decode_cursor(other, cursor)
 
 
 @given(cursor=st.text())
 def test_an_invented_cursor_is_refused(cursor: str) -> None:
     """No text causes an unexpected error."""
     with pytest.raises(InvalidRequestError):
-        place_of("prefix", cursor)
+        decode_cursor("prefix", cursor)
 
 
 @pytest.mark.parametrize("tail", [b"\0", b"\xff", b"\xed\xa0\x80"], ids=["NUL", "no UTF-8", "half a surrogate pair"])
 def test_a_forged_cursor_cannot_pass_an_invalid_key_to_the_store(tail: bytes) -> None:
     """The digest in a cursor is not secret."""
-    digest = base64.urlsafe_b64decode(cursor_at("a", "a"))
+    digest = base64.urlsafe_b64decode(encode_cursor("a", "a"))
     with pytest.raises(InvalidRequestError):
-        place_of("a", base64.urlsafe_b64encode(digest + tail).decode().rstrip("="))
+        decode_cursor("a", base64.urlsafe_b64encode(digest + tail).decode().rstrip("="))
 
 
 CREATE = (b"if-none-match", b"*")
-NAMED = (b"idempotency-key", b"name")
-GIVEN: dict[str, Any] = {
-    "headers": (CREATE, NAMED),
+IDEMPOTENCY_HEADER = (b"idempotency-key", b"name")
+BASE_REQUEST: dict[str, Any] = {
+    "headers": (CREATE, IDEMPOTENCY_HEADER),
     "grant": UNRESTRICTED,
     "key": "key",
     "value": b"value",
@@ -149,18 +149,18 @@ GIVEN: dict[str, Any] = {
 }
 
 
-def id_of(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **parts: Any) -> bytes:
-    """Return the id of a request with these header fields."""
-    found = write_headers(headers)
-    write = Write(expected=found.expected, idempotency_key=found.idempotency_key, **parts)
-    return _request_id(write, grant.name)
+def compute_digest(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **parts: Any) -> bytes:
+    """Return the idempotency digest of a request with these headers."""
+    parsed = parse_write_headers(headers)
+    write = Write(expected=parsed.expected, idempotency_key=parsed.idempotency_key, **parts)
+    return _idempotency_digest(write, grant.name)
 
 
 @pytest.mark.parametrize(
     "change",
     [
         {"headers": (CREATE, (b"idempotency-key", b"name2"))},
-        {"headers": ((b"if-match", b"*"), NAMED)},
+        {"headers": ((b"if-match", b"*"), IDEMPOTENCY_HEADER)},
         {"grant": Grant("another token", frozenset(("write",)))},
         {"value": None},
         {"key": "key2"},
@@ -172,15 +172,15 @@ def id_of(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **parts: Any) 
     ids=lambda change: ", ".join(change),
 )
 def test_a_request_that_differs_in_any_part_is_another_request(change: dict[str, Any]) -> None:
-    """Otherwise a write could be answered with the result of another one, or of another token."""
-    assert id_of(**GIVEN) != id_of(**GIVEN | change)
+    """Otherwise a write could get the result of another one, or of another token."""
+    assert compute_digest(**BASE_REQUEST) != compute_digest(**BASE_REQUEST | change)
 
 
-def test_a_repeated_request_has_the_same_id() -> None:
-    """Quotes and other header fields do not matter. Without an Idempotency-Key there is no id."""
+def test_a_repeated_request_has_the_same_digest() -> None:
+    """Quotes and other headers do not matter. Without an Idempotency-Key there is no digest."""
     quoted = (CREATE, (b"idempotency-key", b' "name" '), (b"x-request-id", b"1"))
-    assert id_of(**GIVEN) == id_of(**GIVEN | {"headers": quoted})
-    assert id_of(**GIVEN | {"headers": (CREATE,)}) == b""
+    assert compute_digest(**BASE_REQUEST) == compute_digest(**BASE_REQUEST | {"headers": quoted})
+    assert compute_digest(**BASE_REQUEST | {"headers": (CREATE,)}) == b""
 
 
 def test_a_batch_takes_the_deepest_value_of_a_put() -> None:

@@ -16,7 +16,7 @@ import pytest
 from kvcore.client import Client, Value
 from kvcore.errors import UnavailableError
 from kvcore.model import JSON
-from tests.unit.answering import Answer, done, failed, problem, value
+from tests.support.fake_node import Handler, failed_result, problem, stored_result, value_response
 
 HEALTH = {
     "status": "healthy",
@@ -28,7 +28,7 @@ HEALTH = {
 }
 
 
-class Sent(msgspec.Struct):
+class BatchItem(msgspec.Struct):
     """An operation of a batch, or an entry to be restored."""
 
     key: str
@@ -43,40 +43,40 @@ class Sent(msgspec.Struct):
 class Batch(msgspec.Struct):
     """A batch, or entries to be restored."""
 
-    operations: list[Sent] = []
-    entries: list[Sent] = []
+    operations: list[BatchItem] = []
+    entries: list[BatchItem] = []
 
 
 class MemoryNode:
     """Keeps keys in memory.
 
-    `refuses`: keys for which it refuses the whole batch. `forbids`: keys that fail alone. `before` is called with each
+    `invalid_keys`: keys for which it refuses the whole batch. `forbidden_keys`: keys that fail alone. `on_request` is called with each
     request, and may raise.
     """
 
     def __init__(self) -> None:
-        self.held: dict[str, Value] = {}
+        self.entries: dict[str, Value] = {}
         self.ttls: dict[str, int | None] = {}
-        self.refuses: set[str] = set()
-        self.forbids: set[str] = set()
-        self.before: Callable[[httpx.Request], object] = lambda request: None
+        self.invalid_keys: set[str] = set()
+        self.forbidden_keys: set[str] = set()
+        self.on_request: Callable[[httpx.Request], object] = lambda request: None
         self.requests: list[str] = []
         self._lock = threading.Lock()
-        self.takes_writes = True
+        self.writable = True
 
     def put(self, key: str, data: bytes, media_type: str = JSON, **members: Any) -> None:
         """Store a value, under a new version unless one is given."""
-        new = {"version": f"{len(self.requests):012x}{len(self.held):012x}"}
-        self.held[key] = Value(data=data, media_type=media_type, **new | members)
+        defaults = {"version": f"{len(self.requests):012x}{len(self.entries):012x}"}
+        self.entries[key] = Value(data=data, media_type=media_type, **defaults | members)
 
     def __call__(self, request: httpx.Request) -> httpx.Response:
-        """Answer a request."""
-        self.before(request)
+        """Handle a request."""
+        self.on_request(request)
         with self._lock:
             path = request.url.path
             self.requests.append(path)
             if path == "/health/ready":
-                if not self.takes_writes:
+                if not self.writable:
                     return problem(503, "unavailable")
                 return httpx.Response(200, json={"status": "ready"})
             if path == "/health":
@@ -85,53 +85,57 @@ class MemoryNode:
                 return self._page(**request.url.params)
             if path in ("/batch", "/admin/restore"):
                 return self._write(msgspec.json.decode(request.content, type=Batch))
-            held = self.held.get(unquote(path.removeprefix("/kv/")))
-            return value(held.data, held.version, held.media_type) if held else problem(404, "key-not-found")
+            entry = self.entries.get(unquote(path.removeprefix("/kv/")))
+            return (
+                value_response(entry.data, entry.version, entry.media_type) if entry else problem(404, "key-not-found")
+            )
 
     @contextmanager
-    def failing(self, error: BaseException, *, after: int) -> Iterator[None]:
-        """Raise an error instead of answering, after some requests; the caller must see it."""
-        left = iter(range(after))
+    def expect_failure(self, error: BaseException, *, after: int) -> Iterator[None]:
+        """Raise an error instead of responding, after some requests; the caller must see it."""
+        remaining = iter(range(after))
 
         def fail(request: httpx.Request) -> None:
-            if next(left, None) is None:
+            if next(remaining, None) is None:
                 raise error
 
-        self.before = fail
+        self.on_request = fail
         with pytest.raises(UnavailableError if isinstance(error, httpx.HTTPError) else type(error)):
             yield
-        self.before = lambda request: None
+        self.on_request = lambda request: None
 
     def _page(self, prefix: str, limit: str, values: str = "", cursor: str = "") -> httpx.Response:
-        keys = sorted(key for key in self.held if key.startswith(prefix) and key > cursor)
+        keys = sorted(key for key in self.entries if key.startswith(prefix) and key > cursor)
         page = keys[: int(limit)]
         body = {"data": [self._line(key) for key in page], "cursor": page[-1] if len(keys) > len(page) else None}
         return httpx.Response(200, content=msgspec.json.encode(body))
 
     def _line(self, key: str) -> dict[str, object]:
-        held = self.held[key]
-        shown = {"value": msgspec.Raw(held.data)} if held.media_type == JSON else {"value_base64": held.data}
-        return {"key": key, "size": len(held.data), **msgspec.structs.asdict(held), **shown}
+        entry = self.entries[key]
+        value_members = {"value": msgspec.Raw(entry.data)} if entry.media_type == JSON else {"value_base64": entry.data}
+        return {"key": key, "size": len(entry.data), **msgspec.structs.asdict(entry), **value_members}
 
     def _write(self, batch: Batch) -> httpx.Response:
-        sent = batch.operations or batch.entries
-        if {one.key for one in sent} & self.refuses:
+        items = batch.operations or batch.entries
+        if {item.key for item in items} & self.invalid_keys:
             return problem(400, "invalid-json")
-        return httpx.Response(200, json={"data": [self._result(one) for one in sent]})
+        return httpx.Response(200, json={"data": [self._result(item) for item in items]})
 
-    def _result(self, one: Sent) -> dict[str, Any]:
-        if one.key in self.forbids:
-            return failed(one.key, 403, "forbidden")
-        held = self.held.get(one.key)
-        if one.version is not None and held is not None and held.version > one.version:
-            return done(one.key, held.version) | {"detail": "newer"}
-        restored = {} if one.version is None else {"version": one.version, "expires_at": one.expires_at}
-        data = bytes(one.value) if one.value_base64 is None else one.value_base64
-        self.put(one.key, data, one.media_type, **restored)
-        self.ttls[one.key] = one.ttl
-        return done(one.key, self.held[one.key].version) | {"detail": "restored" if restored else "stored"}
+    def _result(self, item: BatchItem) -> dict[str, Any]:
+        if item.key in self.forbidden_keys:
+            return failed_result(item.key, 403, "forbidden")
+        entry = self.entries.get(item.key)
+        if item.version is not None and entry is not None and entry.version > item.version:
+            return stored_result(item.key, entry.version) | {"detail": "newer"}
+        restored = {} if item.version is None else {"version": item.version, "expires_at": item.expires_at}
+        data = bytes(item.value) if item.value_base64 is None else item.value_base64
+        self.put(item.key, data, item.media_type, **restored)
+        self.ttls[item.key] = item.ttl
+        return stored_result(item.key, self.entries[item.key].version) | {
+            "detail": "restored" if restored else "stored"
+        }
 
 
-def client_of(node: Answer) -> Client:
+def make_client(node: Handler) -> Client:
     """Return a client of a node, which never sleeps."""
     return Client("http://node", http=httpx.Client(transport=httpx.MockTransport(node)), sleep=lambda seconds: None)

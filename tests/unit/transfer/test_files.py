@@ -16,56 +16,56 @@ import pytest
 from kvcore.client import Value
 from kvcore.errors import RequestError
 from kvcore.model import JSON
-from kvcore.transfer import reading
-from kvcore.transfer.entries import Item, item_of, line_of
+from kvcore.transfer import reader
+from kvcore.transfer.entries import Item, encode_line, parse_item
 from kvcore.transfer.files import zstd
-from kvcore.transfer.reading import Record, records_in, text_in
-from tests.unit.answering import VERSION
+from kvcore.transfer.reader import Record, open_text, read_records
+from tests.support.fake_node import VERSION
 
 Compress = Callable[[bytes], bytes]
 
 
 def records(data: bytes) -> list[Record]:
     """Return the records of a file."""
-    return list(records_in(text_in(io.BytesIO(data))))
+    return list(read_records(open_text(io.BytesIO(data))))
 
 
-def values_in(data: bytes) -> dict[str, bytes]:
+def read_values(data: bytes) -> dict[str, bytes]:
     """Return the keys and values of a file."""
-    items = [item_of(record.text) for record in records(data) if not record.problem]
+    items = [parse_item(record.text) for record in records(data) if not record.problem]
     return {item.key: item.value for item in items}
 
 
-def checked_zstd(data: bytes) -> bytes:
+def compress_zstd(data: bytes) -> bytes:
     """Compress as the program zstd does."""
     return zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: True})
 
 
-@pytest.mark.parametrize("compress", [gzip.compress, checked_zstd])
+@pytest.mark.parametrize("compress", [gzip.compress, compress_zstd])
 def test_a_damaged_file_is_noticed(compress: Compress) -> None:
     """This includes a file that ends early, in any of its parts; the lines before the damage are read."""
     lines = [f'{{"key":"{number}"}}' for number in range(5000)]
     part = compress("".join(f"{line}\n" for line in lines).encode())
-    whole = part + part
-    assert [record.text for record in records(whole)] == lines * 2
-    broken = [whole[:end] for end in (len(part) - 1, len(part) + 1, len(part) + 9, len(whole) - 1)]
-    broken.append(whole[:-1] + bytes([whole[-1] ^ 0xFF]))
+    intact = part + part
+    assert [record.text for record in records(intact)] == lines * 2
+    broken = [intact[:end] for end in (len(part) - 1, len(part) + 1, len(part) + 9, len(intact) - 1)]
+    broken.append(intact[:-1] + bytes([intact[-1] ^ 0xFF]))
     for data in broken:
-        found = records(data)
-        assert found[-1].problem
-        assert [record.text for record in found[:-1]] == (lines * 2)[: len(found) - 1]
+        actual = records(data)
+        assert actual[-1].problem
+        assert [record.text for record in actual[:-1]] == (lines * 2)[: len(actual) - 1]
 
 
-@pytest.mark.parametrize("compress", [gzip.compress, checked_zstd])
+@pytest.mark.parametrize("compress", [gzip.compress, compress_zstd])
 def test_a_small_file_cannot_fill_the_memory(compress: Compress, monkeypatch: pytest.MonkeyPatch) -> None:
     """A hostile file of some kilobytes may decompress to gigabytes, so a line is never read as a whole."""
-    monkeypatch.setattr(reading, "MAX_RECORD_CHARS", 1 << 20)
+    monkeypatch.setattr(reader, "MAX_RECORD_CHARS", 1 << 20)
     data = compress(b"x" * (64 << 20) + b"\n{}")
     tracemalloc.start()
-    found = records(data)
+    actual = records(data)
     peak_bytes = tracemalloc.get_traced_memory()[1]
     tracemalloc.stop()
-    assert [bool(record.problem) for record in found] == [True, False]
+    assert [bool(record.problem) for record in actual] == [True, False]
     assert peak_bytes < 16 << 20
 
 
@@ -87,7 +87,7 @@ ENTRIES = [
     {"key": "\u00e9 ]}", "value": {"n": [1, {"{": "]"}]}},
     {"key": "bytes", "value_base64": "AP8="},
 ]
-OWN = "".join(json.dumps(entry, ensure_ascii=False, separators=(",", ":")) + "\n" for entry in ENTRIES)
+KVCORE_EXPORT = "".join(json.dumps(entry, ensure_ascii=False, separators=(",", ":")) + "\n" for entry in ENTRIES)
 INDENTED = b'{\n  "key": "a",\n  "value": 1\n}\n{\n  "key": "b", "value": [2]}'
 LONG = b'{"key":"a","value":"' + b"x" * 900 + b'"}'
 
@@ -95,21 +95,21 @@ LONG = b'{"key":"a","value":"' + b"x" * 900 + b'"}'
 @pytest.mark.parametrize(
     "data",
     [
-        OWN.encode(),
+        KVCORE_EXPORT.encode(),
         json.dumps(ENTRIES, separators=(",", ":")).encode(),
         json.dumps(ENTRIES, indent=2).encode(),
         "\n".join(json.dumps(entry, indent=2) for entry in ENTRIES).encode(),
-        codecs.BOM_UTF8 + OWN.encode(),
-        ("\ufeff" + OWN.replace("\n", "\r\n")).encode("utf-16-le"),
-        OWN.encode("utf-16-be"),
-        OWN.rstrip().encode(),
-        OWN.replace("\n", "\r\n").encode() + b"\r\n \r\n",
+        codecs.BOM_UTF8 + KVCORE_EXPORT.encode(),
+        ("\ufeff" + KVCORE_EXPORT.replace("\n", "\r\n")).encode("utf-16-le"),
+        KVCORE_EXPORT.encode("utf-16-be"),
+        KVCORE_EXPORT.rstrip().encode(),
+        KVCORE_EXPORT.replace("\n", "\r\n").encode() + b"\r\n \r\n",
     ],
     ids=["lines", "jq -s", "jq -s, indented", "jq", "mark", "PowerShell", "UTF-16", "no last line end", "blank lines"],
 )
 def test_an_edited_export_has_the_same_values(data: bytes) -> None:
     """Editors and programs change the layout and the encoding of an export, and neither is part of a value."""
-    assert values_in(data) == {"a": b'"text"', "\u00e9 ]}": b'{"n":[1,{"{":"]"}]}', "bytes": b"\x00\xff"}
+    assert read_values(data) == {"a": b'"text"', "\u00e9 ]}": b'{"n":[1,{"{":"]"}]}', "bytes": b"\x00\xff"}
 
 
 @pytest.mark.parametrize(
@@ -117,12 +117,12 @@ def test_an_edited_export_has_the_same_values(data: bytes) -> None:
 )
 def test_exports_of_other_stores_are_recognized(data: bytes) -> None:
     """This includes numbers written as text, and empty values, which are left out or null."""
-    assert values_in(data) == {"a": b"", "b": b"text"}
+    assert read_values(data) == {"a": b"", "b": b"text"}
 
 
 def test_only_entries_of_etcd_and_consul_are_decoded() -> None:
     """Plain text may be valid base64, so all members that these programs write must be there."""
-    assert values_in(b'[{"key":"a","value":"test"},{"key":"b","value":"text"}]') == {"a": b'"test"', "b": b'"text"'}
+    assert read_values(b'[{"key":"a","value":"test"},{"key":"b","value":"text"}]') == {"a": b'"test"', "b": b'"text"'}
 
 
 @pytest.mark.parametrize(
@@ -132,22 +132,22 @@ def test_the_result_does_not_depend_on_the_buffer(
     monkeypatch: pytest.MonkeyPatch, data: bytes, numbers: list[int]
 ) -> None:
     """A buffer may end within an entry; lines have the numbers that an editor shows."""
-    whole = records(data)
-    assert [record.number for record in whole] == numbers
-    assert not any(record.problem for record in whole)
-    for size in range(data.index(whole[0].text.encode()) + 1, len(data)):
-        monkeypatch.setattr(reading, "_CHUNK_CHARS", size)
-        assert records(data) == whole
+    intact = records(data)
+    assert [record.number for record in intact] == numbers
+    assert not any(record.problem for record in intact)
+    for size in range(data.index(intact[0].text.encode()) + 1, len(data)):
+        monkeypatch.setattr(reader, "_CHUNK_CHARS", size)
+        assert records(data) == intact
 
 
 @pytest.mark.parametrize("data", [ETCD, CONSUL], ids=["etcd", "consul"])
 def test_an_array_that_ends_early_has_a_problem(data: bytes) -> None:
     """Wherever it ends, the complete entries are read."""
-    whole = records(data)
+    intact = records(data)
     for end in range(data.index(b"[") + 1, data.rindex(b"]")):
-        found = records(data[:end])
-        assert found[-1].problem, data[:end]
-        assert found[:-1] == whole[: len(found) - 1]
+        actual = records(data[:end])
+        assert actual[-1].problem, data[:end]
+        assert actual[:-1] == intact[: len(actual) - 1]
 
 
 @pytest.mark.parametrize(
@@ -167,8 +167,8 @@ def test_everything_that_is_not_read_is_a_problem(
     monkeypatch: pytest.MonkeyPatch, data: bytes, problems: list[bool]
 ) -> None:
     """This includes data after an array, and records that are too long."""
-    monkeypatch.setattr(reading, "MAX_RECORD_CHARS", 400)
-    monkeypatch.setattr(reading, "_CHUNK_CHARS", 200)
+    monkeypatch.setattr(reader, "MAX_RECORD_CHARS", 400)
+    monkeypatch.setattr(reader, "_CHUNK_CHARS", 200)
     assert [bool(record.problem) for record in records(data)] == problems
 
 
@@ -178,21 +178,21 @@ def test_everything_that_is_not_read_is_a_problem(
     [(text, JSON) for text in (b"1.0", b"1e999", b" 1", b"1\n", b'{"a":\n1}', b"[\r]", b'"\xe2\x80\xa8\\u00e9\\/"')]
     + [(b"", JSON), (b"", "text/plain"), (b"\x00\xff\n", "image/png"), (b"1", "text/plain; charset=latin-1")],
 )
-def test_a_key_comes_back_from_its_line(key: str, data: bytes, media_type: str) -> None:
+def test_a_key_round_trips_through_its_line(key: str, data: bytes, media_type: str) -> None:
     """Value, media type, version and expiry are unchanged, to the last byte."""
     for expires_at in (None, datetime(2030, 1, 2, 3, 4, 5, 678000, UTC)):
-        line = line_of(key, Value(data=data, media_type=media_type, version=VERSION, expires_at=expires_at))
+        line = encode_line(key, Value(data=data, media_type=media_type, version=VERSION, expires_at=expires_at))
         assert line.index(b"\n") == len(line) - 1
-        assert item_of(line[:-1].decode()) == Item(key, data, media_type, VERSION, expires_at)
+        assert parse_item(line[:-1].decode()) == Item(key, data, media_type, VERSION, expires_at)
 
 
-def test_a_line_has_the_documented_form() -> None:
+def test_a_line_has_the_documented_format() -> None:
     """JSON is included as it was written, so that people and other programs can read it."""
     value = Value(data=b'{ "b": 1.0e0 }', media_type=JSON, version=VERSION)
     line = f'{{"key":"k","value":{{ "b": 1.0e0 }},"media_type":"{JSON}","version":"{VERSION}","expires_at":null}}\n'
-    assert line_of("k", value).decode() == line
-    assert item_of(' { "value" : [1, 2] , "key" : "k" } ') == Item("k", b"[1, 2]", JSON)
-    assert item_of('{"key":"k","value_base64":"AP8="}') == Item("k", b"\x00\xff", "application/octet-stream")
+    assert encode_line("k", value).decode() == line
+    assert parse_item(' { "value" : [1, 2] , "key" : "k" } ') == Item("k", b"[1, 2]", JSON)
+    assert parse_item('{"key":"k","value_base64":"AP8="}') == Item("k", b"\x00\xff", "application/octet-stream")
 
 
 @pytest.mark.parametrize(
@@ -219,4 +219,4 @@ def test_a_line_has_the_documented_form() -> None:
 def test_an_invalid_entry_is_refused(line: str) -> None:
     """What is truncated, unknown, of a wrong type or not UTF-8 must not be imported."""
     with pytest.raises(RequestError):
-        item_of(line)
+        parse_item(line)

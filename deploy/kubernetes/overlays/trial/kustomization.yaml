@@ -1,4 +1,4 @@
-# kvcore with one Redis, one RabbitMQ and one PostgreSQL, for a look at it on kind or minikube. Nothing is stored on a disk.
+# kvcore with one Redis, one RabbitMQ and one PostgreSQL, to try it on kind or minikube. Nothing is stored on a disk.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvcore-trial

@@ -1,6 +1,6 @@
--- Adds to the counters in the record of the era, and returns them.
+-- Adds to the counters in the record of the generation, and returns them.
 --
--- KEYS: as for era.lua. ARGV: the numbers of new hits, misses and evictions.
+-- KEYS: as for generation.lua. ARGV: the numbers of new hits, misses and evictions.
 
 redis.call('DEL', KEYS[2]) -- after its first write, a script may exceed maxmemory
 local totals = {}

@@ -4,9 +4,9 @@
 
 local stale = {}
 for i, slot in ipairs(KEYS) do
-  local head, held = head_of(slot)
-  local is_stale = held and held < ARGV[i]
-  if is_stale or not held and head ~= '' then
+  local head, cached_version = read_head(slot)
+  local is_stale = cached_version and cached_version < ARGV[i]
+  if is_stale or not cached_version and head ~= '' then
     redis.call('DEL', slot)
   end
   stale[i] = is_stale and 1 or 0

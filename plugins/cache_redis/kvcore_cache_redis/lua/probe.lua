@@ -1,6 +1,6 @@
 -- Tries every command that the cache needs, and leaves nothing behind. Returns the version of the server, if it tells.
 --
--- KEYS: as for era.lua, then a slot that does not exist. Redis Cluster refuses keys from different hash slots.
+-- KEYS: as for generation.lua, then a slot that does not exist. Redis Cluster refuses keys from different hash slots.
 
 local key = KEYS[2]
 for _, command in ipairs({

@@ -19,9 +19,9 @@ local function drop(slot)
 end
 
 -- Fills a slot, and returns whether there was memory for it. If not, the slot is emptied, so that nothing older stays.
-local function put(slot, content, lifetime_ms)
+local function put(slot, content, ttl_ms)
   if not is_full then
-    try_set(slot, content, 'PX', lifetime_ms)
+    try_set(slot, content, 'PX', ttl_ms)
   end
   if is_full then
     drop(slot)

@@ -2,13 +2,13 @@
 --
 -- KEYS: the slots. ARGV: the limit in bytes.
 
-local left = tonumber(ARGV[1])
-local found = {}
+local remaining_bytes = tonumber(ARGV[1])
+local results = {}
 for i, slot in ipairs(KEYS) do
-  found[i] = redis.call('GET', slot)
-  left = left - (found[i] and #found[i] or 0)
-  if left < 0 then
+  results[i] = redis.call('GET', slot)
+  remaining_bytes = remaining_bytes - (results[i] and #results[i] or 0)
+  if remaining_bytes < 0 then
     break
   end
 end
-return found
+return results

@@ -2,20 +2,20 @@
 --
 -- ARGV: the cursor, the pattern, and a limit for the reply in bytes.
 
-local cursor, left, found = ARGV[1], tonumber(ARGV[3]), {}
+local cursor, remaining_bytes, results = ARGV[1], tonumber(ARGV[3]), {}
 -- About 5,000 keys, in steps, since each may have 64 KB.
 for _ = 1, 20 do
   local page = redis.call('SCAN', cursor, 'MATCH', ARGV[2], 'COUNT', '256')
   cursor = page[1]
   for _, slot in ipairs(page[2]) do
-    local _, held = head_of(slot)
-    if held and string.find(held, '^%x+$') then
-      found[#found + 1] = {slot, held}
+    local _, cached_version = read_head(slot)
+    if cached_version and string.find(cached_version, '^%x+$') then
+      results[#results + 1] = {slot, cached_version}
     end
-    left = left - #slot
+    remaining_bytes = remaining_bytes - #slot
   end
-  if cursor == '0' or left < 0 then
+  if cursor == '0' or remaining_bytes < 0 then
     break
   end
 end
-return {cursor, found}
+return {cursor, results}

@@ -17,7 +17,7 @@ import psycopg
 from psycopg.adapt import AdaptersMap, Dumper
 from psycopg.pq import Format
 
-__all__ = ("ADAPTERS", "Blobs", "Integers", "Texts", "statement")
+__all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "statement")
 
 _FOLDER: Final = resources.files(__package__)
 _FRAGMENTS: Final = {
@@ -42,20 +42,20 @@ _FRAGMENTS: Final = {
 @cache
 def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
     """Return the text of `<name>.sql` for "CockroachDB" or "PostgreSQL"."""
-    own = _FOLDER / f"{kind.lower()}/{name}.sql"
-    text = (own if own.is_file() else _FOLDER / f"{name}.sql").read_text("utf-8")
-    return text.format_map({placeholder: texts[kind] for placeholder, texts in _FRAGMENTS.items()})
+    dialect_file = _FOLDER / f"{kind.lower()}/{name}.sql"
+    text = (dialect_file if dialect_file.is_file() else _FOLDER / f"{name}.sql").read_text("utf-8")
+    return text.format_map({placeholder: variants[kind] for placeholder, variants in _FRAGMENTS.items()})
 
 
-class Texts(list[str]):
+class TextArray(list[str]):
     """A parameter of type `text[]`."""
 
 
-class Blobs(list[bytes | None]):
+class ByteaArray(list[bytes | None]):
     """A parameter of type `bytea[]`."""
 
 
-class Integers(list[int | None]):
+class Int8Array(list[int | None]):
     """A parameter of type `int8[]`."""
 
 
@@ -71,5 +71,9 @@ class _HexDumper(Dumper):
 ADAPTERS: Final = AdaptersMap(psycopg.adapters)
 """The adapters of the driver, and those for the types above."""
 ADAPTERS.register_dumper(bytes, _HexDumper)
-for _type, _oid in ((Texts, 1009), (Blobs, 1001), (Integers, 1016)):  # oids of pg_type, the same on CockroachDB
+for _type, _oid in (
+    (TextArray, 1009),
+    (ByteaArray, 1001),
+    (Int8Array, 1016),
+):  # oids of pg_type, the same on CockroachDB
     ADAPTERS.register_dumper(_type, ADAPTERS.get_dumper_by_oid(_oid, Format.BINARY))

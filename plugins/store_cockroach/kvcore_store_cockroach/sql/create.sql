@@ -1,6 +1,6 @@
 -- Writes keys that do not exist and have no newer fence. Returns the keys that were written.
 WITH written AS (
-    INSERT INTO kv AS held (key, version, value, media_type, expires_at_ms, deleted_at_ms)
+    INSERT INTO kv AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT *
     FROM unnest(
         %(keys)b::text[],
@@ -23,8 +23,8 @@ WITH written AS (
             media_type = excluded.media_type,
             expires_at_ms = excluded.expires_at_ms,
             deleted_at_ms = excluded.deleted_at_ms
-        WHERE held.version < excluded.version
-            AND (held.value IS NULL OR held.expires_at_ms <= %(now_ms)b::int8)
+        WHERE existing.version < excluded.version
+            AND (existing.value IS NULL OR existing.expires_at_ms <= %(now_ms)b::int8)
     RETURNING key, version
 ) {log}
 SELECT key FROM written;

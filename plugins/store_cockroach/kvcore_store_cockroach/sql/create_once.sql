@@ -1,5 +1,5 @@
--- As create.sql, for requests that were not answered before, with their answers. If two statements answer one request at the same
--- time, the second violates the primary key of `answered`, and changes nothing.
+-- As create.sql, for requests without a stored result. Also stores their results. If two statements apply one request at
+-- the same time, the second violates the primary key of `answered`, and changes nothing.
 WITH mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms, request_id, at_ms, outcome) AS (
     SELECT *
     FROM unnest(
@@ -15,7 +15,7 @@ WITH mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms, re
     )
 ),
 written AS (
-    INSERT INTO kv AS held (key, version, value, media_type, expires_at_ms, deleted_at_ms)
+    INSERT INTO kv AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT key, version, value, media_type, expires_at_ms, deleted_at_ms
     FROM mutation
     WHERE mutation.request_id NOT IN (SELECT request_id FROM answered WHERE request_id = ANY (%(request_ids)b::bytea[]))
@@ -32,11 +32,11 @@ written AS (
             media_type = excluded.media_type,
             expires_at_ms = excluded.expires_at_ms,
             deleted_at_ms = excluded.deleted_at_ms
-        WHERE held.version < excluded.version
-            AND (held.value IS NULL OR held.expires_at_ms <= %(now_ms)b::int8)
+        WHERE existing.version < excluded.version
+            AND (existing.value IS NULL OR existing.expires_at_ms <= %(now_ms)b::int8)
     RETURNING key, version
 ),
-remembered AS (
+saved AS (
     INSERT INTO answered (request_id, at_ms, outcome)
     SELECT mutation.request_id, mutation.at_ms, mutation.outcome
     FROM mutation
@@ -45,4 +45,4 @@ remembered AS (
 ) {log}
 SELECT mutation.key
 FROM mutation
-JOIN remembered ON remembered.request_id = mutation.request_id;
+JOIN saved ON saved.request_id = mutation.request_id;

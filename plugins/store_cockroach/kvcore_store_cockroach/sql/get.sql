@@ -1,9 +1,9 @@
--- Reads entries by key. For a value larger than `most_bytes`, returns only its size.
+-- Reads entries by key. For a value larger than `max_bytes`, returns only its size.
 SELECT
     key,
     octet_length(value),
     version,
-    CASE WHEN octet_length(value) <= %(most_bytes)b::int8 THEN value END,
+    CASE WHEN octet_length(value) <= %(max_bytes)b::int8 THEN value END,
     media_type,
     expires_at_ms
 FROM kv

@@ -1,5 +1,5 @@
 -- Lists the privileges that the user lacks.
-SELECT wanted.tab, wanted.privilege
+SELECT requested.tab, requested.privilege
 FROM (
     VALUES
         ('kv', 'SELECT'),
@@ -19,5 +19,5 @@ FROM (
         ('changes', 'DELETE'),
         ('kvcore_migrations', 'SELECT'),
         ('kvcore_migrations', 'UPDATE')
-) AS wanted (tab, privilege)
-WHERE NOT has_table_privilege(wanted.tab, wanted.privilege);
+) AS requested (tab, privilege)
+WHERE NOT has_table_privilege(requested.tab, requested.privilege);

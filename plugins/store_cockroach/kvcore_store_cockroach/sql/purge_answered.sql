@@ -1,4 +1,4 @@
--- Removes the oldest outcomes. Returns a row for each.
+-- Removes the oldest results. Returns a row for each.
 DELETE FROM answered
 WHERE request_id {in} ({array}(
     SELECT request_id

@@ -5,4 +5,4 @@ WHERE key >= %(prefix)b::text
     AND key > %(after)b::text
     AND key < %(stop)b::text
 ORDER BY key
-LIMIT %(most)b::int8;
+LIMIT %(limit)b::int8;

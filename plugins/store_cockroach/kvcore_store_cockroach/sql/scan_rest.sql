@@ -4,4 +4,4 @@ FROM kv
 WHERE key >= %(prefix)b::text
     AND key > %(after)b::text
 ORDER BY key
-LIMIT %(most)b::int8;
+LIMIT %(limit)b::int8;

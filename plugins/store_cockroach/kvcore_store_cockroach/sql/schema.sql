@@ -14,16 +14,16 @@ CREATE TABLE kv (
     deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
 );
 
--- Answers to conditional writes with an idempotency key. The ids are digests, so they are spread over all ranges.
+-- Results of conditional writes with an idempotency key. The ids are digests, so they are spread over all ranges.
 CREATE TABLE answered (
     request_id BYTEA PRIMARY KEY,
     at_ms INT8 NOT NULL, -- Unix time in the version of the mutation
-    outcome TEXT NOT NULL -- JSON: verdict, version, whether the key existed
+    outcome TEXT NOT NULL -- JSON: status, version, whether the key existed
 );
 
 -- The change log: one row for each statement that changed keys.
 CREATE TABLE changes (
-    id INT8 PRIMARY KEY, -- lane * 2^48 + number
+    id INT8 PRIMARY KEY, -- partition * 2^48 + number
     at_us INT8 NOT NULL, -- Unix time in microseconds
     size_bytes INT8 NOT NULL, -- of the keys
     keys TEXT[] NOT NULL,

@@ -1,4 +1,4 @@
--- As update.sql, for requests that were not answered before, with their answers: see create_once.sql.
+-- As update.sql, for requests without a stored result. Also stores their results: see create_once.sql.
 WITH mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms, expected, request_id, at_ms, outcome) AS (
     SELECT *
     FROM unnest(
@@ -31,7 +31,7 @@ written AS (
         AND mutation.request_id NOT IN (SELECT request_id FROM answered WHERE request_id = ANY (%(request_ids)b::bytea[]))
     RETURNING kv.key, kv.version
 ),
-remembered AS (
+saved AS (
     INSERT INTO answered (request_id, at_ms, outcome)
     SELECT mutation.request_id, mutation.at_ms, mutation.outcome
     FROM mutation
@@ -40,4 +40,4 @@ remembered AS (
 ) {log}
 SELECT mutation.key
 FROM mutation
-JOIN remembered ON remembered.request_id = mutation.request_id;
+JOIN saved ON saved.request_id = mutation.request_id;

@@ -1,6 +1,6 @@
 -- Writes keys, except those with a newer fence. Returns the keys that were written.
 WITH written AS (
-    INSERT INTO kv AS held (key, version, value, media_type, expires_at_ms, deleted_at_ms)
+    INSERT INTO kv AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT *
     FROM unnest(
         %(keys)b::text[],
@@ -23,8 +23,8 @@ WITH written AS (
             media_type = excluded.media_type,
             expires_at_ms = excluded.expires_at_ms,
             deleted_at_ms = excluded.deleted_at_ms
-        WHERE held.version < excluded.version
-            AND (NOT %(restored)b::bool OR right(held.version, 24) <= right(excluded.version, 24))
+        WHERE existing.version < excluded.version
+            AND (NOT %(restored)b::bool OR right(existing.version, 24) <= right(excluded.version, 24))
     RETURNING key, version
 ) {log}
 SELECT key FROM written;

@@ -1,5 +1,5 @@
 -- One row for each key, in their order: the table on the left of a LEFT JOIN is the outer loop.
-SELECT held.version, coalesce(held.value, large_values.value), held.media_type, held.expires_at
-FROM carray(:keys) AS asked
-LEFT JOIN {table} AS held ON held.key = asked.value
-LEFT JOIN large_values ON large_values.id = held.large_id;
+SELECT existing.version, coalesce(existing.value, large_values.value), existing.media_type, existing.expires_at
+FROM carray(:keys) AS requested
+LEFT JOIN {table} AS existing ON existing.key = requested.value
+LEFT JOIN large_values ON large_values.id = existing.large_id;

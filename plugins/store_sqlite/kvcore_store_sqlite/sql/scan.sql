@@ -3,4 +3,4 @@ SELECT key, version, size, media_type, expires_at FROM kv WHERE key >= :start AN
 UNION ALL
 SELECT key, version, size, media_type, expires_at FROM kv_long WHERE key >= :start AND key < :stop
 ORDER BY key
-LIMIT :most;
+LIMIT :limit;

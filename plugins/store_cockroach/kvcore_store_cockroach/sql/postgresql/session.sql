@@ -4,7 +4,7 @@ FROM (
     VALUES
         ('search_path', quote_ident(%(schema)s) || ', pg_temp'),
         ('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END),
-        -- After it has locked a lane, the trigger must see the newest record there. A write must also see the newest fences.
+        -- After it has locked a partition, the trigger must see the newest record there. A write must also see the newest fences.
         ('default_transaction_isolation', 'read committed'),
         ('row_security', 'off'), -- an error instead of missing rows
         ('array_nulls', 'on'),
@@ -24,5 +24,5 @@ FROM (
         ('enable_nestloop', 'off'), -- the plan assumes ten keys, and would compare all pairs of a large batch
         ('jit', 'off'),
         ('max_parallel_workers_per_gather', '0')
-) AS wanted (name, value)
+) AS requested (name, value)
 WHERE current_setting(name, true) IS NOT NULL; -- older servers lack transaction_timeout

@@ -1,0 +1,88 @@
+"""Options, temporary files and backend servers, which all parts of the benchmark share."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import cached_property
+from pathlib import Path
+
+import aio_pika
+import psycopg
+
+from deploy.servers import PostgresServer, RabbitCluster, RedisServers
+from deploy.servers.reaper import Reaper
+from deploy.servers.resp import redis_command
+
+
+def progress(message: str) -> None:
+    """Print a line of progress."""
+    print(time.strftime("%H:%M:%S"), message, file=sys.stderr, flush=True)
+
+
+class Backends:
+    """Redis with Sentinel, a RabbitMQ cluster and PostgreSQL."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        for kind in (RedisServers, RabbitCluster, PostgresServer):
+            kind.check_installed()
+        progress("starting Redis, RabbitMQ and PostgreSQL")
+        self.rabbit = stack.push(RabbitCluster())
+        self.rabbit.launch()
+        self.redis = stack.enter_context(RedisServers())
+        self.postgres = stack.enter_context(PostgresServer())
+        self.rabbit.start()
+        self.groups = (self.redis, self.rabbit, self.postgres)
+        self.processes = [process for group in self.groups for process in group.processes]
+        self.amqp_url = f"amqp://{self.rabbit.username}:{self.rabbit.password}@{self.rabbit.hosts[0]}/"
+        self._monitor = stack.enter_context(psycopg.connect(self.database_url("postgres"), autocommit=True))
+        # The defaults suit fault tests. Under full load, they would cause evictions and failovers.
+        redis_command(self.redis.master.port, "CONFIG", "SET", "maxmemory", "1gb", password=self.redis.password)
+        for sentinel in self.redis.sentinels:
+            redis_command(sentinel.port, "SENTINEL", "SET", self.redis.master_name, "down-after-milliseconds", "60000")
+
+    def database_url(self, name: str) -> str:
+        return f"postgresql://{self.postgres.user}:{self.postgres.password}@{self.postgres.hosts[0]}/{name}"
+
+    def is_drained(self, queue: str) -> bool:
+        """Return True if no message waits in the queue and no client uses the database."""
+
+        async def queue_depth() -> int | None:
+            async with await aio_pika.connect(self.amqp_url) as broker, broker.channel() as channel:
+                return (await channel.declare_queue(queue, passive=True)).declaration_result.message_count
+
+        active_clients_sql = "SELECT FROM pg_stat_activity WHERE backend_type = 'client backend' AND state <> 'idle'"
+        return self._monitor.execute(active_clients_sql).rowcount == 1 and asyncio.run(queue_depth()) == 0
+
+
+@dataclass
+class BenchContext:
+    """One invocation of the benchmark. Closing `stack` stops the backends and removes the temporary files."""
+
+    stack: ExitStack
+    seconds: int
+    quick: bool
+    only: list[str]
+    versions: set[str] = field(default_factory=set)
+    skipped: set[str] = field(default_factory=set)
+
+    @cached_property
+    def backends(self) -> Backends:
+        backends = Backends(self.stack)
+        self.versions.update(group.version for group in backends.groups)
+        return backends
+
+    def skip(self, name: str, reason: Exception) -> None:
+        progress(f"skipping {name}: {reason}")
+        self.skipped.add(f"{name}: {reason}")
+
+
+def temporary_folder(stack: ExitStack) -> Path:
+    """Create a folder. It is removed, with the processes that run in it, even if the benchmark is killed."""
+    folder = Path(tempfile.mkdtemp(prefix="kvcore-bench-")).resolve()
+    stack.callback(Reaper(folder).close)
+    return folder

@@ -1,0 +1,94 @@
+"""The contracts of the three kinds of backends: `Cache`, `Queue` and `Store`.
+
+Every method takes and returns **many** items, since the core batches concurrent requests. For all three kinds:
+
+* A result has as many items as the argument, in the same order. Only `Cache.read` and `Store.get` may return results for the first
+  keys only, for at least one. See `MAX_READ_BYTES`.
+* A key is text of 1 to 65,536 bytes in UTF-8, without NUL. `Store.apply` gets each key once per call. Other methods may get
+  a key several times, and handle it in order.
+* Methods are called concurrently from one event loop. They may be cancelled at any `await`. The backend must stay usable,
+  whether or not the server has done what it was sent.
+* If the server does not reply, a method raises `UnavailableError` with its `outcome`. It never raises an exception of its
+  driver. The core sets a deadline for each call.
+* Opening a backend must work while its server is down. `ping` reports that.
+* Times are Unix milliseconds, TTLs are milliseconds.
+
+A class lists in `capabilities` what it can do beyond its contract. The conformance suites in `kvcore.testing` test these, and
+that everything else is refused.
+"""
+
+from kvcore.backends.cache import (
+    Cache,
+    CachePage,
+    CacheStats,
+    InstallRequest,
+    ReadCounts,
+    RefreshRequest,
+    ReserveRequest,
+)
+from kvcore.backends.capabilities import Capability, Pooled, PoolStats, Warnings
+from kvcore.backends.changelog import (
+    ChangeLog,
+    ChangeRecord,
+    ChangeRecordHeader,
+    HighWatermarks,
+    RecordId,
+    build_change_record,
+)
+from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, Kind, LazyImport, require
+from kvcore.backends.queue import Channel, DeadLetter, DeadLetters, Delivery, Message, Queue, QueueStats
+from kvcore.backends.store import (
+    MAX_KEY_BYTES,
+    MAX_READ_BYTES,
+    Fences,
+    KeyMetadata,
+    Listing,
+    PurgeResult,
+    ScanPage,
+    Store,
+    StoreStats,
+)
+from kvcore.model import Limits
+
+__all__ = (
+    "MAX_KEY_BYTES",
+    "MAX_READ_BYTES",
+    "BackendFactory",
+    "Cache",
+    "CachePage",
+    "CacheStats",
+    "Capability",
+    "ChangeLog",
+    "ChangeRecord",
+    "ChangeRecordHeader",
+    "Channel",
+    "DeadLetter",
+    "DeadLetters",
+    "Delivery",
+    "Diagnosis",
+    "Fences",
+    "Finding",
+    "HighWatermarks",
+    "InstallRequest",
+    "KeyMetadata",
+    "Kind",
+    "LazyImport",
+    "Limits",
+    "Listing",
+    "Message",
+    "PoolStats",
+    "Pooled",
+    "PurgeResult",
+    "Queue",
+    "QueueStats",
+    "ReadCounts",
+    "RecordId",
+    "RefreshRequest",
+    "ReserveRequest",
+    "ScanPage",
+    "Store",
+    "StoreStats",
+    "Warnings",
+    "build_change_record",
+    "require",
+)

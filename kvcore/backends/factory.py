@@ -1,0 +1,107 @@
+"""How a plugin describes a backend to the core."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import AbstractAsyncContextManager
+from pkgutil import resolve_name
+from typing import Any, Generic, Literal, TypeVar
+
+import msgspec
+
+from kvcore.backends.cache import (
+    Cache,
+)
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.queue import Queue
+from kvcore.backends.store import (
+    Store,
+)
+from kvcore.errors import PluginError, UnsupportedError
+
+Kind = Literal["cache", "queue", "store"]
+
+B = TypeVar("B", Cache, Queue, Store)
+
+
+class Finding(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """One result of `kvctl doctor`.
+
+    `about` names the object ("sentinel 10.0.0.7:26379"), `what` its state, `evidence` the proof, such as the server's reply,
+    and `remedy` what to do. The last two are empty if all is well.
+    """
+
+    level: Literal["ok", "warning", "error"]
+    about: str
+    what: str
+    evidence: str = ""
+    remedy: str = ""
+
+
+class Diagnosis(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """Findings about the servers of a tier. `ahead_ms` says how far each server's clock is ahead of this machine's."""
+
+    findings: Sequence[Finding]
+    ahead_ms: dict[str, int] = {}
+
+
+class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
+    """How to open a backend. A plugin registers it, and the configuration chooses it by `name`.
+
+    Attributes:
+        name: The name, such as "redis".
+        backend: The class of the backend, or only its capabilities if it is imported later: see `LazyImport`.
+        settings: A frozen msgspec Struct. It is the table `[<kind>.<name>]` in the configuration.
+        open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError` if
+            the settings cannot work. It does not raise if the server is down.
+        diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
+        migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it has
+            applied. Several may run at once.
+        schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its setting
+            `url`, a `Secret`.
+    """
+
+    name: str
+    backend: type[Any] | frozenset[Capability]
+    settings: type[msgspec.Struct]
+    open: Callable[[Any], AbstractAsyncContextManager[B]]
+    diagnose: Callable[[Any], Coroutine[Any, Any, Diagnosis]] | None = None
+    migrate: Callable[[Any], Coroutine[Any, Any, Sequence[str]]] | None = None
+    schemes: tuple[str, ...] = ()
+
+    @property
+    def capabilities(self) -> frozenset[Capability]:
+        """The capabilities of the backend."""
+        return self.backend if isinstance(self.backend, frozenset) else self.backend.capabilities
+
+
+class LazyImport(msgspec.Struct, frozen=True):
+    """A function that is imported when it is needed. `name` is "module:function".
+
+    Every process loads every installed plugin. With this, only processes that use a backend import its driver.
+    """
+
+    name: str
+
+    def load(self) -> Any:
+        """Return the function. Raise `PluginError` if it cannot be imported."""
+        try:
+            return resolve_name(self.name)
+        except Exception as error:  # a module can raise anything while it is imported
+            reason = f"{type(error).__name__}: {error}"
+            raise PluginError(f"cannot import {self.name} ({reason}): reinstall its plugin") from error
+
+    def __call__(self, *arguments: Any) -> Any:
+        """Call the function."""
+        return self.load()(*arguments)
+
+
+def require(backend: Cache | Queue | Store, capability: Capability) -> Any:
+    """Return the backend for the use of a capability, such as `Listing`.
+
+    Raises:
+        UnsupportedError: the backend does not have the capability.
+    """
+    if capability not in backend.capabilities:
+        raise UnsupportedError(f"{type(backend).__name__} does not support {capability}: choose another backend")
+    return backend

@@ -1,0 +1,122 @@
+"""The contract of a queue."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import ClassVar, Literal, Protocol
+
+import msgspec
+
+from kvcore.backends.capabilities import Capability
+from kvcore.model import ApplyResult, Mutation
+
+Channel = Literal["writes", "refreshes"]
+
+
+class Message(msgspec.Struct, frozen=True, gc=False):
+    """A mutation that a consumer has received. `redelivered`: another consumer may have received it before."""
+
+    mutation: Mutation
+    redelivered: bool = False
+
+
+class Delivery(Protocol):
+    """Messages that a consumer has received and not acknowledged yet."""
+
+    @property
+    def messages(self) -> Sequence[Message]:
+        """The messages, oldest first: at least one, at most as many as the consumer asked for."""
+        ...
+
+    async def settle(self, results: Sequence[ApplyResult]) -> None:
+        """Acknowledge the messages, with a result for each.
+
+        In this order: rejected mutations become dead letters, if the queue has these; calls of `probe`
+        return; the messages are acknowledged. If this raises, messages may be delivered again.
+        """
+        ...
+
+
+class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
+    """By channel: waiting messages, messages that consumers have received, and consumers. None: not known.
+
+    A queue may count the mutations of one `publish` as one message.
+    """
+
+    waiting: dict[Channel, int]
+    unacked: dict[Channel, int] | None = None
+    consumers: dict[Channel, int]
+    dead_letters: int | None = None
+
+
+class Queue(Protocol):
+    """Two channels of mutations, delivered at least once and roughly in order.
+
+    "writes" has accepted writes for the store. "refreshes" has keys and versions that a worker could not send to the cache.
+    """
+
+    capabilities: ClassVar[frozenset[Capability]]
+
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        """Put mutations on a channel. Return when the queue has confirmed all of them.
+
+        Raises:
+            OverloadedError: the queue is full. It has taken none of them.
+            UnavailableError: with outcome "unknown" unless the queue has certainly taken none of them.
+        """
+        ...
+
+    async def probe(self, mutation: Mutation) -> None:
+        """Put a mutation on "writes", and return when a worker has settled it. The core measures the queue's lag with this.
+
+        Raises:
+            OverloadedError: the queue is full.
+            UnavailableError: the server does not reply, or the queue was closed meanwhile.
+        """
+        ...
+
+    def consume(self, channel: Channel, limit: int) -> AbstractAsyncContextManager[AsyncIterator[Delivery]]:
+        """Return a context in which the caller is a consumer of a channel. Consumers compete.
+
+        The iterator waits for messages and yields deliveries of at most `limit`. At the end of the context or the process,
+        the queue delivers unacked messages again. The iterator raises `UnavailableError` if the server does not reply;
+        then enter a new context.
+        """
+        ...
+
+    async def stats(self) -> QueueStats:
+        """Return the statistics of the queue."""
+        ...
+
+    async def ping(self) -> str:
+        """Return the server's name, as `Cache.ping`.
+
+        Raises:
+            UnavailableError: the queue cannot take messages.
+        """
+        ...
+
+
+class DeadLetter(msgspec.Struct, frozen=True, gc=False):
+    """A mutation that the store refused, with its reason. `id` is unique within the queue."""
+
+    id: str
+    mutation: Mutation
+    reason: str
+
+
+class DeadLetters(Protocol):
+    """The capability DEAD_LETTERS of a queue. Unknown ids are ignored."""
+
+    async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
+        """Return up to `limit` dead letters, oldest first. A queue may move those that were read to the end."""
+        ...
+
+    async def replay(self, ids: Sequence[str]) -> int:
+        """Put dead letters back on "writes", with `restored` set. Return how many."""
+        ...
+
+    async def discard(self, ids: Sequence[str]) -> int:
+        """Delete dead letters. Return how many."""
+        ...

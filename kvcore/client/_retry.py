@@ -1,0 +1,182 @@
+"""Operations without I/O, which both clients share, and how they retry requests."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable, Coroutine, Generator, Mapping
+from functools import wraps
+from typing import Any, Concatenate, Generic, ParamSpec, TypeVar
+
+import httpx
+import msgspec
+
+from kvcore.errors import ConditionFailedError, KvcoreError, SettingsError, UnavailableError, VersionNotReachedError
+
+__all__ = ("Attempt", "Call", "Retrier", "Retries", "RetryState", "Steps", "async_method", "backoff_s", "sync_method")
+
+P = ParamSpec("P")
+T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """How often a client sends a request, and how long it waits.
+
+    `tries` is the maximum number of attempts. Each may take `try_timeout_s` without receiving anything, and all of them,
+    with the pauses between them, `deadline_s`.
+
+    The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
+    random by up to half. If the node sends `Retry-After`, that time is added.
+    """
+
+    tries: int = 4
+    deadline_s: float = 30.0
+    try_timeout_s: float = 10.0
+    initial_delay_s: float = 0.1
+    max_delay_s: float = 5.0
+
+    def __post_init__(self) -> None:
+        if self.tries < 1 or min(self.deadline_s, self.try_timeout_s, self.initial_delay_s, self.max_delay_s) <= 0:
+            raise SettingsError("tries must be at least 1, and every time must be greater than 0")
+
+
+class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
+    """A request. `parse` returns the result from the response, or raises the error that the response reports.
+
+    `is_write`: the request can change something. `idempotent`: sending it twice has the same effect as sending it once.
+    `no_retry`: never send it again. `wait_s`: how long the node may wait before it responds.
+    """
+
+    method: str
+    target: str
+    parse: Callable[[httpx.Response], T_co]
+    headers: Mapping[str, str] = {}
+    body: bytes | None = None
+    is_write: bool = False
+    idempotent: bool = True
+    no_retry: bool = False
+    wait_s: float = 0.0
+
+
+class Attempt(msgspec.Struct, frozen=True):
+    """A request to send now, and how many seconds to wait for the response."""
+
+    call: Call[object]
+    timeout_s: float
+
+
+Steps = Generator[Attempt | float, Any, T]
+"""An operation without I/O. It yields attempts, each of which gets a response or an error, and pauses in seconds."""
+
+
+class RetryState:
+    """The attempts of one call."""
+
+    def __init__(self, call: Call[object], retries: Retries, clock: Callable[[], float], extra_s: float) -> None:
+        self._call = call
+        self._retries = retries
+        self._clock = clock
+        self._started_at = clock()
+        self._deadline_at = self._started_at + retries.deadline_s + extra_s
+        self._failures = 0
+        self.may_have_applied = False
+
+    def elapsed_s(self) -> float:
+        """Return the time since the start of the first attempt."""
+        return self._clock() - self._started_at
+
+    def timeout_s(self) -> float:
+        """Return how long the next attempt may take."""
+        remaining_s = max(self._deadline_at - self._clock(), 0.001)
+        return min(remaining_s, self._retries.try_timeout_s + self._call.wait_s)
+
+    def next_delay_s(self, error: UnavailableError) -> float:
+        """Return how many seconds to wait before the next attempt.
+
+        Raises:
+            UnavailableError: there must not be another attempt. `outcome` covers all attempts.
+        """
+        if not self._call.is_write:
+            error.outcome = "not-applied"
+        error = error.after(may_have_applied=self.may_have_applied)
+        self.may_have_applied = error.outcome == "unknown"
+        self._failures += 1
+        delay_s = backoff_s(self._retries, self._failures, error.retry_after_s)
+        if (
+            self._failures >= self._retries.tries
+            or self._call.no_retry
+            or (self.may_have_applied and not self._call.idempotent)
+            or isinstance(error, VersionNotReachedError)  # the node has already waited
+            or self._clock() + delay_s >= self._deadline_at
+        ):
+            raise error
+        return delay_s
+
+
+def backoff_s(retries: Retries, failures: int, retry_after_s: float) -> float:
+    """Return how long to pause after a number of failed attempts."""
+    doubled_s = retries.initial_delay_s * 2.0 ** min(failures - 1, 60)  # avoids an overflow
+    jittered_s = doubled_s * random.uniform(0.5, 1)  # noqa: S311 - not a secret
+    return min(retry_after_s + jittered_s, retries.max_delay_s)
+
+
+class Retrier:
+    """Makes calls, and retries them when this is safe and useful."""
+
+    def __init__(self, retries: Retries, clock: Callable[[], float]) -> None:
+        self._retries = retries
+        self._clock = clock
+
+    def begin(self, call: Call[object], *, extra_s: float = 0.0) -> RetryState:
+        """Start to count the attempts of a call and their time. `extra_s` extends the deadline."""
+        return RetryState(call, self._retries, self._clock, extra_s)
+
+    def run(self, call: Call[T], attempts: RetryState | None = None) -> Steps[T]:
+        """Return the result of a call. It can share the attempts of an earlier call.
+
+        Raises:
+            KvcoreError: the last attempt failed.
+        """
+        attempts = attempts or self.begin(call)
+        while True:
+            try:
+                return call.parse((yield Attempt(call, attempts.timeout_s())))
+            except UnavailableError as error:
+                delay_s = attempts.next_delay_s(error)
+            except KvcoreError as error:
+                # A failed condition covers all attempts, which share an idempotency key. Other refusals cover only the last.
+                if attempts.may_have_applied and not isinstance(error, ConditionFailedError):
+                    raise UnavailableError(f"an attempt failed, and its retry was refused: {error}") from error
+                raise
+            yield delay_s
+
+    def run_part(self, call: Call[T], *, may_have_applied: bool) -> Steps[T]:
+        """Return the result of one of several calls. `may_have_applied`: an earlier one may have changed something."""
+        try:
+            return (yield from self.run(call))
+        except UnavailableError as error:
+            raise error.after(may_have_applied=may_have_applied) from None
+
+
+def sync_method(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:
+    """Return a method that runs an operation and waits for the result."""
+
+    @wraps(operation)
+    def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = self._run_steps(operation(self._operations, *args, **kwargs))
+        return result
+
+    return method
+
+
+def async_method(
+    operation: Callable[Concatenate[Any, P], Steps[T]],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+    """Return a coroutine method that runs an operation."""
+
+    @wraps(operation)
+    async def method(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        result: T = await self._run_steps(operation(self._operations, *args, **kwargs))
+        return result
+
+    return method

@@ -1,0 +1,79 @@
+"""Reading the change feed with long polling, without I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+
+import httpx
+from msgspec.structs import replace
+
+from kvcore.client._arguments import build_query, check_type
+from kvcore.client._responses import json_parser, parse_retry_after
+from kvcore.client._retry import Attempt, Call, Retries, Steps, backoff_s
+from kvcore.errors import RequestError, UnavailableError
+from kvcore.wire.changes import ChangePage
+
+__all__ = ("OnRetry", "Watch", "build_changes_call")
+
+OnRetry = Callable[[UnavailableError], object]
+
+
+def build_changes_call(
+    prefix: str, after: str, *, values: bool, wait_s: int, limit: int | None = None
+) -> Call[ChangePage]:
+    """Return the request for a page of changes."""
+    check_type("prefix", prefix, str)
+    check_type("after", after, str)  # None would mean "now", and skip changes
+    check_type("wait_s", wait_s, int)
+    query = build_query(prefix=prefix, after=after, values="true" if values else None, wait=wait_s, limit=limit)
+    return Call(method="GET", target=f"/changes{query}", parse=json_parser(ChangePage), wait_s=max(wait_s, 0))
+
+
+class Watch:
+    """The position of one watcher. See `Client.watch_pages`."""
+
+    def __init__(
+        self, retries: Retries, prefix: str, after: str, *, values: bool, wait_s: int, on_retry: OnRetry | None
+    ) -> None:
+        if wait_s < 1:
+            raise RequestError("wait_s must be at least 1")
+        self._retries = retries
+        self._prefix = prefix
+        self._after = after
+        self._values = values
+        self._wait_s = wait_s
+        self._on_retry = on_retry
+        self._started = False
+        # The first request must not wait: if a long poll for "now" failed, the next "now" would be later.
+        self._caught_up = False
+
+    def next_page(self) -> Steps[ChangePage]:
+        """Return the next page, however long the nodes are unavailable."""
+        failures = count(1)
+        headers: dict[str, str] = {}
+        while True:
+            wait_s = self._wait_s if self._caught_up else 0
+            call = build_changes_call(self._prefix, self._after, values=self._values, wait_s=wait_s)
+            try:
+                response = yield Attempt(replace(call, headers=headers), self._retries.try_timeout_s + wait_s)
+                page = self._parse(call, response)
+            except UnavailableError as error:
+                error.outcome = "not-applied"
+                self._caught_up = False
+                headers = {"Connection": "close"}  # a new connection can lead to another node
+                if self._on_retry:
+                    self._on_retry(error)
+                yield backoff_s(self._retries, next(failures), error.retry_after_s)
+            else:
+                self._after, self._caught_up, self._started = page.cursor, not page.more, True
+                return page
+
+    def _parse(self, call: Call[ChangePage], response: httpx.Response) -> ChangePage:
+        try:
+            return call.parse(response)
+        except RequestError as error:
+            # Once the URL has worked, 404 is from a proxy without nodes, or from a node that is not upgraded yet.
+            if response.status_code in (408, 429) or (response.status_code == 404 and self._started):
+                raise UnavailableError(str(error), retry_after_s=parse_retry_after(response)) from error
+            raise

@@ -1,0 +1,94 @@
+"""Checks that need more than one setting, or more than a type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from ipaddress import ip_network
+from operator import attrgetter
+
+from kvcore.backends import Capability
+from kvcore.config._resolved import ResolvedSettings
+from kvcore.config.settings import NO_CACHE, NO_QUEUE, Settings
+from kvcore.errors import SettingsError
+from kvcore.plugins import PluginRegistry
+
+__all__ = ("check_conflicts", "check_trusted_proxies")
+
+Conflict = tuple[str, tuple[str, ...]]
+"""Why settings conflict, and their paths."""
+
+
+def check_trusted_proxies(resolved: ResolvedSettings) -> None:
+    """Check the addresses of proxies.
+
+    Raises:
+        SettingsError: one is not an address or network.
+    """
+    for text in resolved.settings.http.trusted_proxies:
+        try:
+            ip_network(text)
+        except ValueError as error:
+            source = resolved.sources.get("http.trusted_proxies", "default")
+            raise SettingsError(f"http.trusted_proxies: {error}; use addresses and networks (from {source})") from None
+
+
+def check_conflicts(plugins: PluginRegistry, resolved: ResolvedSettings) -> None:
+    """Check that the settings do not conflict.
+
+    Raises:
+        SettingsError: some do. The message has all of them, with their sources.
+    """
+    conflicts = [*_find_backend_conflicts(plugins, resolved.settings), *_find_value_conflicts(resolved.settings)]
+    if conflicts:
+        details = "; and ".join(f"{_format_settings(resolved, paths)}: {reason}" for reason, paths in conflicts)
+        raise SettingsError(f"these settings conflict: {details}")
+
+
+def _format_settings(resolved: ResolvedSettings, paths: Iterable[str]) -> str:
+    """Return settings with their values and where these come from."""
+    return ", ".join(
+        f"{path} = {attrgetter(path)(resolved.settings)!r} ({resolved.sources.get(path, 'default')})" for path in paths
+    )
+
+
+def _find_backend_conflicts(plugins: PluginRegistry, settings: Settings) -> Iterator[Conflict]:
+    has_cache = settings.cache.backend != NO_CACHE
+    cache = (
+        plugins.choose("cache", settings.cache.backend).capabilities if has_cache else frozenset({Capability.SHARED})
+    )
+    store = plugins.choose("store", settings.store.backend).capabilities
+    if Capability.SHARED in store and Capability.SHARED not in cache:
+        yield (
+            "several nodes can use this store, so they need a cache that they share, or none",
+            ("cache.backend", "store.backend"),
+        )
+    shared = cache & store
+    if settings.queue.backend != NO_QUEUE:
+        queue = plugins.choose("queue", settings.queue.backend).capabilities
+        shared &= queue
+        if Capability.DURABLE in queue and Capability.DURABLE not in store:
+            yield (
+                "the queue is durable, but this store loses its data at a restart",
+                ("queue.backend", "store.backend"),
+            )
+        if not settings.worker.in_node and Capability.SHARED not in shared:
+            yield (
+                "a worker in another process would not see the same data: set worker.in_node = true",
+                ("queue.backend", "cache.backend", "store.backend", "worker.in_node"),
+            )
+    elif settings.worker.in_node:
+        yield "a worker needs a queue", ("queue.backend", "worker.in_node")
+
+
+def _find_value_conflicts(settings: Settings) -> Iterator[Conflict]:
+    limits = settings.limits
+    for caller in ("token", "address"):
+        rate, burst = f"{caller}_rate_per_s", f"{caller}_burst"
+        if getattr(limits, rate) is None and getattr(limits, burst) is not None:
+            reason = "a burst needs a rate"
+            yield reason, (f"limits.{burst}", f"limits.{rate}")
+    if settings.store.tombstone_retention_s < settings.cache.pending_ttl_s:
+        yield (
+            "the store must remember deletes for longer than accepted entries stay in the cache",
+            ("store.tombstone_retention_s", "cache.pending_ttl_s"),
+        )

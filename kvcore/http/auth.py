@@ -1,0 +1,190 @@
+"""Authentication and authorization: finds the token of a request, and what it allows."""
+
+from __future__ import annotations
+
+import logging
+import re
+import traceback
+from collections.abc import Iterable
+from functools import lru_cache
+from ipaddress import ip_address
+from typing import Any, Final, Literal
+
+from litestar.types import HTTPScope
+from litestar.utils.path import normalize_path
+
+from kvcore.access import ANONYMOUS, UNRESTRICTED, Authenticator, Grant, Scope
+from kvcore.auth.authentication import is_open_by_default
+from kvcore.config.settings import AuthSettings
+from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
+from kvcore.http.problems import InvalidRequestError
+from kvcore.node.runtime import Instance, Node
+
+__all__ = ("RequestAuthorizer", "authorize_key", "build_authorizer", "get_grant", "get_request_key")
+
+logger = logging.getLogger(__name__)
+
+AccessRule = Literal["open", "token", "admin", "all-keys"]
+"""What a path needs: no token; any valid token, since the handler checks each key; a token with the scope admin for all keys;
+a token for all keys."""
+
+_GRANT: Final = "kvcore.grant"
+_KEY: Final = "kvcore.key"
+_BEARER: Final = re.compile(rb"[Bb][Ee][Aa][Rr][Ee][Rr] +([A-Za-z0-9._~+/-]+=*)")
+_COOKIE: Final = re.compile(rb"(?:^|; ?)kvcore_token=([^;]*)")
+_MAX_TOKEN_CHARS: Final = 8192
+_MAX_HOST_BYTES: Final = 300
+_PORT: Final = re.compile(r":[0-9]*$")
+_READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "*"))
+
+
+class RequestAuthorizer:
+    """Checks the token of every request, if the node has an authenticator.
+
+    `allowed_hosts` are the names under which clients may reach the node, besides localhost and addresses. None allows any. They
+    protect a node without tokens: a web page could point its own domain at 127.0.0.1 (DNS rebinding), and a browser would
+    then let it use the node.
+    """
+
+    def __init__(
+        self, auth: AuthSettings, authenticator: Authenticator | None, allowed_hosts: Iterable[str] | None = None
+    ) -> None:
+        self._authenticator = authenticator
+        self._rules = _build_rules(auth)
+        self._allowed_hosts = (
+            None if allowed_hosts is None else {"localhost", *(name.lower() for name in allowed_hosts)}
+        )
+        self._is_allowed_host_cached = lru_cache(1000)(self._is_allowed_host)
+
+    async def authorize(self, scope: HTTPScope) -> Grant:
+        """Return what a request may do, and keep it in the scope for `get_grant`.
+
+        Raises:
+            InvalidRequestError: `Host` is missing or repeated, or is not a name of this node.
+            UnauthenticatedError: the request needs a valid token.
+            ForbiddenError: the token does not allow anything at this path.
+            UnavailableError: the token cannot be checked now.
+        """
+        hosts = [value for name, value in scope["headers"] if name == b"host"]
+        if len(hosts) > 1 or (not hosts and scope["http_version"] != "1.0"):
+            raise InvalidRequestError("a request must have exactly one Host")
+        if (
+            self._allowed_hosts is not None
+            and hosts
+            and (len(hosts[0]) > _MAX_HOST_BYTES or not self._is_allowed_host_cached(hosts[0]))
+        ):
+            raise InvalidRequestError(
+                "this node requires no tokens, so it responds only to localhost, to addresses, and to the names in http.hosts",
+                problem="unknown-host",
+            )
+        grant = UNRESTRICTED if self._authenticator is None else await self._authenticate(self._authenticator, scope)
+        scope[_GRANT] = grant  # type: ignore[typeddict-unknown-key]  # applications may add keys
+        return grant
+
+    async def _authenticate(self, authenticator: Authenticator, scope: HTTPScope) -> Grant:
+        path = scope["path"]
+        # Litestar takes any number of slashes for one.
+        rule = self._find_rule(path) or self._find_rule(normalize_path(path)) or "all-keys"
+        if rule == "open":
+            return ANONYMOUS
+        try:
+            grant = await authenticator.authenticate(_extract_token(scope))
+        except KvcoreError:
+            raise
+        except Exception as error:  # noqa: BLE001 - of a plugin; its message is not logged, since it may contain the token
+            stack = "".join(traceback.format_tb(error.__traceback__))
+            logger.error("the authenticator failed with %s\n%s", type(error).__name__, stack)  # noqa: TRY400 - see above
+            raise UnavailableError("tokens cannot be checked now", outcome="not-applied") from None
+        if grant is None:
+            raise UnauthenticatedError("this needs a valid token: send it as `Authorization: Bearer …`")
+        if rule == "admin":
+            grant.check("admin", "")
+        elif rule == "all-keys":
+            grant.check("read" if scope["method"] in _READ_METHODS else "write", "")
+        return grant
+
+    def _find_rule(self, path: str) -> AccessRule | None:
+        return self._rules.get(path) or self._rules.get(path[: path.find("/", 1) + 1])
+
+    def _is_allowed_host(self, host: bytes) -> bool:
+        name = _PORT.sub("", host.decode("latin-1").lower())
+        return name in (self._allowed_hosts or ()) or _is_address(name)
+
+
+def build_authorizer(instance: Instance) -> RequestAuthorizer:
+    """Return the authorizer of a node or worker. A worker has nothing that a web page could want."""
+    checks_host = isinstance(instance, Node) and is_open_by_default(instance.resolved)
+    return RequestAuthorizer(
+        instance.settings.auth, instance.authenticator, instance.settings.http.hosts if checks_host else None
+    )
+
+
+def get_grant(scope: Any) -> Grant:
+    """Return what an authorized request may do."""
+    grant: Grant = scope[_GRANT]
+    return grant
+
+
+def authorize_key(scope: Any, required_scope: Scope, key: str) -> Grant:
+    """Return what a request may do, if that includes reading or writing its key. Keep the key in the scope for `get_request_key`.
+
+    Raises:
+        ForbiddenError: the request may not do that.
+    """
+    scope[_KEY] = key
+    grant = get_grant(scope)
+    grant.check(required_scope, key)
+    return grant
+
+
+def get_request_key(scope: Any) -> str:
+    """Return the key of a request, or "" if it has none, has many, or was refused before."""
+    key: str = scope.get(_KEY, "")
+    return key
+
+
+def _build_rules(auth: AuthSettings) -> dict[str, AccessRule]:
+    """Return what paths need. A path that ends with a slash includes everything below it."""
+
+    def open_if(is_open: bool) -> AccessRule:
+        return "open" if is_open else "token"
+
+    return {
+        "/": open_if(auth.open_console),
+        "/console/": open_if(auth.open_console),
+        "/health": open_if(auth.open_health),
+        "/health/live": "open",
+        "/health/ready": "open",
+        "/metrics": open_if(auth.open_metrics),
+        "/docs": open_if(auth.open_docs),
+        "/docs/": open_if(auth.open_docs),
+        "/kv": "token",
+        "/kv/": "token",
+        "/keys": "token",
+        "/changes": "token",
+        "/batch": "token",
+        "/cache/stats": "token",
+        "/admin": "admin",
+        "/admin/": "admin",
+    }
+
+
+def _is_address(name: str) -> bool:
+    try:
+        ip_address(name[1:-1] if name.startswith("[") and name.endswith("]") else name)
+    except ValueError:
+        return False
+    return True
+
+
+def _extract_token(scope: HTTPScope) -> str:
+    """Return the token of a request, or "" if there is none, or more than one."""
+    credentials = [value for name, value in scope["headers"] if name == b"authorization"]
+    if not credentials and scope["path"] == "/changes":
+        # EventSource cannot send headers. This path only reads, and other sites cannot read its responses.
+        cookies = b"; ".join(value for name, value in scope["headers"] if name == b"cookie")
+        credentials = [b"Bearer " + token for token in _COOKIE.findall(cookies)]
+    match = (
+        _BEARER.fullmatch(credentials[0]) if len(credentials) == 1 and len(credentials[0]) <= _MAX_TOKEN_CHARS else None
+    )
+    return match[1].decode() if match else ""

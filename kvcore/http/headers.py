@@ -1,0 +1,224 @@
+"""Strict reading of headers. A condition that cannot be met is refused, and never ignored."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping
+from functools import lru_cache
+from typing import Final
+from wsgiref.handlers import format_date_time
+
+import msgspec
+
+from kvcore.http.problems import InvalidRequestError
+from kvcore.model import JSON, PRESENT, VERSION_PATTERN, ZERO, Version, is_version
+
+__all__ = (
+    "OPTION_HEADERS",
+    "RawHeaders",
+    "ReadHeaders",
+    "WriteHeaders",
+    "bypasses_cache",
+    "check_json_headers",
+    "http_date",
+    "is_idempotency_key",
+    "parse_media_type",
+    "parse_read_headers",
+    "parse_write_headers",
+)
+
+RawHeaders = Iterable[tuple[bytes, bytes]]
+
+# --- reads ------------------------------------------------------------------------------------------------------------
+
+_ETAG: Final = re.compile(f'"({VERSION_PATTERN})"')
+_ETAGS: Final = re.compile(r'\*|(?:[ \t,]*+(?:W/)?"[!#-~\x80-\xff]*")++[ \t,]*+')
+"""A valid If-None-Match (RFC 9110, section 13.1.2), with the ETags of any service."""
+_WRITE_ONLY_HEADERS: Final = frozenset((b"if-match", b"if-unmodified-since", b"idempotency-key"))
+
+
+class ReadHeaders(msgspec.Struct, frozen=True, gc=False):
+    """The headers of a read: whether to read from the store, and the versions that the client has."""
+
+    from_store: bool = False
+    if_none_match: str = ""
+
+    def has_version(self, version: Version) -> bool:
+        """Return True if the client has this version."""
+        return self.if_none_match == "*" or version in _ETAG.findall(self.if_none_match)
+
+
+def parse_read_headers(headers: RawHeaders) -> ReadHeaders:
+    """Read the headers of a read.
+
+    Raises:
+        InvalidRequestError: there is an invalid If-None-Match, another condition or an Idempotency-Key.
+    """
+    from_store, etags = False, ""
+    for name, value in headers:
+        if name == b"cache-control":
+            from_store = from_store or _is_no_cache(value)
+        elif name == b"if-none-match":
+            etags = f"{etags},{value.decode('latin-1')}" if etags else value.decode("latin-1").strip()
+        elif name in _WRITE_ONLY_HEADERS:
+            raise InvalidRequestError(f"a read cannot have {name.decode().title()}, only If-None-Match")
+    if etags and not _ETAGS.fullmatch(etags):
+        raise InvalidRequestError("If-None-Match must have ETags of this service (versions in quotes), or *")
+    return ReadHeaders(from_store, etags)
+
+
+def bypasses_cache(headers: RawHeaders) -> bool:
+    """Return True if the request must be served from the store."""
+    return any(name == b"cache-control" and _is_no_cache(value) for name, value in headers)
+
+
+def _is_no_cache(value: bytes) -> bool:
+    return b"no-cache" in {part.strip() for part in value.lower().split(b",")}
+
+
+# --- writes -----------------------------------------------------------------------------------------------------------
+
+_SINGLETON_HEADERS: Final = frozenset(
+    (
+        b"if-match",
+        b"if-none-match",
+        b"if-modified-since",
+        b"if-unmodified-since",
+        b"idempotency-key",
+        b"content-encoding",
+        b"content-type",
+    )
+)
+OPTION_HEADERS: Final = (_WRITE_ONLY_HEADERS | _SINGLETON_HEADERS | {b"cache-control", b"content-range"}) - {
+    b"content-type"
+}
+"""The headers that change what a read or a write does. The fast path leaves requests with these to the handlers."""
+_IDEMPOTENCY_KEY: Final = re.compile(r"[!#-~]{1,255}")
+
+
+class WriteHeaders(msgspec.Struct, frozen=True, gc=False):
+    """The headers of a write. `expected` is the condition, as in a mutation."""
+
+    expected: Version | None
+    idempotency_key: bytes
+    content_type: bytes
+
+    def refuse_condition(self, subject: str) -> None:
+        """Raise InvalidRequestError if a request for many keys has a condition or an Idempotency-Key."""
+        if self.expected is not None or self.idempotency_key:
+            raise InvalidRequestError(f"{subject} cannot have a condition or an Idempotency-Key")
+
+
+def parse_write_headers(headers: RawHeaders) -> WriteHeaders:
+    """Read the headers of a write.
+
+    Raises:
+        InvalidRequestError: a header is invalid, repeated or not supported.
+    """
+    values: dict[bytes, bytes] = {}
+    for name, value in headers:
+        if name in _SINGLETON_HEADERS:
+            if values.setdefault(name, value.strip()) != value.strip():
+                raise InvalidRequestError(f"{name.decode().title()} appears twice with different values")
+        elif name == b"content-range":
+            raise InvalidRequestError("Content-Range is not supported: write or delete the whole value")
+    encoding = values.get(b"content-encoding", b"identity")
+    if encoding.lower() != b"identity":
+        raise InvalidRequestError(
+            f"Content-Encoding {encoding[:40].decode('latin-1')} is not supported: send the body without encoding",
+            problem="unsupported-encoding",
+        )
+    return WriteHeaders(_parse_condition(values), _parse_idempotency_key(values), values.get(b"content-type", b""))
+
+
+def _parse_condition(values: Mapping[bytes, bytes]) -> Version | None:
+    match, none_match = values.get(b"if-match"), values.get(b"if-none-match")
+    if b"if-modified-since" in values or b"if-unmodified-since" in values:
+        raise InvalidRequestError("a write cannot have a condition on a time: use If-Match with an ETag")
+    if match is not None and none_match is not None:
+        raise InvalidRequestError("a write can have either If-Match or If-None-Match")
+    if none_match is not None:
+        if none_match != b"*":
+            raise InvalidRequestError("If-None-Match of a write must be *: create the key, do not replace it")
+        return ZERO
+    if match is None:
+        return None
+    text = match.decode("latin-1")
+    if text == "*":
+        return PRESENT
+    if text.startswith("W/"):
+        raise InvalidRequestError(
+            "If-Match needs a strong ETag, without W/. Proxies that compress responses make ETags weak: switch that off for kvcore,"
+            " or remove W/"
+        )
+    version = text[1:-1]
+    if text != f'"{version}"' or not is_version(version) or version == ZERO:
+        raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")
+    return Version(version)
+
+
+def _parse_idempotency_key(values: Mapping[bytes, bytes]) -> bytes:
+    key = values.get(b"idempotency-key")
+    if key is None:
+        return b""
+    unquoted = key[1:-1] if key[:1] == key[-1:] == b'"' else key
+    if not is_idempotency_key(unquoted.decode("latin-1")):
+        raise InvalidRequestError("an Idempotency-Key must have 1 to 255 visible ASCII characters")
+    return unquoted
+
+
+def is_idempotency_key(text: str) -> bool:
+    """Return True if a string without quotes is a valid Idempotency-Key."""
+    return _IDEMPOTENCY_KEY.fullmatch(text) is not None
+
+
+def check_json_headers(headers: RawHeaders, subject: str) -> None:
+    """Check the headers of a request for many keys, or for none.
+
+    Raises:
+        InvalidRequestError: there is a condition, or another Content-Type than JSON. A web page cannot make a browser send
+            JSON to another site.
+    """
+    parsed = parse_write_headers(headers)
+    parsed.refuse_condition(subject)
+    if not _ANY_JSON_TYPE.fullmatch(parsed.content_type):
+        raise InvalidRequestError(f"send this request with Content-Type: {JSON}", problem="unsupported-media-type")
+
+
+# --- dates and media types --------------------------------------------------------------------------------------------
+
+
+@lru_cache(maxsize=4096)
+def http_date(unix_s: int) -> bytes:
+    """Return a time in the format of HTTP: "Sun, 06 Nov 1994 08:49:37 GMT"."""
+    return format_date_time(unix_s).encode()
+
+
+_TOKEN: Final = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
+# As in RFC 9110. Possessive quantifiers (`*+`) keep the time linear.
+_MEDIA_TYPE: Final = re.compile(
+    rb"TOKEN/TOKEN(?:[ \t]*+;[ \t]*+(?:TOKEN=(?:TOKEN|\"(?:[ !#-\[\]-~]|\\[ -~])*+\"))?)*+".replace(b"TOKEN", _TOKEN)
+)
+_MAX_MEDIA_TYPE_BYTES: Final = 255
+_JSON_TYPE: Final = re.compile(
+    rb"(?:application|text)/json[ \t]*+(?:;(?!.*charset=[\"']?+(?!utf-?8|us-ascii|iso-8859-1)).*)?", re.IGNORECASE
+)
+"""The media types that clients send with JSON in UTF-8. Many name a charset that they do not use."""
+_ANY_JSON_TYPE: Final = re.compile(rb"(?:application|text)/json[ \t]*+(?:;.*)?", re.IGNORECASE)
+"""JSON with any parameters, which have no meaning (RFC 8259, section 11)."""
+
+
+@lru_cache(maxsize=256)
+def parse_media_type(content_type: bytes) -> str:
+    """Return the media type of a value, unchanged. All spellings of JSON become one.
+
+    Raises:
+        InvalidRequestError: it is invalid or too long.
+    """
+    if not content_type:
+        return "application/octet-stream"
+    if len(content_type) > _MAX_MEDIA_TYPE_BYTES or not _MEDIA_TYPE.fullmatch(content_type):
+        raise InvalidRequestError(
+            f"Content-Type must be a media type, such as text/plain, of at most {_MAX_MEDIA_TYPE_BYTES} bytes"
+        )
+    return JSON if _JSON_TYPE.fullmatch(content_type) else content_type.decode()

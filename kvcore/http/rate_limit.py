@@ -1,0 +1,127 @@
+"""Limits on concurrent requests, and rate limits for each address and token."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from litestar.types import HTTPScope
+
+from kvcore.access import ANONYMOUS, UNRESTRICTED, Grant
+from kvcore.config.settings import Settings
+from kvcore.errors import OverloadedError, RateLimitedError
+from kvcore.http.addresses import ClientAddressResolver
+from kvcore.node.metrics import Metrics
+
+__all__ = ("Limiter", "RateLimit")
+
+_EXEMPT_PATHS: Final = frozenset(("/health/live", "/health/ready"))
+"""Load balancers ask these. They would take a node that refuses them out of service for being busy."""
+_MAX_CALLERS: Final = 65_536
+_EPSILON_S: Final = 1e-9
+
+
+class RateLimit:
+    """A token bucket for each caller: `rate_per_s` calls per second, and `burst` at once after a pause.
+
+    The state of a bucket is the time at which it will be full again (GCRA, the generic cell rate algorithm). A full bucket
+    is forgotten, and so is the least recently used one when there are too many.
+    """
+
+    def __init__(
+        self, rate_per_s: float, burst: int | None = None, *, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._interval_s = 1 / rate_per_s
+        self._burst_tolerance_s = self._interval_s * ((burst or max(1, int(rate_per_s))) - 1)
+        self._clock = clock
+        self._full_at: OrderedDict[str, float] = OrderedDict()
+
+    def take(self, caller: str) -> float:
+        """Take one call from the bucket of a caller. Return 0, or the seconds until there is one again."""
+        now = self._clock()
+        if caller not in self._full_at:
+            self._evict_buckets(now)
+        full_at = max(now, self._full_at.get(caller, now))
+        wait_s = full_at - now - self._burst_tolerance_s
+        if wait_s > _EPSILON_S:
+            return wait_s
+        self._full_at[caller] = full_at + self._interval_s
+        self._full_at.move_to_end(caller)
+        return 0.0
+
+    def _evict_buckets(self, now: float) -> None:
+        """Forget up to two buckets for each new one, so that their number falls again after a peak."""
+        for _ in range(2):
+            oldest = next(iter(self._full_at), None)
+            if oldest is None or (self._full_at[oldest] > now and len(self._full_at) < _MAX_CALLERS):
+                return
+            del self._full_at[oldest]
+
+
+class Limiter:
+    """The limits on requests in `[limits]`. Each refusal is counted in the metrics."""
+
+    def __init__(self, settings: Settings, metrics: Metrics) -> None:
+        limits = settings.limits
+        self._count_rejection = metrics.http.count_limit_hit
+        self._max_concurrent = limits.concurrent_requests
+        self.caller = ClientAddressResolver(settings.http.trusted_proxies).caller
+        self._by_address = _rate_limit(limits.address_rate_per_s, limits.address_burst)
+        self._by_token = _rate_limit(limits.token_rate_per_s, limits.token_burst)
+        self.limits_tokens = self._by_token is not None
+        self._limits = limits
+        self._watchers: Counter[str] = Counter()
+        metrics.changes.watchers.set_function(self._watchers.total)
+
+    @contextmanager
+    def track_watcher(self, grant: Grant) -> Iterator[None]:
+        """Count a watcher. Raise RateLimitedError if its token has too many, and OverloadedError if the node has."""
+        watchers, limits = self._watchers, self._limits
+        if grant is not UNRESTRICTED and watchers[grant.name] >= limits.token_watchers:
+            self._count_rejection("token-watchers")
+            raise RateLimitedError(
+                f"this token has reached limits.token_watchers ({limits.token_watchers}): close a watcher"
+            )
+        if watchers.total() >= limits.watchers:
+            self._count_rejection("watchers")
+            raise OverloadedError(f"this node has reached limits.watchers ({limits.watchers}): try again")
+        watchers[grant.name] += 1
+        try:
+            yield
+        finally:
+            watchers[grant.name] -= 1
+            if not watchers[grant.name]:
+                del watchers[grant.name]
+
+    def may_refuse(self, active_requests: int) -> bool:
+        """Return False if `check_concurrency` and `check_address` would allow any request."""
+        return active_requests > self._max_concurrent or self._by_address is not None
+
+    def check_concurrency(self, path: str, active_requests: int) -> None:
+        """Raise OverloadedError if too many requests are being served, this one included."""
+        if active_requests > self._max_concurrent and path not in _EXEMPT_PATHS:
+            self._count_rejection("concurrent-requests")
+            raise OverloadedError(f"{self._max_concurrent} requests are being served already: try again")
+
+    def check_address(self, scope: HTTPScope) -> None:
+        """Raise RateLimitedError if the address of a request sends too many."""
+        if self._by_address is not None and scope["path"] not in _EXEMPT_PATHS:
+            wait_s = self._by_address.take(self.caller(scope))
+            if wait_s:
+                self._count_rejection("address-rate")
+                raise RateLimitedError("this address sends too many requests", retry_after_s=wait_s)
+
+    def check_token(self, grant: Grant) -> None:
+        """Raise RateLimitedError if a token is used for too many requests. Requests without a token have no such limit."""
+        if self._by_token is not None and grant is not UNRESTRICTED and grant is not ANONYMOUS:
+            wait_s = self._by_token.take(grant.name)
+            if wait_s:
+                self._count_rejection("token-rate")
+                raise RateLimitedError("this token sends too many requests", retry_after_s=wait_s)
+
+
+def _rate_limit(rate_per_s: float | None, burst: int | None) -> RateLimit | None:
+    return None if rate_per_s is None else RateLimit(rate_per_s, burst)

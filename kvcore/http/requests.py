@@ -1,0 +1,282 @@
+"""Strict reading of queries, paths and bodies. Everything invalid, unknown or repeated is refused."""
+
+from __future__ import annotations
+
+import re
+from binascii import a2b_qp
+from collections.abc import Callable, Mapping
+from functools import lru_cache
+from typing import Any, Final, TypeVar
+
+import msgspec
+from litestar import Request
+from litestar.types import Receive
+
+from kvcore.backends import Limits
+from kvcore.config.settings import LimitSettings
+from kvcore.http.headers import RawHeaders
+from kvcore.http.problems import BodyTooLargeError, InvalidRequestError
+from kvcore.validation.json_errors import describe_invalid_utf8, describe_json_error
+from kvcore.validation.strict_json import check_content, check_depth, check_parts, invalid_json
+from kvcore.wire.kv import PutBody, PutData
+from kvcore.wire.problems import ProblemName
+
+__all__ = (
+    "RAW_PREFIX",
+    "AnyRequest",
+    "body_limit",
+    "check_json",
+    "decode_query_component",
+    "parse_json",
+    "parse_many",
+    "parse_path_suffix",
+    "parse_put",
+    "parse_query",
+    "percent_decode",
+    "read_body",
+)
+
+RAW_PREFIX: Final = "/kv/"
+"""The path of a key, without the key."""
+MAX_DEPTH: Final = 64
+_MAX_BATCH_DEPTH: Final = MAX_DEPTH + 1
+"""Bodies with many values have one more level around each value."""
+_ENVELOPE_DEPTH: Final = 2
+_ENVELOPE_BYTES: Final = 4096
+_MAX_ESCAPE_BYTES: Final = 6
+"""JSON needs up to six bytes for one byte of a key: \\u0001."""
+
+T = TypeVar("T")
+Q = TypeVar("Q", bound=msgspec.Struct)
+AnyRequest = Request[Any, Any, Any]
+
+
+# --- queries ----------------------------------------------------------------------------------------------------------
+
+_ERROR_PARAMETER: Final = re.compile(r" - at `\$\.(\w+)`$")
+_PERCENT: Final = ord("%")  # `in` finds a number several times faster than bytes
+_BROKEN_ESCAPE: Final = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+
+
+def parse_query(raw: bytes, schema: type[Q]) -> Q:
+    """Return a query string as a Struct.
+
+    Raises:
+        InvalidRequestError: a parameter is unknown, repeated, missing or invalid.
+    """
+    parameters: dict[str, str] = {}
+    # If there are more parameters than fields, one of these is unknown or repeated.
+    max_parts = len(schema.__struct_fields__) + 1
+    for part in raw.split(b"&", max_parts)[:max_parts] if raw else ():
+        raw_name, _, raw_value = part.partition(b"=")
+        name = decode_query_component(raw_name)
+        if name in parameters:
+            raise InvalidRequestError(f"the query parameter {_quote_truncated(name)} appears twice")
+        parameters[name] = decode_query_component(raw_value)
+    try:
+        query = msgspec.convert(parameters, schema, strict=False)
+    except msgspec.ValidationError as error:
+        raise InvalidRequestError(_describe_query_error(error, schema, parameters)) from None
+    for name, text in parameters.items():
+        value = getattr(query, name)
+        # msgspec also accepts "1e3" and "null".
+        if value is None or (type(value) is int and not text.isdecimal()):
+            raise InvalidRequestError(_describe_requirement(schema, name))
+    return query
+
+
+def _describe_query_error(
+    error: msgspec.ValidationError, schema: type[msgspec.Struct], parameters: Mapping[str, str]
+) -> str:
+    """Return what is wrong with a query."""
+    fields = schema.__struct_fields__
+    if unknown := next((name for name in parameters if name not in fields), None):
+        message = f"the query parameter {_quote_truncated(unknown)} does not exist here; there is {', '.join(fields) or 'none'}"
+        is_in_body = unknown in PutData.__struct_fields__
+        return f"{message}; PUT /kv has {unknown} in its body, in data" if is_in_body else message
+    if match := _ERROR_PARAMETER.search(str(error)):
+        return _describe_requirement(schema, match[1])
+    return f"in the query: {_truncate_message(error)}"
+
+
+@lru_cache(maxsize=256)  # the names are those of fields
+def _describe_requirement(schema: type[msgspec.Struct], name: str) -> str:
+    """Return what a query parameter must be."""
+    parameter = msgspec.json.schema_components([schema])[1][schema.__name__]["properties"][name]
+    type_schema = next((option for option in parameter.get("anyOf", ()) if option != {"type": "null"}), parameter)
+    choices = [choice for choice in type_schema.get("enum", ()) if choice is not None]
+    if choices:
+        requirement = f"must be {' or '.join(choices)}"
+    elif type_schema["type"] == "boolean":
+        requirement = "must be true or false"
+    elif type_schema["type"] == "integer":
+        bounds = [
+            f"{word} {type_schema[name]}"
+            for word, name in (("from", "minimum"), ("to", "maximum"))
+            if name in type_schema
+        ]
+        requirement = " ".join(("must be a whole number", *bounds))
+    else:
+        requirement = "is invalid"
+    return f"the query parameter '{name}' {requirement}. {parameter.get('description', '')}".rstrip()
+
+
+def parse_path_suffix(raw_path: bytes, prefix: bytes) -> str:
+    """Return the rest of a path after a prefix, percent-decoded. A plus is a plus.
+
+    Raises:
+        InvalidRequestError: the encoding is invalid, or a part of the prefix is encoded.
+    """
+    if not raw_path.startswith(prefix):
+        raise InvalidRequestError(f"do not percent-encode {prefix.decode()} in the path", problem="no-such-resource")
+    return percent_decode(raw_path[len(prefix) :])
+
+
+def decode_query_component(raw: bytes) -> str:
+    """Decode a name or a value of a query, like `percent_decode`. A plus is a space."""
+    return percent_decode(raw.replace(b"+", b" "), "query")
+
+
+def percent_decode(raw: bytes, component: str = "path") -> str:
+    """Decode percent-encoded UTF-8.
+
+    Raises:
+        InvalidRequestError: the encoding is invalid.
+    """
+    if _PERCENT in raw:
+        if _BROKEN_ESCAPE.search(raw):
+            raise InvalidRequestError(f"the {component} has a % without two hex digits after it: write %25 for a %")
+        # Quoted-printable differs only in the sign, and its decoder is fast: urllib needs 40 ms for a key of 64 KiB.
+        raw = a2b_qp(raw.replace(b"=", b"%3D").replace(b"%", b"="))
+    try:
+        return raw.decode()
+    except UnicodeDecodeError as error:
+        description = describe_invalid_utf8(raw, error.start)
+        raise InvalidRequestError(f"the {component} has, after decoding, {description}") from None
+
+
+def _quote_truncated(text: str) -> str:
+    return repr(text if len(text) <= 40 else text[:40] + "…")
+
+
+def _truncate_message(error: Exception) -> str:
+    """Return a message, shortened if it repeats a long value."""
+    text = str(error)
+    return text if len(text) <= 200 else text[:200] + "…"
+
+
+# --- bodies -----------------------------------------------------------------------------------------------------------
+
+
+_PUT_DECODER: Final = msgspec.json.Decoder(PutBody)
+_RAW_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
+_SMALL_BODY_BYTES: Final = 4096
+"""Shorter bodies are checked as a whole, which is faster."""
+_PUT_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, dict[str, msgspec.Raw]])
+_BATCH_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
+
+
+def body_limit(limits: Limits) -> int:
+    """Return the size of the largest valid body of `PUT /kv`, in bytes."""
+    return limits.max_value_bytes + _MAX_ESCAPE_BYTES * limits.max_key_bytes + _ENVELOPE_BYTES
+
+
+async def read_body(
+    receive: Receive, headers: RawHeaders, limit: int, *, too_large: ProblemName = "body-too-large"
+) -> bytes:
+    """Read a body.
+
+    Raises:
+        BodyTooLargeError: it has more than `limit` bytes. The response is the problem `too_large`.
+        InvalidRequestError: the connection ended before the body.
+    """
+    content_length = int(next((value for name, value in headers if name == b"content-length"), b"0"))
+    parts: list[bytes] = []
+    received_bytes, more = 0, content_length <= limit
+    while more and received_bytes <= limit:
+        event = await receive()
+        if event["type"] != "http.request":
+            raise InvalidRequestError("the connection ended before the body did")
+        parts.append(event["body"])
+        received_bytes += len(parts[-1])
+        more = event["more_body"]
+    if received_bytes > limit or content_length > limit:
+        raise BodyTooLargeError(limit, problem=too_large)
+    return b"".join(parts)
+
+
+def parse_put(body: bytes) -> PutData:
+    """Parse the body of `PUT /kv`.
+
+    Raises:
+        InvalidRequestError: the body is invalid.
+    """
+    data = _decode_body(body, _PUT_DECODER, MAX_DEPTH).data
+    if len(body) < _SMALL_BODY_BYTES:
+        check_content(body)
+    else:
+        check_parts(body, _PUT_PARTS_DECODER.decode(body).values(), len(body))
+    return data
+
+
+def check_json(value: bytes) -> None:
+    """Check that a value is valid JSON, as `PUT /kv` does.
+
+    Raises:
+        InvalidRequestError: it is not.
+    """
+    parse_json(value, _RAW_DECODER, MAX_DEPTH - _ENVELOPE_DEPTH)
+
+
+def parse_json(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = MAX_DEPTH) -> T:
+    """Parse a JSON body. `max_depth` limits the depth of its arrays and objects.
+
+    Raises:
+        InvalidRequestError: the body is invalid.
+    """
+    parsed = _decode_body(body, decoder, max_depth)
+    check_content(body)
+    return parsed
+
+
+def parse_many(
+    body: bytes, decoder: msgspec.json.Decoder[Any], limits: LimitSettings, convert: Callable[[Any], T]
+) -> dict[str, T]:
+    """Parse a body whose only member is a list of operations or entries, and convert each. Return the results by key.
+
+    Raises:
+        InvalidRequestError: the body is invalid, has a key twice, or has too many operations or entries.
+    """
+    ((name, items),) = msgspec.structs.asdict(_decode_body(body, decoder, _MAX_BATCH_DEPTH)).items()
+    if len(items) > limits.batch_operations:
+        raise InvalidRequestError(
+            f"the body has {len(items)} {name}, and at most {limits.batch_operations} are allowed: send several requests",
+            problem="too-many-operations",
+        )
+    if len(body) <= limits.max_value_bytes:
+        check_content(body)
+    else:  # in parts, so that the event loop never waits longer than for one value
+        check_parts(body, _BATCH_PARTS_DECODER.decode(body)[name], limits.max_value_bytes)
+    converted: dict[str, T] = {}
+    for item in items:
+        try:
+            if item.key in converted:
+                raise InvalidRequestError("a request can have each key only once")
+            converted[item.key] = convert(item)
+        except InvalidRequestError as error:
+            json_path = f"$.{name}[{len(converted)}]"
+            raise InvalidRequestError(f"in the body: {error} - at `{json_path}`", problem=error.problem) from None
+    return converted
+
+
+def _decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
+    """Decode a body, without the checks of `check_content`."""
+    check_depth(body, max_depth)
+    try:
+        return decoder.decode(body)
+    except msgspec.ValidationError as error:
+        raise InvalidRequestError(f"in the body: {_truncate_message(error)}") from None
+    except RecursionError:
+        raise invalid_json(f"it has more than {max_depth} levels of arrays and objects") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise invalid_json(describe_json_error(body, error)) from None

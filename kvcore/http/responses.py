@@ -1,0 +1,60 @@
+"""What handlers return: a complete response, which is a small ASGI application."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+from litestar.types import Receive, Scope, Send
+
+__all__ = ("CLOSE", "NO_CACHE", "NO_STORE", "Response", "asgi_headers", "json_response", "make_response")
+
+_STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
+CLOSE: Final = b"connection: close\r\n"
+NO_CACHE: Final = b"cache-control: no-cache\r\n"
+"""Caches may keep the response, but must ask the node before they use it."""
+NO_STORE: Final = b"cache-control: no-store\r\n"
+_encode: Final = msgspec.json.Encoder().encode
+
+
+class Response(msgspec.Struct, frozen=True, gc=False):
+    """Status, headers and body. `headers` are lines as they are sent, each with CRLF at its end."""
+
+    status: int
+    headers: bytes
+    body: bytes = b""
+
+    @property
+    def closes_connection(self) -> bool:
+        """True if the connection must end with this response. Its first header says so."""
+        return self.headers.startswith(CLOSE)
+
+    def encode(self, extra_headers: bytes, keep_alive: bool) -> bytes:
+        """Return the response in HTTP/1.1."""
+        end = b"\r\n" if keep_alive or self.closes_connection else CLOSE + b"\r\n"
+        return b"".join((_STATUS_LINES[self.status], self.headers, extra_headers, end, self.body))
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        """Send the response."""
+        await send({"type": "http.response.start", "status": self.status, "headers": asgi_headers(self.headers)})
+        await send({"type": "http.response.body", "body": self.body, "more_body": False})
+
+    def to_asgi_response(self, **_: Any) -> Response:
+        """Return the response itself. Litestar calls this on the result of an exception handler."""
+        return self
+
+
+def make_response(body: bytes, media_type: bytes, headers: bytes = b"", *, status: int = 200) -> Response:
+    """Return a response that has a body."""
+    return Response(status, b"%scontent-type: %s\r\ncontent-length: %d\r\n" % (headers, media_type, len(body)), body)
+
+
+def json_response(body: msgspec.Struct, cache_control: bytes, *, status: int = 200) -> Response:
+    """Return a Struct as a JSON response. `cache_control` is `NO_CACHE` or `NO_STORE`."""
+    return make_response(_encode(body), b"application/json", cache_control, status=status)
+
+
+def asgi_headers(headers: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the names and values in lines of headers."""
+    return [line.partition(b": ")[::2] for line in headers.splitlines()]

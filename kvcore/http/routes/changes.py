@@ -1,0 +1,210 @@
+"""`/changes`: the change feed, as pages of JSON or as Server-Sent Events."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+
+import msgspec
+from litestar import get
+from litestar.handlers import HTTPRouteHandler
+from litestar.types import ASGIApp, Receive, Send
+
+from kvcore.errors import KvcoreError, UnsupportedError
+from kvcore.http.auth import RequestAuthorizer, get_grant
+from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
+from kvcore.http.openapi import describe_operation
+from kvcore.http.problems import problem, problem_response
+from kvcore.http.rate_limit import Limiter
+from kvcore.http.requests import AnyRequest, parse_query
+from kvcore.http.responses import NO_STORE, Response, asgi_headers, make_response
+from kvcore.http.routes.entries import to_datetime
+from kvcore.http.routes.keys import decode_cursor, encode_cursor, truncate_page
+from kvcore.http.sse import (
+    STREAM_HEADERS,
+    accepts_events,
+    adapt_for_event_source,
+    format_event,
+    last_event_id,
+    retry_line,
+)
+from kvcore.model import JSON, Entry
+from kvcore.node.changelog import Position
+from kvcore.node.feed import Feed
+from kvcore.node.runtime import Node
+from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
+from kvcore.wire.kv import embed_value
+
+__all__ = ("change_handlers",)
+
+_HEARTBEAT_S: Final = 10.0
+_REAUTHORIZE_INTERVAL_S: Final = 1.0
+"""For this time after a check, a token counts as valid."""
+_LISTING_SEPARATOR: Final = "_"
+"""In a cursor, this separates the position in the log from the cursor of a listing that is not finished."""
+_DRAINING: Final = problem(
+    "draining", "this node is stopping: resume on another one", b"retry-after: 1\r\n", outcome="not-applied"
+)
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def change_handlers(node: Node, authorizer: RequestAuthorizer, limiter: Limiter) -> list[HTTPRouteHandler]:
+    """Return the handler of `/changes`."""
+
+    @get(
+        "/changes",
+        operation_class=describe_operation({200: ChangePage}, query=ChangesQuery, headers=StreamHeaders),
+        operation_id="listChanges",
+        tags=["many keys"],
+    )
+    async def list_changes(request: AnyRequest) -> ASGIApp:
+        """Watch the keys that begin with a prefix.
+
+        Send the `cursor` of each response as `after` in the next request. With `Accept: text/event-stream`, the response is a
+        stream of Server-Sent Events, one for each change.
+        """
+        query = parse_query(request.scope["query_string"], ChangesQuery)
+        get_grant(request.scope).check("read", query.prefix)
+        if query.prefix:
+            node.service.validator.check_key(query.prefix)
+        if node.feed is None:
+            raise UnsupportedError(f"{node.tiers['store'].name} has no change feed: choose another backend")
+        return _WatchResponse(node, node.feed, authorizer, limiter, request.scope, query)
+
+    return [list_changes]
+
+
+class _Page(NamedTuple):
+    """Changes, each as its cursor and its JSON; the cursor after them; and whether there are more."""
+
+    changes: Sequence[tuple[str, bytes]]
+    cursor: str
+    more: bool
+
+
+class _WatchResponse(LongLivedResponse):
+    """One request for changes.
+
+    Raises:
+        RequestError: the cursor is not valid.
+    """
+
+    def __init__(
+        self, node: Node, feed: Feed, authorizer: RequestAuthorizer, limiter: Limiter, scope: Any, query: ChangesQuery
+    ) -> None:
+        self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
+        self._scope, self._query = scope, query
+        self._is_stream = accepts_events(scope) and scope.get(ORIGINAL_METHOD) != "HEAD"
+        scope[LONG_LIVED] = self._is_stream or query.wait > 0
+        self._limit = MAX_CHANGES if self._is_stream else query.limit
+        self._has_started = False
+        self._authorized_at = asyncio.get_running_loop().time()
+        after = last_event_id(scope) or query.after or NOW
+        self._position: Position | None = None
+        self._is_listing = after == BEGINNING
+        self._last_listed_key: str | None = None
+        if after not in (NOW, BEGINNING):
+            position, separator, listing = after.partition(_LISTING_SEPARATOR)
+            self._position = Position.parse(position)
+            if separator:
+                self._is_listing, self._last_listed_key = True, decode_cursor(query.prefix, listing)
+
+    async def respond(self, receive: Receive, send: Send) -> None:
+        """Send a page, or a stream that ends with the reason."""
+        response = _DRAINING
+        try:
+            with self._limiter.track_watcher(get_grant(self._scope)):
+                if self._is_stream:
+                    await self._stream(send)
+                elif not self._feed.is_draining:
+                    response = _page_response(await self._next_page(self._query.wait))
+        except KvcoreError as error:
+            response = problem_response(error)
+        except Exception as error:  # noqa: BLE001 - it is logged
+            response = internal_error("", error)
+        if self._has_started:
+            await self._send(send, format_event(response.body, name=b"problem"), more=False)
+        else:
+            await adapt_for_event_source(self._scope, response)(self._scope, receive, send)
+
+    async def _stream(self, send: Send) -> None:
+        """Send events until the node drains."""
+        is_behind = True
+        while not self._feed.is_draining:
+            page = await self._next_page(0 if is_behind else _HEARTBEAT_S)
+            needs_heartbeat = not (self._has_started and page.changes) or (is_behind and not page.more)
+            await self._send(send, _format_events(page, heartbeat=needs_heartbeat))
+            is_behind = page.more
+            # Wait until the client has read this page, without holding it or the next one.
+            del page
+            await self._send(send, b"")
+
+    async def _send(self, send: Send, events: bytes, *, more: bool = True) -> None:
+        if not self._has_started:
+            self._has_started = True
+            await send({"type": "http.response.start", "status": 200, "headers": asgi_headers(STREAM_HEADERS)})
+            events = retry_line() + events
+        await send({"type": "http.response.body", "body": events, "more_body": more})
+
+    async def _next_page(self, wait_s: float) -> _Page:
+        """Return the next page, if the token is still valid."""
+        page = await (self._next_listing_page() if self._is_listing else self._next_change_page(wait_s))
+        now_s = asyncio.get_running_loop().time()
+        if now_s - self._authorized_at >= _REAUTHORIZE_INTERVAL_S:
+            (await self._authorizer.authorize(self._scope)).check("read", self._query.prefix)
+            self._authorized_at = now_s
+        return page
+
+    async def _next_change_page(self, wait_s: float) -> _Page:
+        page = await self._feed.read(self._position, self._query.prefix, limit=self._limit, wait_s=wait_s)
+        self._position, values = page.position, self._query.values
+        for change in page.changes:
+            if values not in change.encoded:
+                change.encoded[values] = self._encode_change(change.key, change.entry, str(change.position))
+        return _Page([change.encoded[values] for change in page.changes], str(page.position), page.more)
+
+    async def _next_listing_page(self) -> _Page:
+        """Return existing keys. The position is from before the listing, so the log has everything that the listing misses."""
+        prefix = self._query.prefix
+        # Get a position, or check that ours has not expired.
+        page = await self._feed.read(self._position, prefix, limit=1)
+        self._position = self._position or page.position
+        start = f"{self._position}{_LISTING_SEPARATOR}"
+        async with self._feed.listing_semaphore:
+            scan_page = await self._node.service.scan(prefix, after=self._last_listed_key, limit=self._limit)
+            scan_page = truncate_page(scan_page, self._feed.page_bytes, with_values=True)
+            keys = [metadata.key for metadata in scan_page.items]
+            entries = await self._feed.entries(keys)
+        self._last_listed_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
+        self._is_listing = self._last_listed_key is not None
+        changes = [
+            self._encode_change(key, entry, start + encode_cursor(prefix, key))
+            for key, entry in zip(keys, entries, strict=False)
+            if entry is not None
+        ]
+        cursor = (
+            str(self._position)
+            if self._last_listed_key is None
+            else start + encode_cursor(prefix, self._last_listed_key)
+        )
+        return _Page(changes, cursor, more=True)
+
+    def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
+        if entry.value is None or not entry.is_live(self._node.clock.now_ms()):
+            return cursor, _encode(Change(key, entry.version, True, None, None, None, cursor))
+        value = embed_value(entry.value, as_json=entry.media_type == JSON) if self._query.values else {}
+        size, expires_at = len(entry.value), to_datetime(entry.expires_at_ms)
+        return cursor, _encode(Change(key, entry.version, False, size, entry.media_type, expires_at, cursor, **value))
+
+
+def _page_response(page: _Page) -> Response:
+    changes: Any = [msgspec.Raw(change) for _, change in page.changes]
+    return make_response(_encode(ChangePage(changes, page.cursor, page.more)), b"application/json", NO_STORE)
+
+
+def _format_events(page: _Page, *, heartbeat: bool) -> bytes:
+    events = [format_event(data, cursor) for cursor, data in page.changes]
+    if heartbeat:
+        events.append(format_event(_encode(Heartbeat(page.cursor, page.more)), page.cursor, b"heartbeat"))
+    return b"".join(events)

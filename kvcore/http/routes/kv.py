@@ -1,0 +1,287 @@
+"""One key: `/kv` with JSON values, and `/kv/{key}` with any bytes.
+
+The second form reads the key from the undecoded path. Routers do not distinguish `//` from `/`, or `%2F` from `/`.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from functools import lru_cache
+from typing import Final, Literal
+
+import msgspec
+from litestar import delete, get, put
+from litestar.handlers import HTTPRouteHandler
+from litestar.types import ASGIApp, HTTPScope
+
+from kvcore.errors import KvcoreError
+from kvcore.http.auth import authorize_key, get_grant
+from kvcore.http.headers import http_date, parse_media_type, parse_read_headers, parse_write_headers
+from kvcore.http.large_bodies import BodyParser, LargeResponseThrottle
+from kvcore.http.openapi import describe_operation
+from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
+from kvcore.http.requests import (
+    RAW_PREFIX,
+    AnyRequest,
+    body_limit,
+    check_json,
+    parse_path_suffix,
+    parse_put,
+    parse_query,
+    read_body,
+)
+from kvcore.http.responses import NO_CACHE, Response, make_response
+from kvcore.http.routes.entries import to_datetime
+from kvcore.model import JSON, ZERO, Ack, Version, version_ms
+from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
+from kvcore.wire.kv import (
+    KeyPath,
+    KeyReadQuery,
+    KeyWriteQuery,
+    PutBody,
+    RawPutQuery,
+    ReadConditions,
+    ReadQuery,
+    ValueResponse,
+    WriteConditions,
+    WriteQuery,
+    WriteResponse,
+)
+
+__all__ = ("build_read_response", "build_write_response", "kv_handlers", "write_status")
+
+_RAW_PATH: Final = RAW_PREFIX + "{key:path}"
+_PREFIX: Final = RAW_PREFIX.encode()
+_encode = msgspec.json.Encoder().encode
+_CACHE_STATUS: Final = {
+    "hit": b"cache-status: kvcore; hit\r\n" + NO_CACHE,
+    "unconfirmed": b"cache-status: kvcore; hit; detail=unconfirmed\r\n" + NO_CACHE,
+    "miss": b"cache-status: kvcore; fwd=miss\r\n" + NO_CACHE,
+    "stale": b"cache-status: kvcore; fwd=stale\r\n" + NO_CACHE,
+    "bypass": b"cache-status: kvcore; fwd=bypass\r\n" + NO_CACHE,
+}
+_SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
+"""Keeps a browser from running a script that somebody stored as a value."""
+_CONTROL_CHARS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
+_PUT_RESPONSES: Final = {200: WriteResponse, 201: WriteResponse, 202: WriteResponse}
+_DELETE_RESPONSES: Final = {200: WriteResponse, 202: WriteResponse}
+
+
+def kv_handlers(service: KeyValueService) -> list[HTTPRouteHandler]:
+    """Return the handlers of `/kv` and `/kv/{key}`."""
+    throttle = LargeResponseThrottle()
+    return [*_json_handlers(service, throttle), *_raw_handlers(service, throttle)]
+
+
+def _json_handlers(service: KeyValueService, throttle: LargeResponseThrottle) -> list[HTTPRouteHandler]:
+    parse_body = BodyParser(parse_put)
+
+    @put(
+        "/kv",
+        operation_class=describe_operation(_PUT_RESPONSES, query=WriteQuery, headers=WriteConditions, body=PutBody),
+        operation_id="putValue",
+        tags=["keys"],
+    )
+    async def put_value(request: AnyRequest) -> ASGIApp:
+        """Write a JSON value.
+
+        201: `If-None-Match: *` created the key. 202: a durable queue has the write, and the store will have it soon.
+        """
+        scope = request.scope
+        query = parse_query(scope["query_string"], WriteQuery)
+        headers = parse_write_headers(scope["headers"])
+        get_grant(scope).check_scope("write")
+        data = await parse_body(
+            await read_body(request.receive, scope["headers"], body_limit(service.validator.limits))
+        )
+        grant = authorize_key(scope, "write", data.key)
+        write = Write(data.key, bytes(data.value), JSON, data.ttl, headers.expected, headers.idempotency_key)
+        return await _write(service, write, query.ack, grant.name)
+
+    @get(
+        "/kv",
+        operation_class=describe_operation({200: ValueResponse, 304: None}, query=KeyReadQuery, headers=ReadConditions),
+        operation_id="getValue",
+        tags=["keys"],
+    )
+    async def get_value(request: AnyRequest) -> ASGIApp:
+        """Read a JSON value.
+
+        The `ETag` header has the version of the key.
+        """
+        query = parse_query(request.scope["query_string"], KeyReadQuery)
+        return await _read(service, throttle, request.scope, query.key, query, is_raw=False)
+
+    @delete(
+        "/kv",
+        status_code=200,
+        operation_class=describe_operation(_DELETE_RESPONSES, query=KeyWriteQuery, headers=WriteConditions),
+        operation_id="deleteValue",
+        tags=["keys"],
+    )
+    async def delete_value(request: AnyRequest) -> ASGIApp:
+        """Delete a key.
+
+        Deleting a key that does not exist succeeds.
+        """
+        query = parse_query(request.scope["query_string"], KeyWriteQuery)
+        return await _delete(service, request.scope, query.key, query.ack)
+
+    return [put_value, get_value, delete_value]
+
+
+def _raw_handlers(service: KeyValueService, throttle: LargeResponseThrottle) -> list[HTTPRouteHandler]:
+    check_body = BodyParser(check_json)
+
+    @put(
+        _RAW_PATH,
+        operation_class=describe_operation(
+            _PUT_RESPONSES, path=KeyPath, query=RawPutQuery, headers=WriteConditions, body=bytes
+        ),
+        operation_id="putRawValue",
+        tags=["raw values"],
+    )
+    async def put_raw_value(request: AnyRequest) -> ASGIApp:
+        """Write any bytes.
+
+        The `Content-Type` of the request is stored with them. 201: `If-None-Match: *` created the key. 202: a durable queue
+        has the write, and the store will have it soon.
+        """
+        scope = request.scope
+        query = parse_query(scope["query_string"], RawPutQuery)
+        headers = parse_write_headers(scope["headers"])
+        media_type = parse_media_type(headers.content_type)
+        key = parse_path_suffix(scope["raw_path"], _PREFIX)
+        grant = authorize_key(scope, "write", key)
+        limit = service.validator.limits.max_value_bytes
+        value = await read_body(request.receive, scope["headers"], limit, too_large="value-too-large")
+        if media_type == JSON:
+            await check_body(value)
+        write = Write(key, value, media_type, query.ttl, headers.expected, headers.idempotency_key)
+        return await _write(service, write, query.ack, grant.name)
+
+    @get(
+        _RAW_PATH,
+        operation_class=describe_operation(
+            {200: bytes, 304: None}, path=KeyPath, query=ReadQuery, headers=ReadConditions
+        ),
+        operation_id="getRawValue",
+        tags=["raw values"],
+    )
+    async def get_raw_value(request: AnyRequest) -> ASGIApp:
+        """Read any value.
+
+        The response has the media type of the value, and its version in the `ETag` header.
+        """
+        key = parse_path_suffix(request.scope["raw_path"], _PREFIX)
+        query = parse_query(request.scope["query_string"], ReadQuery)
+        return await _read(service, throttle, request.scope, key, query, is_raw=True)
+
+    @delete(
+        _RAW_PATH,
+        status_code=200,
+        operation_class=describe_operation(_DELETE_RESPONSES, path=KeyPath, query=WriteQuery, headers=WriteConditions),
+        operation_id="deleteRawValue",
+        tags=["raw values"],
+    )
+    async def delete_raw_value(request: AnyRequest) -> ASGIApp:
+        """Delete a key.
+
+        Deleting a key that does not exist succeeds.
+        """
+        key = parse_path_suffix(request.scope["raw_path"], _PREFIX)
+        return await _delete(service, request.scope, key, parse_query(request.scope["query_string"], WriteQuery).ack)
+
+    return [put_raw_value, get_raw_value, delete_raw_value]
+
+
+async def _read(
+    service: KeyValueService,
+    throttle: LargeResponseThrottle,
+    scope: HTTPScope,
+    key: str,
+    query: ReadQuery,
+    *,
+    is_raw: bool,
+) -> Response:
+    conditions = parse_read_headers(scope["headers"])
+    authorize_key(scope, "read", key)
+    (result,) = await service.read(
+        [key],
+        min_version=Version(query.min_version or ZERO),
+        wait_s=query.wait / 1000,
+        from_store=conditions.from_store,
+    )
+    if isinstance(result, KvcoreError):
+        raise result
+    not_modified = (
+        result.entry is not None and bool(conditions.if_none_match) and conditions.has_version(result.entry.version)
+    )
+    if result.entry is not None and not not_modified:
+        await throttle.wait(len(result.entry.value or b""))
+    return build_read_response(result, is_raw, int(time.time()), not_modified)
+
+
+def build_read_response(result: ReadResult, is_raw: bool, now_s: int, not_modified: bool = False) -> Response:
+    """Return the response to a read of `/kv` or, if `is_raw`, of `/kv/{key}`. `not_modified`: the client has this version."""
+    entry, headers = result.entry, _CACHE_STATUS[result.cache]
+    if entry is None or entry.value is None:
+        return problem("key-not-found", KEY_NOT_FOUND, headers)
+    headers += _validator_headers(entry.version, now_s)
+    if entry.expires_at_ms is not None:
+        headers += b"expires-at: %s\r\n" % _encode(to_datetime(entry.expires_at_ms)).strip(b'"')
+    if not_modified:
+        return Response(304, headers)
+    if is_raw:
+        if _CONTROL_CHARS.search(entry.media_type):  # a line break would add headers
+            raise ValueError("the entry has a damaged media type")
+        return make_response(entry.value, entry.media_type.encode(), headers + _SANDBOX)
+    if entry.media_type != JSON:
+        detail = f"the value has the media type {entry.media_type}, not {JSON}: read it as /kv/{{key}}"
+        return problem("not-json", detail, headers)
+    return make_response(b'{"data":{"value":%s}}' % entry.value, b"application/json", headers)
+
+
+@lru_cache(maxsize=4096)  # popular keys are read many times a second
+def _validator_headers(version: Version, now_s: int) -> bytes:
+    """Return `ETag` and `Last-Modified`. The time is never in the future, although another node's clock can be ahead."""
+    if not version.isalnum():
+        raise ValueError("the entry has a damaged version")
+    return b'etag: "%s"\r\nlast-modified: %s\r\n' % (
+        version.encode(),
+        http_date(min(version_ms(version) // 1000, now_s)),
+    )
+
+
+async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Response:
+    headers = parse_write_headers(scope["headers"])
+    grant = authorize_key(scope, "write", key)
+    write = Write(key, expected=headers.expected, idempotency_key=headers.idempotency_key)
+    return await _write(service, write, ack, grant.name)
+
+
+async def _write(service: KeyValueService, write: Write, ack: Ack | None, caller: str) -> Response:
+    """Write or delete a key. `caller` is the name of the token."""
+    (result,) = await service.write([write], ack=ack, caller=caller)
+    return build_write_response(write, result)
+
+
+def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:
+    """Return the response to a write or a delete."""
+    if not isinstance(result, WriteResult):
+        return problem_response(result)
+    version = result.version.encode()
+    body = b'{"data":{"key":%s,"version":"%s"},"detail":"%s"}' % (
+        _encode(write.key),
+        version,
+        b"stored" if result.stored else b"queued",
+    )
+    return make_response(body, b"application/json", b'etag: "%s"\r\n' % version, status=write_status(write, result))
+
+
+def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:
+    """Return the status of a write. 201: its condition was that the key does not exist."""
+    if write.value is not None and write.expected == ZERO:
+        return 201
+    return 200 if result.stored else 202

@@ -1,0 +1,53 @@
+"""The format of Server-Sent Events."""
+
+from __future__ import annotations
+
+import random
+import re
+from typing import Any, Final
+
+from kvcore.http.responses import Response
+
+__all__ = ("STREAM_HEADERS", "accepts_events", "adapt_for_event_source", "format_event", "last_event_id", "retry_line")
+
+STREAM_HEADERS: Final = (
+    b"content-type: text/event-stream; charset=utf-8\r\n"
+    # Proxies must not collect events to buffer or compress them.
+    b"cache-control: no-store, no-transform\r\nx-accel-buffering: no\r\n"
+)
+_ACCEPTS: Final = re.compile(rb"text/event-stream(?!\s*;\s*q=0(\.0*)?\s*(,|$))", re.IGNORECASE)
+_ONE_LINE: Final = bytes.maketrans(b"\r\n", b"  ")
+_UNICODE_BREAKS: Final = [(end.encode(), b"\\u%04x" % ord(end)) for end in "\x85\u2028\u2029"]
+"""Some clients, such as httpx and requests, split lines at these too."""
+
+
+def accepts_events(scope: Any) -> bool:
+    """Return True if a request asks for an event stream."""
+    return any(name == b"accept" and _ACCEPTS.search(value) for name, value in scope["headers"])
+
+
+def last_event_id(scope: Any) -> str:
+    """Return the `Last-Event-ID` of a request, or ""."""
+    return str(dict(scope["headers"]).get(b"last-event-id", b""), "latin-1").strip()
+
+
+def format_event(data: bytes, id_: str = "", name: bytes = b"") -> bytes:
+    """Return an event with a JSON document on one line."""
+    data = data.translate(_ONE_LINE)
+    if not data.isascii():
+        for end, escaped in _UNICODE_BREAKS:
+            data = data.replace(end, escaped)
+    return b"%s%sdata: %s\n\n" % (name and b"event: %s\n" % name, b"id: %s\n" % id_.encode() if id_ else b"", data)
+
+
+def retry_line() -> bytes:
+    """Return the line that says when to reconnect. It is random, so that clients do not all come at once."""
+    return b"retry: %d\n" % random.randrange(250, 1000)  # noqa: S311 - no secret
+
+
+def adapt_for_event_source(scope: Any, response: Response) -> Response:
+    """Turn a temporary failure into an event if a stream reconnects. EventSource gives up after any status but 200."""
+    if response.status in (429, 503) and scope["path"] == "/changes" and accepts_events(scope) and last_event_id(scope):
+        body = retry_line() + format_event(response.body, name=b"problem")
+        return Response(200, b"%scontent-length: %d\r\n" % (STREAM_HEADERS, len(body)), body)
+    return response

@@ -1,0 +1,125 @@
+/**
+ * Requests to the node that served this page, with the token if there is one.
+ */
+
+import { askForToken, currentToken } from "./token.js";
+
+const TIMEOUT_MS = 15_000;
+
+/** @typedef {"read" | "write" | "admin"} Scope */
+
+/**
+ * @typedef {object} Options
+ * @property {string} [method]
+ * @property {Record<string, string>} [headers]
+ * @property {BodyInit} [body]
+ * @property {Scope} [scope] the scope that a token needs for this request
+ * @property {boolean} [isBackground] do not ask the user for a token
+ * @property {number} [timeoutMs]
+ * @property {AbortSignal} [signal] cancels the request
+ */
+
+/** An error response (RFC 9457), or no response at all. */
+export class Problem extends Error {
+  /**
+   * @param {Record<string, any>} document
+   * @param {{status?: number, requestId?: string, scope?: Scope}} request status 0: no response
+   */
+  constructor(document, { status = 0, requestId = "", scope } = {}) {
+    super(document.detail || document.title);
+    this.document = document;
+    this.status = status;
+    this.type = String(document.type ?? "");
+    this.title = String(document.title ?? "");
+    this.detail = String(document.detail ?? "");
+    this.requestId = requestId;
+    this.scope = scope;
+  }
+}
+
+/**
+ * Send a request and return a successful response. After a 401, ask the user for a token and try again.
+ *
+ * @param {string} target path and query
+ * @param {Options} options
+ * @returns {Promise<Response>}
+ * @throws {Problem}
+ */
+export async function request(target, options = {}) {
+  let response = await send(target, options);
+  if (response.status === 401 && !options.isBackground && (await askForToken(isValidToken)))
+    response = await send(target, options);
+  if (response.ok) return response;
+  const context = {
+    status: response.status,
+    requestId: response.headers.get("x-request-id") ?? "",
+    scope: options.scope,
+  };
+  const document = await response.json().catch(() => null);
+  throw new Problem(
+    document ?? {
+      title: `Status ${response.status}`,
+      detail: "This response is not from kvcore. A proxy may have sent it.",
+    },
+    context,
+  );
+}
+
+/**
+ * Send a request and return the JSON of the response.
+ *
+ * @param {string} target
+ * @param {Options} options
+ * @returns {Promise<any>}
+ * @throws {Problem}
+ */
+export async function requestJson(target, options = {}) {
+  const response = await request(target, options);
+  return response.json().catch(() => {
+    throw new Problem(
+      { title: "Incomplete response", detail: "The connection was lost." },
+      { status: response.status },
+    );
+  });
+}
+
+/**
+ * Return true if the node accepts a token. Any valid token may read `/cache/stats`.
+ *
+ * @param {string} token
+ * @throws {Problem} the node does not respond
+ */
+export async function isValidToken(token) {
+  return (await send("/cache/stats", {}, token)).status !== 401;
+}
+
+/**
+ * @param {string} target
+ * @param {Options} options
+ * @param {string} token
+ */
+async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT_MS, signal }, token = currentToken()) {
+  // `no-store` keeps values out of the browser's cache. By itself it also sends `Cache-Control: no-cache`, which makes
+  // the node bypass its cache: `max-age=0` replaces that.
+  const requestHeaders = new Headers({ "Cache-Control": "max-age=0", ...headers });
+  if (token) requestHeaders.set("Authorization", `Bearer ${token}`);
+  try {
+    return await fetch(target, {
+      method,
+      body,
+      headers: requestHeaders,
+      mode: "same-origin",
+      credentials: "omit",
+      cache: "no-store",
+      redirect: "error",
+      signal: AbortSignal.any([AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])]),
+    });
+  } catch {
+    // Browsers do not tell scripts why a request failed.
+    throw new Problem({
+      title: "No response",
+      detail: "The node is down, or took too long to respond.",
+      outcome: method === "GET" ? "" : "unknown",
+    });
+  }
+}

@@ -1,0 +1,415 @@
+/**
+ * The editor of one key. It writes and deletes only the version that it shows.
+ */
+
+import { buildKeysUrl } from "./address.js";
+import { Problem } from "./api.js";
+import { copy } from "./copy.js";
+import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
+import { deleteEntry, buildKeyPath, readEntry, writeEntry } from "./entries.js";
+import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
+import { currentHealth } from "./health.js";
+import { clearNotices, showError, showResult } from "./notices.js";
+import { confirmAction } from "./confirm.js";
+import { currentToken } from "./token.js";
+import { decode, hexDump } from "./value.js";
+import {
+  getEditedValue,
+  isValueChanged,
+  replaceValue,
+  showValue,
+  startValueField,
+  markValueSaved,
+} from "./valuefield.js";
+
+/** @typedef {import("./entries.js").Condition} Condition */
+/** @typedef {import("./entries.js").Entry} Entry */
+/** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
+
+const PREVIEW_CHARACTERS = 400;
+const BUSY_POLL_MS = 50;
+const FROM_STORE = { "Cache-Control": "no-cache" };
+/** @type {Record<string, number>} */
+const UNIT_MS = { s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000 };
+
+/** @type {HTMLFormElement} */
+const form = byId("key-form");
+/** @type {HTMLInputElement} */
+const keyField = byId("key");
+/** @type {HTMLInputElement} */
+const mediaTypeField = byId("media-type");
+/** @type {HTMLInputElement} */
+const ttlField = byId("ttl");
+
+/** The key in the editor, "new" for one that does not exist yet, or null. @type {KeyMetadata | "new" | null} */
+let current = null;
+/** Numbers the loads, so that a late response does not replace a newer one. */
+let loadSequence = 0;
+let isBusy = false;
+/** The key that was opened, even if it does not exist. @type {string | null} */
+let openedKey = null;
+/** The entry that somebody else wrote during the edit; null: deleted. @type {Entry | null} */
+let remoteEntry = null;
+/**
+ * Called after a key was written, or deleted (null). `isShown`: it is still in the editor.
+ *
+ * @type {(key: string, line: KeyMetadata | null, isShown: boolean) => void}
+ */
+let onChange = () => {};
+
+/**
+ * Connect the form.
+ *
+ * @param {typeof onChange} callback
+ */
+export function startEditor(callback) {
+  onChange = callback;
+  startValueField();
+  form.addEventListener("submit", (event) => {
+    event.preventDefault();
+    void save();
+  });
+  byId("delete").addEventListener("click", () => void remove());
+  byId("show-newer").addEventListener("click", () => {
+    showRemoteEntry(currentKey(), remoteEntry);
+    byId("main").focus({ preventScroll: true }); // the button is gone
+  });
+  byId("copy-key").addEventListener("click", () => void copy(currentKey(), "the key"));
+  byId("copy-value").addEventListener(
+    "click",
+    () => void copy(new TextDecoder().decode(getEditedValue().value), "the value"),
+  );
+  byId("copy-curl").addEventListener(
+    "click",
+    () => void copy(curlCommand(currentKey()), "a curl command that reads the key"),
+  );
+  byId("download").addEventListener("click", download);
+  byId("upload").addEventListener("change", () => void upload());
+  addEventListener("beforeunload", (event) => {
+    if (isUnsaved()) event.preventDefault();
+  });
+  addEventListener("keydown", (event) => {
+    if (event.key.toLowerCase() !== "s" || !(event.ctrlKey || event.metaKey) || byId("view-keys").hidden || form.hidden)
+      return;
+    event.preventDefault();
+    form.requestSubmit();
+  });
+}
+
+/**
+ * Read a key and show it. Return false if the user keeps editing another one.
+ *
+ * @param {string} key
+ */
+export async function openKey(key) {
+  if (current !== null && current !== "new" && current.key === key && isUnsaved()) return true;
+  loadSequence += 1;
+  const sequence = loadSequence;
+  clearNotices();
+  const result = await readEntry(key).catch((error) => error);
+  if (sequence !== loadSequence) return true;
+  if (!(await confirmDiscard())) return false;
+  show(result instanceof Error ? null : result);
+  openedKey = key;
+  if (result instanceof Error)
+    showError(
+      "key-alert",
+      result,
+      button("Try again", () => void openKey(key)),
+    );
+  else if (result === null) showMissing(key);
+  return true;
+}
+
+/** @param {string} key */
+function showMissing(key, message = "does not exist") {
+  const create = element("a", { href: buildKeysUrl("", { new: key }) }, "Create it");
+  showError("key-alert", `The key ${formatKey(key)} ${message}.`, create);
+}
+
+/**
+ * Start a new key. Return false if the user keeps editing another one.
+ *
+ * @param {string} name the beginning of its name
+ */
+export async function startNewKey(name) {
+  if (current === "new" && isUnsaved()) return true;
+  loadSequence += 1;
+  if (!(await confirmDiscard())) return false;
+  show("new");
+  keyField.value = name;
+  keyField.focus();
+  return true;
+}
+
+/** Show no key. Return false if the user keeps editing one. */
+export async function closeEditor() {
+  loadSequence += 1;
+  if (!(await confirmDiscard())) return false;
+  show(null);
+  return true;
+}
+
+/** @param {Entry | "new" | null} entry */
+function show(entry, isUpdate = false) {
+  openedKey = null;
+  current = entry;
+  ttlField.value = "";
+  if (entry === "new") showValue(new Uint8Array(), "application/json");
+  else showValue(entry?.value ?? new Uint8Array(), entry?.media_type ?? "", isUpdate);
+  showProperties();
+}
+
+function showProperties() {
+  showNotice("");
+  form.hidden = current === null;
+  byId("no-key").hidden = current !== null;
+  const metadata = current === "new" ? null : current;
+  byId("new-key").hidden = keyField.disabled = metadata !== null;
+  byId("old-key").hidden = byId("delete").hidden = byId("copy-curl").hidden = metadata === null;
+  ttlField.placeholder = metadata?.expires_at ? "unchanged" : "never";
+  if (metadata === null) return;
+  setChildren(byId("key-name"), ...renderKey(metadata.key));
+  const hadFocus = byId("properties").contains(document.activeElement);
+  setProperties(byId("properties"), [
+    ["Modified", ...renderTime(parseVersionTime(metadata.version))],
+    ["Expires", ...(metadata.expires_at === null ? ["never"] : renderTime(new Date(metadata.expires_at)))],
+    ["Size", formatBytes(metadata.size)],
+    [
+      "Version",
+      element("code", {}, metadata.version),
+      " ",
+      button("Copy version", () => void copy(metadata.version, "the version"), { class: "small" }),
+    ],
+  ]);
+  if (hadFocus) byId("properties").querySelector("button").focus({ preventScroll: true });
+}
+
+/** @param {Date} date */
+function renderTime(date) {
+  return [relativeTime(date), element("span", { class: "note" }, ` ${formatDateTime(date)}`)];
+}
+
+// --- changes by others -----------------------------------------------------------------------------------------------
+
+/**
+ * Show the latest version of the open key. If it has unsaved edits, only say that it has changed.
+ *
+ * @param {string} key
+ * @param {import("./watcher.js").Change[] | null} changes null: not known
+ * @returns {Promise<void>}
+ * @throws {Problem}
+ */
+export async function refreshKey(key, changes) {
+  const change = changes?.findLast((change) => change.key === key);
+  if (changes !== null && !change) return;
+  // The feed can report our own write before its response does. And a confirmation is about the version that is shown.
+  while (isBusy || byId("confirm").open) await new Promise((resolve) => setTimeout(resolve, BUSY_POLL_MS));
+  const previous = current;
+  if (previous === "new" || (previous?.key ?? openedKey) !== key) return;
+  const version = previous?.version ?? "";
+  if (change && (change.version < version || (change.version === version && !change.deleted))) return;
+  const remote = change?.deleted ? null : await readNewest(key, version, change?.version);
+  if (isBusy || byId("confirm").open || current !== previous || (previous?.key ?? openedKey) !== key)
+    return refreshKey(key, changes);
+  if ((remote?.version ?? "") === version) return;
+  if (!isUnsaved()) return showRemoteEntry(key, remote);
+  remoteEntry = remote;
+  showNotice(`Somebody else ${remote ? "changed" : "deleted"} this key. Your edits are not saved.`);
+}
+
+/**
+ * Read a key, although the cache can be behind the store, and the store behind the queue.
+ *
+ * @param {string} key
+ * @param {string} shownVersion
+ * @param {string} [minVersion] from the feed
+ */
+async function readNewest(key, shownVersion, minVersion) {
+  const stored = minVersion ? null : await readEntry(key, { isBackground: true, headers: FROM_STORE });
+  return stored && stored.version >= shownVersion ? stored : readEntry(key, { isBackground: true, minVersion });
+}
+
+/**
+ * @param {string} key
+ * @param {Entry | null} remote
+ */
+function showRemoteEntry(key, remote) {
+  if (current === null) byId("key-alert").hidden = true;
+  show(remote, current !== null);
+  openedKey = key;
+  if (remote === null) showMissing(key, "no longer exists");
+}
+
+/** @param {string} text */
+function showNotice(text) {
+  setText(byId("newer-text"), text);
+  byId("show-newer").hidden = text === "";
+}
+
+// --- saving and deleting --------------------------------------------------------------------------------------------
+
+/** @param {Condition} [condition] */
+async function save(
+  condition = current === "new" ? { isNew: true } : { version: /** @type {KeyMetadata} */ (current).version },
+) {
+  if (isBusy) return;
+  clearNotices();
+  const previous = current;
+  const edited = getEditedValue();
+  const entry = {
+    key: currentKey(),
+    value: edited.value,
+    media_type: mediaTypeField.value.trim() || "application/octet-stream",
+    expires_at: getExpiry(),
+  };
+  isBusy = true;
+  try {
+    const { value, ...rest } = entry;
+    const metadata = { ...rest, version: await writeEntry(entry, condition), size: value.length };
+    if (current === previous) {
+      current = metadata;
+      ttlField.value = "";
+      markValueSaved(edited);
+      showProperties();
+    }
+    showResult(`Saved ${formatKey(metadata.key)}.`);
+    onChange(metadata.key, metadata, current === metadata);
+  } catch (error) {
+    await showFailure(error, previous, entry.key, "Save anyway", save);
+  }
+  isBusy = false;
+}
+
+async function remove() {
+  const { key, version } = /** @type {KeyMetadata} */ (current);
+  if (await confirmAction("Delete", `Delete the key ${formatKey(key)}?`)) await removeIf({ version });
+}
+
+/** @param {Condition} condition */
+async function removeIf(condition) {
+  if (isBusy) return;
+  clearNotices();
+  const previous = current;
+  const key = currentKey();
+  isBusy = true;
+  try {
+    await deleteEntry(key, condition.isNew ? {} : condition);
+    if (current === previous) show(null);
+    showResult(`Deleted ${formatKey(key)}.`);
+    onChange(key, null, current === null);
+  } catch (error) {
+    await showFailure(error, previous, key, "Delete anyway", removeIf);
+  }
+  isBusy = false;
+}
+
+/**
+ * Show why a key was not written or deleted. If somebody else has changed it, show what it is now.
+ *
+ * @param {unknown} error
+ * @param {KeyMetadata | "new" | null} previous what the editor showed
+ * @param {string} key
+ * @param {string} label of the button that ignores what others have changed
+ * @param {(condition: Condition) => Promise<void>} retry
+ */
+async function showFailure(error, previous, key, label, retry) {
+  const isConflict = error instanceof Problem && error.type === "/problems/condition-failed";
+  const remote = isConflict ? await readEntry(key).catch((readError) => readError) : error;
+  if (current !== previous) {
+    showError("key-alert", `The key ${formatKey(key)} was not changed: ${/** @type {Error} */ (error).message}`);
+    return;
+  }
+  if (remote instanceof Error) {
+    const hasQueue =
+      remote instanceof Problem && remote.status === 503 && currentHealth()?.components.queue?.status === "up";
+    const retryPrompt = hasQueue
+      ? [
+          "The queue can still take the change, without a check whether somebody else has changed the key.",
+          button(label, () => void retry({})),
+        ]
+      : [];
+    showError("key-alert", remote, ...retryPrompt);
+    return;
+  }
+  const message = remote === null ? "Somebody else deleted this key." : "Somebody else changed this key.";
+  const discard = () => {
+    clearNotices();
+    show(remote);
+    onChange(key, remote, true);
+    refreshKey(key, null).catch((readError) => showError("key-alert", readError)); // it may have changed again
+  };
+  const condition = remote === null ? { isNew: true } : { version: remote.version };
+  showError(
+    "key-alert",
+    `${current === "new" ? "This key already exists." : message} Your change was not made.`,
+    remote && element("pre", { class: "wrap" }, preview(remote)),
+    element(
+      "div",
+      { class: "row" },
+      button("Discard my change", discard),
+      button(label, () => void retry(condition)),
+    ),
+  );
+}
+
+/** @param {Entry} entry */
+function preview({ value, media_type: mediaType }) {
+  const text = decode(value, mediaType)?.text ?? hexDump(value.subarray(0, 64));
+  return text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text;
+}
+
+// --- the form -------------------------------------------------------------------------------------------------------
+
+function currentKey() {
+  return current === "new" || current === null ? keyField.value : current.key;
+}
+
+/** Return when the value will expire: as before, unless the user has entered a time to live. */
+function getExpiry() {
+  const ttl = ttlField.value.trim();
+  if (ttl === "") return current === "new" ? null : /** @type {KeyMetadata} */ (current).expires_at;
+  return ttl === "never"
+    ? null
+    : new Date(Date.now() + parseInt(ttl) * (UNIT_MS[ttl.slice(-1)] ?? UNIT_MS.s)).toISOString();
+}
+
+function isUnsaved() {
+  const isNewType = current !== null && current !== "new" && mediaTypeField.value !== current.media_type;
+  return current !== null && (isValueChanged() || ttlField.value !== "" || isNewType);
+}
+
+async function confirmDiscard() {
+  return (
+    !isUnsaved() ||
+    confirmAction(
+      "Discard changes",
+      `Your changes to ${formatKey(currentKey()) || "the new key"} are not saved.`,
+      "Keep editing",
+    )
+  );
+}
+
+async function upload() {
+  /** @type {HTMLInputElement} */
+  const input = byId("upload");
+  const file = input.files?.[0];
+  if (file) replaceValue(new Uint8Array(await file.arrayBuffer()), file.type || "application/octet-stream");
+  input.value = ""; // so that the same file can be chosen again
+}
+
+function download() {
+  const link = element("a", {
+    href: URL.createObjectURL(new Blob([/** @type {BlobPart} */ (getEditedValue().value)])),
+    download: currentKey()
+      .replace(/[^\p{L}\p{N}._-]+/gu, "_")
+      .slice(-100),
+  });
+  link.click();
+  setTimeout(() => URL.revokeObjectURL(link.href), 60_000);
+}
+
+/** @param {string} key */
+function curlCommand(key) {
+  return `curl ${currentToken() ? '-H "Authorization: Bearer $KVCORE_TOKEN" ' : ""}'${location.origin}${buildKeyPath(key)}'`;
+}

@@ -1,0 +1,85 @@
+/**
+ * Finding and creating elements. Text stays text: no part of the console parses markup.
+ */
+
+/** @typedef {Node | string | number | null | undefined} Child null and undefined are left out */
+
+/**
+ * Return the element with an id.
+ *
+ * @param {string} id
+ * @returns {any}
+ */
+export function byId(id) {
+  return document.getElementById(id);
+}
+
+/**
+ * Create an element. An attribute can be a listener, true for an attribute without a value, or null to leave it out.
+ *
+ * @param {string} name
+ * @param {Record<string, any>} attributes
+ * @param {...Child} children
+ * @returns {any}
+ */
+export function element(name, attributes = {}, ...children) {
+  const node = document.createElement(name);
+  for (const [attribute, value] of Object.entries(attributes)) {
+    if (typeof value === "function") node.addEventListener(attribute, value);
+    else if (value === true) node.setAttribute(attribute, "");
+    else if (value !== false && value !== null && value !== undefined) node.setAttribute(attribute, String(value));
+  }
+  setChildren(node, ...children);
+  return node;
+}
+
+/**
+ * Replace the children of an element.
+ *
+ * @param {Element} parent
+ * @param {...Child} children
+ */
+export function setChildren(parent, ...children) {
+  parent.replaceChildren(
+    ...children
+      .filter((child) => child !== null && child !== undefined)
+      .map((child) => (child instanceof Node ? child : String(child))),
+  );
+}
+
+/**
+ * Set the text if it is different. A screen reader reads a live region again even if it gets the same text.
+ *
+ * @param {Element} parent
+ * @param {string} text
+ */
+export function setText(parent, text) {
+  if (parent.textContent !== text) parent.textContent = text;
+}
+
+/**
+ * Create a button.
+ *
+ * @param {string} text
+ * @param {() => void} onClick
+ * @param {Record<string, any>} attributes
+ * @returns {HTMLButtonElement}
+ */
+export function button(text, onClick, attributes = {}) {
+  return element("button", { type: "button", click: onClick, ...attributes }, text);
+}
+
+/**
+ * Fill a definition list.
+ *
+ * @param {Element} list
+ * @param {[string, ...Child[]][]} properties a term and its description
+ */
+export function setProperties(list, properties) {
+  setChildren(
+    list,
+    ...properties.map(([term, ...description]) =>
+      element("div", {}, element("dt", {}, term), element("dd", {}, ...description)),
+    ),
+  );
+}

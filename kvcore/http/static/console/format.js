@@ -1,0 +1,126 @@
+/**
+ * Formatting of keys, sizes, times and numbers.
+ */
+
+import { element, setText } from "./elements.js";
+
+const SUFFIX_LENGTH = 24;
+/** @type {Record<string, string>} */
+const CHARACTER_NAMES = { "\t": "TAB", "\n": "LF", "\r": "CR", " ": "SPACE" };
+// Characters that are invisible, or that change how their neighbours look.
+const INVISIBLE =
+  /([\u0000-\u001f\u007f-\u009f\u00ad\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff\ufff9-\ufffb]|^ | $)/u;
+const RELATIVE = new Intl.RelativeTimeFormat("en");
+/** @type {[Intl.RelativeTimeFormatUnit, number][]} */
+const UNITS = [
+  ["year", 31_557_600],
+  ["month", 2_629_800],
+  ["day", 86_400],
+  ["hour", 3600],
+  ["minute", 60],
+  ["second", 1],
+];
+
+/**
+ * Return a key with names such as ‹TAB› for its invisible characters. A long key loses its middle.
+ *
+ * @param {string} key
+ * @param {number} maxLength characters
+ * @returns {(Node | string)[]}
+ */
+export function renderKey(key, maxLength = 160) {
+  const characters = Array.from(key);
+  if (characters.length <= maxLength) return escapeInvisible(key);
+  const first = characters.slice(0, maxLength - SUFFIX_LENGTH).join("");
+  const last = characters.slice(-SUFFIX_LENGTH).join("");
+  return [...escapeInvisible(first), element("span", { class: "special" }, "…"), ...escapeInvisible(last)];
+}
+
+/**
+ * Return what `renderKey` shows as text.
+ *
+ * @param {string} key
+ */
+export function formatKey(key) {
+  return renderKey(key)
+    .map((part) => (typeof part === "string" ? part : part.textContent))
+    .join("");
+}
+
+/** @param {string} text */
+function escapeInvisible(text) {
+  const parts = text.split(INVISIBLE).map((part, index) => (index % 2 === 0 ? part : renderCharacterName(part)));
+  return parts.filter((part) => part !== "");
+}
+
+/** @param {string} character */
+function renderCharacterName(character) {
+  const code = `U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}`;
+  return element("span", { class: "special", title: code }, `‹${CHARACTER_NAMES[character] ?? code}›`);
+}
+
+/**
+ * Return a size in binary units.
+ *
+ * @param {number} size bytes
+ */
+export function formatBytes(size) {
+  if (size < 1024) return `${size} B`;
+  return size < 1024 ** 2 ? `${(size / 1024).toFixed(1)} KiB` : `${(size / 1024 ** 2).toFixed(1)} MiB`;
+}
+
+/**
+ * Return how long ago a moment was, or how far off it is. `updateTimes` keeps the text current.
+ *
+ * @param {Date} date
+ */
+export function relativeTime(date) {
+  const timeElement = element("time", { class: "relative", datetime: date.toISOString(), title: formatDateTime(date) });
+  updateTime(timeElement);
+  return timeElement;
+}
+
+/** Update every relative time on the page. */
+export function updateTimes() {
+  document.querySelectorAll("time.relative").forEach(updateTime);
+}
+
+/** @param {Element} timeElement */
+function updateTime(timeElement) {
+  const seconds = (Date.parse(timeElement.getAttribute("datetime") ?? "") - Date.now()) / 1000;
+  const [unit, size] = UNITS.find(([, size]) => Math.abs(seconds) >= size) ?? ["second", 1];
+  setText(timeElement, Math.abs(seconds) < 1 ? "now" : RELATIVE.format(Math.trunc(seconds / size), unit));
+}
+
+/**
+ * Return when a version was written: its last timestamp of 24 hex digits begins with the Unix milliseconds.
+ *
+ * @param {string} version
+ */
+export function parseVersionTime(version) {
+  return new Date(parseInt(version.slice(-24, -12), 16));
+}
+
+/** @param {Date} date */
+export function formatDateTime(date) {
+  return date.toLocaleString([], { dateStyle: "medium", timeStyle: "medium", hourCycle: "h23" });
+}
+
+/**
+ * Return a number with three significant digits, or "–" if there is none.
+ *
+ * @param {number | null | undefined} value
+ */
+export function formatNumber(value) {
+  return Number.isFinite(value) ? Number(value).toLocaleString("en", { maximumSignificantDigits: 3 }) : "–";
+}
+
+/**
+ * Return a count with its noun: "1 key", "2 keys".
+ *
+ * @param {number} count
+ * @param {string} noun
+ */
+export function formatCount(count, noun) {
+  return `${count.toLocaleString("en")} ${noun}${count === 1 ? "" : "s"}`;
+}

@@ -1,0 +1,130 @@
+/**
+ * JSON as text. JSON.parse and JSON.stringify change numbers such as 1.0 or 12345678901234567890. The functions here
+ * change nothing but the space between tokens.
+ */
+
+// The expression for strings never backtracks, so that a long string costs neither time nor stack.
+const STRING = /"[^"\\]*(?:\\.[^"\\]*)*"/gs;
+const STRING_OR_SPACE = new RegExp(`(${STRING.source})|\\s+`, "gs");
+const TOKEN = new RegExp(`${STRING.source}|[{}[\\]:,]|[^\\s"{}[\\]:,]+`, "gs");
+
+/** @typedef {{separator: string, end: string}} Style the space after each comma and colon, and at the end */
+
+/**
+ * Return valid JSON with a line for each member.
+ *
+ * @param {string} text
+ */
+export function indentJson(text) {
+  const compact = text.replace(STRING_OR_SPACE, "$1");
+  let lines = "";
+  let lineBreak = "\n";
+  let start = 0; // of what is not in `lines` yet
+  for (let index = 0; index < compact.length; index += 1) {
+    const character = compact[index];
+    if (character === '"') {
+      index = findStringEnd(compact, index);
+    } else if (character === ",") {
+      lines += compact.slice(start, index + 1) + lineBreak;
+      start = index + 1;
+    } else if (character === ":") {
+      lines += `${compact.slice(start, index)}: `;
+      start = index + 1;
+    } else if (character === "{" || character === "[") {
+      if ("]}".includes(compact[index + 1])) {
+        index += 1;
+        continue;
+      }
+      lineBreak += "  ";
+      lines += compact.slice(start, index + 1) + lineBreak;
+      start = index + 1;
+    } else if (character === "}" || character === "]") {
+      lineBreak = lineBreak.slice(0, -2);
+      lines += compact.slice(start, index) + lineBreak;
+      start = index;
+    }
+  }
+  return lines + compact.slice(start);
+}
+
+/**
+ * @param {string} text
+ * @param {number} start of the string
+ */
+function findStringEnd(text, start) {
+  STRING.lastIndex = start;
+  STRING.test(text);
+  return STRING.lastIndex - 1;
+}
+
+/**
+ * Return valid JSON on one line.
+ *
+ * @param {string} text
+ * @param {Style} style
+ */
+export function collapseJson(text, { separator, end }) {
+  const compact = text.replace(STRING_OR_SPACE, "$1");
+  const spaced = separator
+    ? compact.replace(new RegExp(`${STRING.source}|[,:]`, "gs"), (token) =>
+        token.length === 1 ? token + separator : token,
+      )
+    : compact;
+  return spaced + end;
+}
+
+/**
+ * Return the style of JSON that is written on one line, or undefined if it has several lines.
+ *
+ * @param {string} text
+ * @returns {Style | undefined}
+ */
+export function detectOneLineStyle(text) {
+  const line = text.trimEnd();
+  if (line.includes("\n")) return undefined;
+  return {
+    separator: collapseJson(line, { separator: "", end: "" }) === line ? "" : " ",
+    end: text.slice(line.length),
+  };
+}
+
+/** @param {string} text */
+export function isJson(text) {
+  try {
+    JSON.parse(text);
+    return true;
+  } catch {
+    // JSON.parse throws for everything else.
+    return false;
+  }
+}
+
+/**
+ * Return a member of nested objects as it is written, or null if it does not exist.
+ *
+ * @param {string} text valid JSON
+ * @param {...string} path names of members, from the outermost
+ */
+export function getRawMember(text, ...path) {
+  let depth = 0; // open objects and arrays
+  let matchedDepth = 0; // names of the path found so far
+  let start = -1; // of the value
+  let name = "";
+  let end = 0;
+  for (const token of text.matchAll(TOKEN)) {
+    const [word] = token;
+    const isEndOfValue = matchedDepth > 0 && depth === matchedDepth && (word === "," || word === "}");
+    if (isEndOfValue) return start < 0 ? null : text.slice(start, end).trim();
+    if (start < 0 && depth === matchedDepth + 1) {
+      if (word === ":" && JSON.parse(name) === path[matchedDepth]) {
+        matchedDepth += 1;
+        if (matchedDepth === path.length) start = token.index + 1;
+      }
+      name = word;
+    }
+    if (word === "{" || word === "[") depth += 1;
+    if (word === "}" || word === "]") depth -= 1;
+    end = token.index + word.length;
+  }
+  return null;
+}

@@ -1,0 +1,97 @@
+/**
+ * The Keys view: the tree, and the editor of the key that the address names.
+ */
+
+import { buildKeysUrl } from "./address.js";
+import { byId, setText } from "./elements.js";
+import { closeEditor, openKey, refreshKey, startEditor, startNewKey } from "./editor.js";
+import { clearNotices } from "./notices.js";
+import { refreshTree, reloadTree, showTree, startTree, updateTree } from "./tree.js";
+import { Watcher } from "./watcher.js";
+
+const STATES = { "": "", live: "Live", reconnecting: "Reconnecting…", refused: "No live updates" };
+
+/** @type {HTMLInputElement} */
+const prefixField = byId("prefix");
+const treeWatcher = new Watcher(refreshTree, showState);
+const keyWatcher = new Watcher(refreshKey, showState); // the open key can be outside the prefix of the tree
+
+/** The prefix of the keys in the tree. */
+let prefix = "";
+/** What the editor shows: `key`, `new` or nothing. @type {{key?: string, new?: string}} */
+let selection = {};
+
+/** Connect the form and the keyboard. */
+export function startKeys() {
+  startTree();
+  startEditor(onChange);
+  byId("search").addEventListener("submit", (/** @type {Event} */ event) => {
+    event.preventDefault();
+    clearNotices();
+    if (prefixField.value === prefix) void reloadTree();
+    else location.hash = buildKeysUrl(prefixField.value, selection);
+  });
+  addEventListener("keydown", (event) => {
+    const target = /** @type {HTMLElement} */ (event.composedPath()[0]);
+    if (event.key !== "/" || byId("view-keys").hidden || target.isContentEditable || target.matches("input")) return;
+    event.preventDefault();
+    prefixField.focus();
+  });
+}
+
+/**
+ * Show what an address names.
+ *
+ * @param {URLSearchParams} parameters
+ */
+export async function showKeys(parameters) {
+  const requestedHash = location.hash;
+  const previous = selection;
+  const [key, newKey] = [parameters.get("key"), parameters.get("new")];
+  prefix = prefixField.value = parameters.get("prefix") ?? "";
+  setSelection(key !== null ? { key } : newKey !== null ? { new: newKey } : {});
+  void keyWatcher.watch(null);
+  // A listing from before the first cursor would have to be repeated.
+  void treeWatcher.watch(prefix).then(() => showTree(prefix, selection.key ?? null));
+  const isReplaced = await (key !== null ? openKey(key) : newKey !== null ? startNewKey(newKey) : closeEditor());
+  if (!isReplaced && location.hash === requestedHash) location.replace(buildKeysUrl(prefix, previous));
+  else if (location.hash === requestedHash) void keyWatcher.watch(key);
+}
+
+/** Stop watching while another view is shown. */
+export function leaveKeys() {
+  void treeWatcher.watch(null);
+  void keyWatcher.watch(null);
+}
+
+function showState() {
+  const { state, reason } = keyWatcher.state === "reconnecting" ? keyWatcher : treeWatcher;
+  setText(byId("watching"), STATES[state]);
+  Object.assign(byId("watching"), { className: `note ${state}`, title: reason });
+}
+
+/**
+ * @param {string} key
+ * @param {import("./entries.js").KeyMetadata | null} metadata
+ * @param {boolean} isShown
+ */
+function onChange(key, metadata, isShown) {
+  updateTree(key, metadata);
+  if (!isShown) return;
+  setSelection(metadata ? { key } : {});
+  if (!byId("view-keys").hidden) {
+    history.replaceState(null, "", buildKeysUrl(prefix, selection));
+    void keyWatcher.watch(metadata && key);
+  }
+  void showTree(prefix, metadata && key);
+}
+
+/** @param {{key?: string, new?: string}} next */
+function setSelection(next) {
+  selection = next;
+  const name = next.key ?? next.new ?? prefix;
+  byId("keys-link").href = buildKeysUrl(prefix, selection); // the way back from the other views
+  byId("new").href = buildKeysUrl(prefix, { new: name.slice(0, name.lastIndexOf("/") + 1) });
+  byId("back").href = buildKeysUrl(prefix);
+  byId("view-keys").classList.toggle("has-key", "key" in next || "new" in next);
+}

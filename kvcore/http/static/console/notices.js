@@ -1,0 +1,76 @@
+/**
+ * Results and errors of the last action. The next action removes them.
+ */
+
+import { Problem } from "./api.js";
+import { byId, element, setChildren } from "./elements.js";
+
+/** @typedef {import("./elements.js").Child} Child */
+
+/** Remove all messages. */
+export function clearNotices() {
+  byId("result").textContent = "";
+  document.querySelectorAll("main [role=alert]").forEach((alert) => {
+    setChildren(alert);
+    /** @type {HTMLElement} */ (alert).hidden = true;
+  });
+}
+
+/**
+ * Show the result of an action.
+ *
+ * @param {string} text
+ */
+export function showResult(text) {
+  byId("result").textContent = text;
+}
+
+/**
+ * Show an error.
+ *
+ * @param {string} alertId id of an element with the role alert
+ * @param {unknown} error
+ * @param {...Child} paragraphs further paragraphs
+ */
+export function showError(alertId, error, ...paragraphs) {
+  const alert = byId(alertId);
+  const parts =
+    error instanceof Problem
+      ? [element("strong", {}, error.title), error.detail ? `: ${error.detail}` : ""]
+      : [String(error)];
+  const advice = error instanceof Problem ? getAdvice(error) : null;
+  const requestId =
+    error instanceof Problem && error.requestId
+      ? element("p", { class: "note" }, `Request ID: ${error.requestId}`)
+      : null;
+  setChildren(
+    alert,
+    element("p", {}, ...parts),
+    ...[advice, ...paragraphs].filter(Boolean).map((part) => (part instanceof Node ? part : element("p", {}, part))),
+    requestId,
+  );
+  alert.hidden = false;
+  alert.scrollIntoView({ block: "nearest" });
+}
+
+/**
+ * Return a problem and what to do about it as text.
+ *
+ * @param {Problem} problem
+ */
+export function formatProblem(problem) {
+  return `${problem.title}: ${problem.detail.replace(/\.?$/, ".")} ${getAdvice(problem) ?? ""}`;
+}
+
+/**
+ * Return what to do about a problem, or null.
+ *
+ * @param {Problem} problem
+ */
+function getAdvice({ status, scope, document }) {
+  if (status === 401) return "Enter a valid token: press “Token” at the top.";
+  if (status === 403) return `This needs the scope “${scope}”. To use another token, press “Token” at the top.`;
+  if (document.outcome === "not-applied") return "Nothing was changed. You can try again.";
+  if (document.outcome === "unknown") return "The change may have been made. Reload the key before you try again.";
+  return null;
+}

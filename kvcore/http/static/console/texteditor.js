@@ -1,0 +1,198 @@
+/**
+ * The text editor: CodeMirror, with JSON as its only language.
+ *
+ * It lives in a shadow root. There CodeMirror adds its styles through the DOM, which the Content-Security-Policy
+ * allows, instead of in a <style> element, which it does not.
+ */
+
+import {
+  Compartment,
+  EditorState,
+  EditorView,
+  HighlightStyle,
+  bracketMatching,
+  defaultKeymap,
+  ensureSyntaxTree,
+  foldGutter,
+  foldKeymap,
+  highlightSpecialChars,
+  history,
+  historyKeymap,
+  indentOnInput,
+  json,
+  keymap,
+  lineNumbers,
+  lintGutter,
+  lintKeymap,
+  linter,
+  search,
+  searchKeymap,
+  syntaxHighlighting,
+  tags,
+} from "./codemirror.js";
+
+const PARSE_TIMEOUT_MS = 200;
+
+const theme = EditorView.theme({
+  "&": {
+    flex: "1",
+    minHeight: "0",
+    minWidth: "0",
+    color: "var(--text)",
+    backgroundColor: "var(--field)",
+    fontSize: "0.875rem",
+  },
+  "&.cm-focused": { outline: "none" }, // the page outlines the shadow host
+  ".cm-scroller": { fontFamily: "var(--mono)", lineHeight: "1.5" },
+  ".cm-content": { caretColor: "var(--text)" },
+  ".cm-gutters": { color: "var(--muted)", backgroundColor: "var(--panel)", border: "0" },
+  ".cm-foldPlaceholder": { color: "var(--muted)", backgroundColor: "var(--panel)", borderColor: "var(--line)" },
+  "&.cm-focused .cm-matchingBracket": { backgroundColor: "transparent", outline: "1px solid var(--border)" },
+  "&.cm-focused .cm-nonmatchingBracket": { backgroundColor: "transparent", outline: "1px solid var(--danger)" },
+  ".cm-panels, .cm-tooltip": { color: "var(--text)", backgroundColor: "var(--panel)", borderColor: "var(--line)" },
+  ".cm-textfield, .cm-button": { color: "var(--text)", background: "var(--field)", borderColor: "var(--border)" },
+  ".cm-searchMatch": { backgroundColor: "transparent", outline: "1px solid var(--warn)" },
+  ".cm-searchMatch-selected": { backgroundColor: "transparent", outline: "2px solid var(--accent)" },
+});
+
+const colours = HighlightStyle.define([
+  { tag: tags.propertyName, color: "var(--accent)" },
+  { tag: tags.string, color: "var(--success)" },
+  { tag: [tags.number, tags.bool, tags.null], color: "var(--warn)" },
+]);
+
+export class TextEditor {
+  /**
+   * @param {HTMLElement} parent
+   * @param {string} label name of the field
+   */
+  constructor(parent, label) {
+    this.language = new Compartment();
+    this.history = new Compartment();
+    this.extensions = [
+      theme,
+      syntaxHighlighting(colours),
+      lineNumbers(),
+      foldGutter(),
+      highlightSpecialChars(),
+      this.history.of(history()),
+      bracketMatching(),
+      indentOnInput(),
+      search({ top: true }),
+      keymap.of([...defaultKeymap, ...historyKeymap, ...searchKeymap, ...foldKeymap, ...lintKeymap]),
+      EditorView.lineWrapping,
+      EditorView.contentAttributes.of({ "aria-label": label }),
+      EditorView.domEventHandlers({ beforeinput: replaceSelection }),
+    ];
+    const root = parent.attachShadow({ mode: "open" });
+    this.view = new EditorView({ root, parent: /** @type {any} */ (root) });
+  }
+
+  get text() {
+    return this.view.state.doc.toString();
+  }
+
+  /** The text as an immutable object, which is quick to compare with `eq`. */
+  get document() {
+    return this.view.state.doc;
+  }
+
+  /**
+   * Replace the text, and forget what could be undone.
+   *
+   * @param {string} text
+   * @param {boolean} isJson
+   */
+  open(text, isJson) {
+    this.view.setState(
+      EditorState.create({ doc: text, extensions: [this.extensions, this.language.of(isJson ? jsonSupport : [])] }),
+    );
+  }
+
+  /**
+   * Like `open`, but replace only the part that differs. So the selection, the scroll position and the search stay.
+   *
+   * @param {string} text
+   * @param {boolean} isJson
+   */
+  update(text, isJson) {
+    const [before, after] = [this.text, this.view.state.toText(text).toString()];
+    const minLength = Math.min(before.length, after.length);
+    let [head, tail] = [0, 0];
+    while (head < minLength && before[head] === after[head]) head += 1;
+    while (head + tail < minLength && before.at(-1 - tail) === after.at(-1 - tail)) tail += 1;
+    const { anchor, head: caret } = this.view.state.selection.main;
+    const scroll = this.view.scrollSnapshot();
+    const isInside = head < caret && caret < before.length - tail;
+    this.view.dispatch({
+      changes: { from: head, to: before.length - tail, insert: after.slice(head, after.length - tail) },
+      selection: isInside ? { anchor: Math.min(anchor, after.length), head: Math.min(caret, after.length) } : undefined,
+      effects: this.history.reconfigure([]),
+    });
+    this.view.dispatch({ effects: [this.history.reconfigure(history()), scroll] });
+    this.setLanguage(isJson);
+  }
+
+  /**
+   * Replace the text as an edit that can be undone.
+   *
+   * @param {string} text
+   */
+  replace(text) {
+    this.view.dispatch({ changes: { from: 0, to: this.view.state.doc.length, insert: text } });
+    this.view.focus();
+  }
+
+  /** @param {boolean} isJson */
+  setLanguage(isJson) {
+    this.view.dispatch({ effects: this.language.reconfigure(isJson ? jsonSupport : []) });
+  }
+}
+
+/**
+ * Replace selected text. Chrome would keep its colours as inline styles, which the Content-Security-Policy blocks and
+ * reports.
+ *
+ * @param {InputEvent} event
+ * @param {any} view
+ */
+function replaceSelection({ inputType, data }, view) {
+  if (inputType !== "insertText" || !data) return false;
+  if (view.state.selection.main.empty) {
+    // The editor learns of a new selection a moment later than the browser. Only Chrome has this method.
+    const domSelection = view.root.getSelection?.();
+    if (domSelection?.type !== "Range") return false;
+    const anchor = view.posAtDOM(domSelection.anchorNode, domSelection.anchorOffset);
+    view.dispatch({ selection: { anchor, head: view.posAtDOM(domSelection.focusNode, domSelection.focusOffset) } });
+  }
+  view.dispatch(view.state.replaceSelection(data), { userEvent: "input.type", scrollIntoView: true });
+  return true;
+}
+
+const jsonSupport = [json(), linter(findError), lintGutter()];
+
+/**
+ * Return the first error in a JSON text. JSON.parse decides whether there is one, and the syntax tree knows where.
+ *
+ * @param {any} view
+ */
+function findError({ state }) {
+  if (state.doc.length === 0) return [];
+  try {
+    JSON.parse(state.doc.toString());
+    return [];
+  } catch (error) {
+    let from = state.doc.length;
+    ensureSyntaxTree(state, state.doc.length, PARSE_TIMEOUT_MS)?.iterate({
+      enter: (/** @type {any} */ node) => void (node.type.isError && (from = Math.min(from, node.from))),
+    });
+    return [
+      {
+        from,
+        to: Math.min(from + 1, state.doc.length),
+        severity: "error",
+        message: /** @type {Error} */ (error).message,
+      },
+    ];
+  }
+}

@@ -1,0 +1,437 @@
+/**
+ * The tree of keys. Keys are split at "/". A folder is listed when it is opened, and again when it changes.
+ */
+
+import { buildKeysUrl } from "./address.js";
+import { Problem } from "./api.js";
+import { byId, button, element, setText } from "./elements.js";
+import { getChildFolder, listFolder } from "./folders.js";
+import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
+import { showError } from "./notices.js";
+
+/** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
+
+const LABEL_CHARACTERS = 60;
+const MAX_LEVELS = 10;
+
+class Folder {
+  /** @param {string} prefix */
+  constructor(prefix) {
+    this.prefix = prefix;
+    this.isOpen = false;
+    /** @type {Map<string, KeyMetadata | Folder>} */
+    this.items = new Map();
+    /** @type {string | null} where the listing continues; null: it is complete */
+    this.cursor = null;
+    /** How many pages the user has asked for. */
+    this.pages = 0;
+    /** It has changed since it was listed. */
+    this.isStale = false;
+    /** @type {Promise<void> | null} the last listing that was started */
+    this.listing = null;
+    this.pendingListings = 0;
+  }
+
+  get isListed() {
+    return this.pages > 0;
+  }
+
+  get isEmpty() {
+    return this.isListed && this.items.size === 0 && this.cursor === null;
+  }
+
+  /**
+   * Run a listing after the others, so that an older one never replaces a newer one.
+   *
+   * @param {() => Promise<void>} list
+   */
+  enqueue(list) {
+    this.pendingListings += 1;
+    this.listing = (this.listing?.then(list, list) ?? list()).finally(() => (this.pendingListings -= 1));
+    return this.listing;
+  }
+}
+
+/** @type {HTMLElement} */
+const tree = byId("tree");
+/** Rows are reused, because a new one loses the focus and a click that has begun. @type {WeakMap<object, Element>} */
+const rowCache = new WeakMap();
+
+let root = new Folder("");
+/** The key that is open. @type {string | null} */
+let selectedKey = null;
+/** The name of the row that Tab reaches. */
+let activeName = "";
+
+/** Connect the keyboard. */
+export function startTree() {
+  tree.addEventListener("keydown", onKeyDown);
+  tree.addEventListener("focusin", ({ target }) => {
+    activeName = /** @type {HTMLElement} */ (target).dataset.name ?? "";
+    rows().forEach((row) => (row.tabIndex = row === target ? 0 : -1));
+  });
+}
+
+/**
+ * Show the keys with a prefix, and open the folders of the selected key.
+ *
+ * @param {string} prefix
+ * @param {string | null} key
+ */
+export async function showTree(prefix, key) {
+  selectedKey = key;
+  render();
+  if (prefix !== root.prefix || !root.isListed) await reloadTree(prefix);
+  if (key === null) return;
+  await openFolders(key);
+  tree.querySelector("[aria-selected=true]")?.scrollIntoView({ block: "nearest" });
+}
+
+/**
+ * List the open folders again.
+ *
+ * @param {string} prefix
+ */
+export async function reloadTree(prefix = root.prefix) {
+  const open = openPrefixes(root);
+  root = new Folder(prefix);
+  await listMore(root);
+  for (const folder of open) await openFolders(folder);
+}
+
+/**
+ * Show that a key was written, or deleted.
+ *
+ * @param {string} key
+ * @param {KeyMetadata | null} metadata
+ */
+export function updateTree(key, metadata) {
+  if (key.startsWith(root.prefix)) updateFolder(root, key, metadata);
+  render();
+}
+
+/**
+ * @param {Folder} folder
+ * @param {string} key
+ * @param {KeyMetadata | null} metadata
+ */
+function updateFolder(folder, key, metadata) {
+  if (!folder.isListed) return;
+  const name = getChildFolder(key, folder.prefix);
+  if (name === null) {
+    if (metadata === null) folder.items.delete(key);
+    else setItem(folder, key, metadata);
+    return;
+  }
+  const subfolder = /** @type {Folder} */ (folder.items.get(name) ?? new Folder(name));
+  updateFolder(subfolder, key, metadata);
+  if (metadata !== null) folder.items.set(name, subfolder);
+  else if (subfolder.isEmpty) folder.items.delete(name);
+}
+
+/**
+ * Add a key or a folder (null). One that is there already stays the same object, and so keeps its row.
+ *
+ * @param {Folder} folder
+ * @param {string} name
+ * @param {KeyMetadata | null} metadata
+ */
+function setItem(folder, name, metadata) {
+  const item = folder.items.get(name);
+  folder.items.set(name, metadata ? Object.assign(item ?? {}, metadata) : (item ?? new Folder(name)));
+}
+
+/**
+ * @param {Folder} folder
+ * @returns {string[]}
+ */
+function openPrefixes(folder) {
+  const open = [...folder.items.values()].filter((item) => item instanceof Folder && item.isOpen);
+  return open.flatMap((item) => [/** @type {Folder} */ (item).prefix, ...openPrefixes(/** @type {Folder} */ (item))]);
+}
+
+/**
+ * Open the folders that a key is in: those that are listed, and at most 10.
+ *
+ * @param {string} key
+ */
+async function openFolders(key) {
+  let item = root.items.get(getChildFolder(key, root.prefix) ?? "");
+  for (let level = 0; item instanceof Folder && level < MAX_LEVELS; level += 1) {
+    const wasOpen = item.isOpen;
+    item.isOpen = true;
+    if (!wasOpen || !item.isListed) await loadFolder(item);
+    item = item.items.get(getChildFolder(key, item.prefix) ?? "");
+  }
+  render();
+}
+
+/** @param {Folder} folder */
+async function toggle(folder) {
+  folder.isOpen = !folder.isOpen;
+  if (folder.isOpen) await loadFolder(folder);
+  render();
+}
+
+/** @param {Folder} folder */
+async function loadFolder(folder) {
+  render();
+  if (folder.isListed) await refreshFolder(folder).catch((error) => showError("list-alert", error));
+  else await listMore(folder);
+}
+
+/**
+ * List the next page of a folder.
+ *
+ * @param {Folder} folder
+ */
+async function listMore(folder) {
+  tree.setAttribute("aria-busy", "true");
+  byId("list-alert").hidden = true;
+  const { pages } = folder;
+  try {
+    await folder.enqueue(async () => {
+      if (folder.pages !== pages) return; // it was asked for twice
+      const { items, cursor } = await listFolder(folder.prefix, folder.cursor);
+      if (folder.isListed) activeName = [...items.keys()].find((name) => !folder.items.has(name)) ?? activeName;
+      for (const [name, metadata] of items) setItem(folder, name, metadata);
+      Object.assign(folder, { cursor, pages: pages + 1 });
+    });
+  } catch (error) {
+    folder.isOpen = false;
+    const isForbidden = error instanceof Problem && error.status === 403;
+    showError(
+      "list-alert",
+      error,
+      isForbidden ? "If your token is for some prefixes only, enter one of them above." : null,
+    );
+  }
+  tree.removeAttribute("aria-busy");
+  render();
+}
+
+// --- changes by others -----------------------------------------------------------------------------------------------
+
+/**
+ * Show changes. Folders that gain or lose entries are listed again, so they never grow beyond their pages.
+ *
+ * @param {string} prefix
+ * @param {import("./watcher.js").Change[] | null} changes null: not known
+ * @throws {Problem}
+ */
+export async function refreshTree(prefix, changes) {
+  if (prefix !== root.prefix || changes?.length === 0) return;
+  if (changes === null) markStale(root);
+  else changes.forEach((change) => applyChange(root, change));
+  await refreshFolder(root).finally(render);
+}
+
+/** @param {Folder} folder */
+function markStale(folder) {
+  folder.isStale = folder.listing !== null;
+  for (const item of folder.items.values()) if (item instanceof Folder) markStale(item);
+}
+
+/**
+ * @param {Folder} folder
+ * @param {import("./watcher.js").Change} change
+ */
+function applyChange(folder, change) {
+  if (folder.listing === null) return;
+  const item = folder.items.get(getChildFolder(change.key, folder.prefix) ?? change.key);
+  // A subfolder may have lost its last key, and a listing in flight may be older than the change.
+  if (item === undefined || change.deleted || folder.pendingListings > 0) folder.isStale = true;
+  if (item instanceof Folder) applyChange(item, change);
+  else if (item && change.version >= item.version) updateFolder(folder, change.key, change.deleted ? null : change);
+}
+
+/**
+ * List a folder and its open subfolders again, if they are stale.
+ *
+ * @param {Folder} folder
+ */
+async function refreshFolder(folder) {
+  if (folder.isStale) await folder.enqueue(() => reloadFolder(folder));
+  for (const [name, item] of [...folder.items]) {
+    if (!(item instanceof Folder && item.isOpen)) continue;
+    await refreshFolder(item);
+    if (item.isEmpty) folder.items.delete(name);
+  }
+}
+
+/** @param {Folder} folder */
+async function reloadFolder(folder) {
+  folder.isStale = false;
+  try {
+    let { items, cursor } = await listFolder(folder.prefix, null, true);
+    for (let pages = 1; pages < folder.pages && cursor !== null; pages += 1) {
+      const next = await listFolder(folder.prefix, cursor, true);
+      [items, cursor] = [new Map([...items, ...next.items]), next.cursor];
+    }
+    const last = [...items.keys()].at(-1) ?? "";
+    for (const [name, item] of folder.items) {
+      // New keys can push an entry off the last page. It stays if it is in use.
+      const isInUse = name === activeName || name === selectedKey || (item instanceof Folder && item.isOpen);
+      if (!items.has(name) && !(isInUse && cursor !== null && name > last)) folder.items.delete(name);
+    }
+    for (const [name, metadata] of items) setItem(folder, name, metadata);
+    if (!folder.isListed) byId("list-alert").hidden = true;
+    Object.assign(folder, { cursor, pages: folder.pages || 1 });
+  } catch (error) {
+    folder.isStale = true;
+    throw error;
+  }
+}
+
+// --- rows -----------------------------------------------------------------------------------------------------------
+
+/** @returns {HTMLElement[]} */
+function rows() {
+  return [...tree.querySelectorAll("[role=treeitem]")].map((row) => /** @type {HTMLElement} */ (row));
+}
+
+function render() {
+  const hadFocus = tree.contains(document.activeElement);
+  const activeIndex = rows().findIndex((row) => row.dataset.name === activeName);
+  syncRows(folderRows(root, 1));
+  const allRows = rows();
+  const neighbour = hadFocus ? allRows[Math.min(activeIndex, allRows.length - 1)] : undefined;
+  const current = allRows.find((row) => row.dataset.name === activeName) ?? neighbour ?? allRows[0];
+  allRows.forEach((row) => (row.tabIndex = row === current ? 0 : -1));
+  if (hadFocus) current?.focus({ preventScroll: true });
+  const emptyMessage =
+    root.prefix === ""
+      ? "There are no keys yet. Press “New key” to create one."
+      : `No key starts with “${formatKey(root.prefix)}”.`;
+  byId("list-note").textContent = root.isEmpty ? emptyMessage : "";
+}
+
+/**
+ * Add and remove rows without touching the others. The browser then keeps those in their place on the screen.
+ *
+ * @param {Element[]} newRows
+ */
+function syncRows(newRows) {
+  const rowsToKeep = new Set(newRows);
+  for (const listItem of [...tree.children]) if (!rowsToKeep.has(listItem)) listItem.remove();
+  let next = tree.firstElementChild;
+  for (const listItem of newRows) {
+    if (listItem === next) next = listItem.nextElementSibling;
+    else tree.insertBefore(listItem, next);
+  }
+}
+
+/**
+ * @param {Folder} folder
+ * @param {number} level
+ * @returns {Element[]}
+ */
+function folderRows(folder, level) {
+  const items = [...folder.items].sort(([a], [b]) => (a < b ? -1 : 1));
+  const itemRows = items.flatMap(([name, item]) => {
+    const label = renderKey(name.slice(folder.prefix.lastIndexOf("/") + 1) || name, LABEL_CHARACTERS);
+    if (!(item instanceof Folder)) return [keyRow(item, label, level)];
+    return [folderRow(item, label, level), ...(item.isOpen ? folderRows(item, level + 1) : [])];
+  });
+  return folder.cursor === null ? itemRows : [...itemRows, moreRow(folder, level)];
+}
+
+/**
+ * @param {Folder} folder
+ * @param {import("./elements.js").Child[]} label
+ * @param {number} level
+ */
+function folderRow(folder, label, level) {
+  const click = (/** @type {MouseEvent} */ event) => {
+    if (event.ctrlKey || event.metaKey || event.shiftKey) return; // opens a new tab
+    event.preventDefault();
+    void toggle(folder);
+  };
+  const create = () => element("a", { href: buildKeysUrl(folder.prefix), click }, ...label);
+  const rowElement = row(folder, create, folder.prefix, level);
+  rowElement.children[0].ariaExpanded = String(folder.isOpen);
+  return rowElement;
+}
+
+/**
+ * @param {KeyMetadata} metadata
+ * @param {import("./elements.js").Child[]} label
+ * @param {number} level
+ */
+function keyRow(metadata, label, level) {
+  const { key, version, size, media_type: mediaType, expires_at: expiresAt } = metadata;
+  const rowElement = row(
+    metadata,
+    () => element("a", { href: buildKeysUrl(root.prefix, { key }) }, ...label),
+    key,
+    level,
+  );
+  const [link, oldDetails] = rowElement.children;
+  link.ariaSelected = String(key === selectedKey);
+  if (oldDetails?.getAttribute("data-version") === version) return rowElement;
+  const expiry = expiresAt === null ? "" : `, expires ${formatDateTime(new Date(expiresAt))}`;
+  const details = element(
+    "span",
+    { class: "details", "aria-hidden": "true", "data-version": version, title: `${mediaType}${expiry}` },
+    element("span", {}, formatBytes(size)),
+    relativeTime(parseVersionTime(version)),
+  );
+  oldDetails?.remove();
+  rowElement.append(details);
+  return rowElement;
+}
+
+/**
+ * @param {Folder} folder
+ * @param {number} level
+ */
+function moreRow(folder, level) {
+  const create = () => button("", () => void listMore(folder), { class: "more" });
+  const rowElement = row(folder.items, create, `${folder.prefix}\0more`, level);
+  setText(rowElement.children[0], `Show more (${folder.items.size} shown)`);
+  return rowElement;
+}
+
+/**
+ * @param {object} owner what the row stands for
+ * @param {() => HTMLElement} create makes its link or button, the first time
+ * @param {string} name
+ * @param {number} level
+ * @returns {Element}
+ */
+function row(owner, create, name, level) {
+  const rowElement = rowCache.get(owner);
+  if (rowElement) return rowElement;
+  const item = create();
+  item.role = "treeitem";
+  item.ariaLevel = String(level);
+  item.tabIndex = -1;
+  item.dataset.name = name;
+  const listItem = element("li", { role: "none" }, item);
+  rowCache.set(owner, listItem);
+  listItem.style.setProperty("--level", String(level));
+  return listItem;
+}
+
+/** @param {KeyboardEvent} event */
+function onKeyDown(event) {
+  const allRows = rows();
+  const index = allRows.indexOf(/** @type {HTMLElement} */ (event.target));
+  const { ariaExpanded: expanded, ariaLevel: level } = allRows[index];
+  const parent = allRows.slice(0, index).findLast((row) => Number(row.ariaLevel) < Number(level));
+  /** @type {Record<string, HTMLElement | undefined>} */
+  const targets = {
+    ArrowDown: allRows[index + 1],
+    ArrowUp: allRows[index - 1],
+    Home: allRows[0],
+    End: allRows.at(-1),
+    ArrowLeft: parent,
+    ArrowRight: expanded ? allRows[index + 1] : undefined,
+  };
+  const isToggle =
+    (event.key === "ArrowRight" && expanded === "false") || (event.key === "ArrowLeft" && expanded === "true");
+  if (!isToggle && event.key !== " " && !(event.key in targets)) return;
+  event.preventDefault();
+  if (isToggle || event.key === " ") allRows[index].click();
+  else targets[event.key]?.focus();
+}

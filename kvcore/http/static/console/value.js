@@ -1,0 +1,52 @@
+/**
+ * Values as text, or as a hex dump if they are not text.
+ */
+
+const JSON_TYPE = /^\s*(application\/json|[^;]*\+json)\s*(;|$)/i;
+const CHARSET = /;\s*charset\s*=\s*"?([^\s";]+)/i;
+const ROW_BYTES = 8;
+const MAX_ROWS = 32;
+
+/** @param {string} mediaType */
+export function isJsonType(mediaType) {
+  return JSON_TYPE.test(mediaType);
+}
+
+/**
+ * Return a value as text, or null if an edit could change other bytes: it is not UTF-8, or its line breaks differ.
+ *
+ * @param {Uint8Array} value
+ * @param {string} mediaType
+ * @returns {{text: string, lineBreak: string} | null}
+ */
+export function decode(value, mediaType) {
+  if (!/^(utf-?8|us-ascii)$/i.test(CHARSET.exec(mediaType)?.[1] ?? "utf-8")) return null;
+  try {
+    const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(value);
+    if (text.includes("\0")) return null;
+    if (!text.includes("\r")) return { text, lineBreak: "\n" };
+    return /(^|[^\r])\n|\r(?!\n)/.test(text) ? null : { text, lineBreak: "\r\n" };
+  } catch {
+    // The value is not UTF-8.
+    return null;
+  }
+}
+
+/**
+ * Return the first bytes as rows of offset, hexadecimal and ASCII.
+ *
+ * @param {Uint8Array} value
+ */
+export function hexDump(value) {
+  const rows = [];
+  for (let offset = 0; offset < Math.min(value.length, ROW_BYTES * MAX_ROWS); offset += ROW_BYTES) {
+    const row = Array.from(value.subarray(offset, offset + ROW_BYTES));
+    const hex = row
+      .map((byte) => byte.toString(16).padStart(2, "0"))
+      .join(" ")
+      .padEnd(3 * ROW_BYTES);
+    const ascii = row.map((byte) => (byte > 0x1f && byte < 0x7f ? String.fromCharCode(byte) : ".")).join("");
+    rows.push(`${offset.toString(16).padStart(4, "0")}  ${hex} ${ascii}`);
+  }
+  return rows.join("\n") + (value.length > ROW_BYTES * MAX_ROWS ? "\n…" : "");
+}

@@ -1,0 +1,112 @@
+/**
+ * The value of the key: a text editor, or a hex dump that a file can replace.
+ *
+ * A value that was not edited is saved byte for byte. JSON that is stored on one line is shown with a line for each
+ * member, and goes back to one line when it is saved.
+ */
+
+import { byId } from "./elements.js";
+import { indentJson, isJson, detectOneLineStyle, collapseJson } from "./json.js";
+import { TextEditor } from "./texteditor.js";
+import { decode, hexDump, isJsonType } from "./value.js";
+
+/** @type {HTMLInputElement} */
+const mediaTypeField = byId("media-type");
+const editor = new TextEditor(byId("text"), "Value");
+
+/** The value as it was read, uploaded or saved. @type {Uint8Array} */
+let original = new Uint8Array();
+/** The document that the editor showed for it; null: a hex dump is shown. @type {any} */
+let originalDocument = editor.document;
+let isReplaced = false;
+let lineBreak = "\n";
+/** How to write the value on one line; undefined: as it is shown. @type {import("./json.js").Style | undefined} */
+let style;
+
+/** @typedef {{value: Uint8Array, document: any}} EditedValue a value to save, and the document that it comes from */
+
+/** Connect the buttons. */
+export function startValueField() {
+  mediaTypeField.addEventListener("input", () => {
+    if (originalDocument !== null) editor.setLanguage(isJsonType(mediaTypeField.value));
+    showTools();
+  });
+  byId("format").addEventListener("click", () => {
+    if (isJson(editor.text)) editor.replace(indentJson(editor.text));
+  });
+  byId("replace").addEventListener("click", () => replaceValue(new Uint8Array(), "text/plain"));
+}
+
+/**
+ * Show a value.
+ *
+ * @param {Uint8Array} value
+ * @param {string} mediaType
+ * @param {boolean} isUpdate it is another version of the value that is shown
+ */
+export function showValue(value, mediaType, isUpdate = false) {
+  const decoded = decode(value, mediaType);
+  original = value;
+  isReplaced = false;
+  style = undefined;
+  mediaTypeField.value = mediaType;
+  if (decoded === null) {
+    originalDocument = null;
+    byId("hex").textContent = hexDump(value);
+  } else {
+    lineBreak = decoded.lineBreak;
+    const lines = isJsonType(mediaType) && isJson(decoded.text) ? indentJson(decoded.text) : decoded.text;
+    if (lines !== decoded.text) style = detectOneLineStyle(decoded.text);
+    editor[isUpdate ? "update" : "open"](style ? lines : decoded.text, isJsonType(mediaType));
+    originalDocument = editor.document;
+  }
+  showTools();
+}
+
+/**
+ * Show a new value for the key, which is still to be saved.
+ *
+ * @param {Uint8Array} value
+ * @param {string} mediaType
+ */
+export function replaceValue(value, mediaType) {
+  showValue(value, mediaType);
+  isReplaced = true;
+}
+
+/**
+ * Return the value to save.
+ *
+ * @returns {EditedValue}
+ */
+export function getEditedValue() {
+  const document = originalDocument === null ? null : editor.document;
+  if (document === null || document.eq(originalDocument)) return { value: original, document };
+  const text = style && isJson(editor.text) ? collapseJson(editor.text, style) : editor.text;
+  return { value: new TextEncoder().encode(text.replaceAll("\n", lineBreak)), document };
+}
+
+/**
+ * Remember what was saved. What the user typed in the meantime is still to be saved.
+ *
+ * @param {EditedValue} saved
+ */
+export function markValueSaved({ value, document }) {
+  original = value;
+  originalDocument = document;
+  isReplaced = false;
+}
+
+/** Return true if there is something to save. */
+export function isValueChanged() {
+  return isReplaced || (originalDocument !== null && !originalDocument.eq(editor.document));
+}
+
+function showTools() {
+  const isText = originalDocument !== null;
+  byId("text").hidden = byId("copy-value").hidden = !isText;
+  byId("hex").hidden = byId("replace").hidden = isText;
+  byId("format").hidden = !isText || !isJsonType(mediaTypeField.value);
+  const note = style ? "The line breaks are for reading only. The value is stored on one line." : "";
+  byId("value-note").textContent = isText ? note : "This value is not text. These are its first bytes.";
+}

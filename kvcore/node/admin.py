@@ -1,0 +1,196 @@
+"""Operations for administrators: the state of the queue, dead letters, clearing the cache, purging the store.
+
+A slow operation does not open a circuit breaker.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from kvcore.backends import (
+    Cache,
+    CacheStats,
+    Capability,
+    DeadLetter,
+    DeadLetters,
+    Kind,
+    PurgeResult,
+    Queue,
+    QueueStats,
+    Store,
+    require,
+)
+from kvcore.config.settings import Settings
+from kvcore.errors import Reading, UnavailableError, UnsupportedError
+from kvcore.model import NEVER, Entry, Mutation, version_at
+from kvcore.node.batcher import Batcher
+from kvcore.node.cache_stats import CacheStatistics
+from kvcore.node.clock import HybridClock
+from kvcore.node.metrics import Metrics
+from kvcore.node.poison import PROBE_KEY
+from kvcore.node.tier import Tier
+from kvcore.wire.admin import MAX_DEAD_LETTERS
+
+__all__ = ("Administration",)
+
+T = TypeVar("T")
+U = TypeVar("U")
+
+_MAX_PURGE_ROWS: Final = 1000
+"""The maximum number of rows that one purge removes."""
+_SLOW_OPERATION_TIMEOUT_S: Final = 30.0
+"""The deadline of operations whose duration depends on the amount of data."""
+_NO_CACHE_MESSAGE: Final = "this node has no cache (cache.backend): it reads straight from the store"
+_PROBE_TIMEOUT_S: Final = 5.0
+_MAX_WAITING: Final = 1000
+"""The maximum number of requests that may wait for the same operation."""
+
+
+class Administration:
+    """Operations on the tiers of a running node."""
+
+    def __init__(
+        self, settings: Settings, *, clock: HybridClock, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics
+    ) -> None:
+        self._retention_ms = int(settings.store.tombstone_retention_s * 1000)
+        self._clock = clock
+        self._queue: Tier[Queue] | None = tiers.get("queue")
+        self._purged_counter = metrics.purged
+        self._cache: Tier[Cache] | None = tiers.get("cache")
+        self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
+        store: Tier[Store] = tiers["store"]
+        store = store.with_own_breaker("the purge")  # it runs every second, and says nothing about requests
+        self._purge = store.guarded_slow(
+            "purge", _SLOW_OPERATION_TIMEOUT_S, partial(store.backend.purge, limit=_MAX_PURGE_ROWS)
+        )
+        # Concurrent requests share one probe, and one list of dead letters, which may be large.
+        self._probe_batcher = _single_flight("the lag probe", self._probe)
+        self._dead_letter_batcher = _single_flight("the dead letters", self._list_dead_letters)
+
+    # --- cache and store ----------------------------------------------------------------------------------------------
+
+    async def cache_stats(self) -> CacheStats:
+        """Return the statistics of the cache backend.
+
+        Raises:
+            UnsupportedError: there is no cache.
+            UnavailableError: the cache does not respond.
+        """
+        if self.cache_statistics is None:
+            raise UnsupportedError(_NO_CACHE_MESSAGE)
+        with Reading():
+            return await self.cache_statistics.read()
+
+    async def clear_cache(self) -> None:
+        """Clear the cache, for all nodes that share it.
+
+        Raises:
+            UnsupportedError: there is no cache.
+            UnavailableError: the cache does not respond, or has not finished: it may be cleared in part.
+        """
+        if (cache := self._cache) is None:
+            raise UnsupportedError(_NO_CACHE_MESSAGE)
+        await cache.guarded_slow("clear", _SLOW_OPERATION_TIMEOUT_S, lambda _: cache.backend.clear())(None)
+
+    async def purge(self) -> PurgeResult:
+        """Free some expired values, and remove some old deletes from the store (`store.tombstone_retention_s`).
+
+        Raises:
+            UnavailableError: the store does not respond.
+        """
+        result = await self._purge(version_at(self._clock.now_ms() - self._retention_ms))
+        self._purged_counter.inc(result.removed)
+        return result
+
+    # --- queue --------------------------------------------------------------------------------------------------------
+
+    async def queue_stats(self) -> QueueStats:
+        """Return the statistics of the queue.
+
+        Raises:
+            UnsupportedError: there is no queue.
+            UnavailableError: the queue does not respond.
+        """
+        queue = self._require_queue()
+        with Reading():
+            return await queue.guarded("stats", lambda _: queue.backend.stats())(None)
+
+    async def lag_s(self) -> float:
+        """Measure how many seconds a write takes through the queue and a worker to the store, and back.
+
+        Raises:
+            UnsupportedError: there is no queue.
+            UnavailableError: the queue does not respond, or no worker replies within five seconds.
+        """
+        self._require_queue()
+        with Reading():
+            try:
+                async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                    return await self._probe_batcher(None)
+            except TimeoutError:
+                raise UnavailableError(
+                    f"no worker replied within {_PROBE_TIMEOUT_S:g} s: check that workers run"
+                ) from None
+
+    async def _probe(self, requests: Sequence[None]) -> Sequence[float]:
+        """Send a mutation whose condition never holds, so it changes nothing."""
+        queue = self._require_queue()
+        send = queue.guarded("probe", queue.backend.probe, deadline_s=_PROBE_TIMEOUT_S, slow_is_failure=False)
+        probe = Mutation(PROBE_KEY, Entry(self._clock.stamp()), NEVER)
+        started_at = time.perf_counter()
+        await send(probe)
+        return [time.perf_counter() - started_at] * len(requests)
+
+    # --- dead letters -------------------------------------------------------------------------------------------------
+
+    async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
+        """Return up to `limit` dead letters, at most `MAX_DEAD_LETTERS`, oldest first.
+
+        Raises:
+            UnsupportedError: there is no queue, or it has no dead letters.
+            UnavailableError: the queue does not respond.
+        """
+        self._require_dead_letters()
+        with Reading():
+            return await self._dead_letter_batcher(limit)
+
+    async def dead_letter(self, id: str) -> DeadLetter | None:  # noqa: A002 - what it is called everywhere
+        """Return a dead letter if it is among the first `MAX_DEAD_LETTERS`. Raises the errors of `dead_letters`."""
+        return next((letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id == id), None)
+
+    async def replay(self, ids: Sequence[str]) -> int:
+        """Put dead letters back on the queue. Return how many there were.
+
+        Raises:
+            UnsupportedError: there is no queue, or it has no dead letters.
+            UnavailableError: the queue does not respond. Retrying is safe.
+        """
+        queue, letters = self._require_dead_letters()
+        return await queue.guarded_slow("replay", _SLOW_OPERATION_TIMEOUT_S, letters.replay)(ids)
+
+    async def discard(self, ids: Sequence[str]) -> int:
+        """Delete dead letters. Return how many there were. Raises the errors of `replay`."""
+        queue, letters = self._require_dead_letters()
+        return await queue.guarded_slow("discard", _SLOW_OPERATION_TIMEOUT_S, letters.discard)(ids)
+
+    async def _list_dead_letters(self, limits: Sequence[int]) -> Sequence[Sequence[DeadLetter]]:
+        queue, letters = self._require_dead_letters()
+        list_letters = queue.guarded_slow("dead-letters", _SLOW_OPERATION_TIMEOUT_S, letters.dead_letters)
+        return [await list_letters(limit) for limit in limits]
+
+    def _require_dead_letters(self) -> tuple[Tier[Queue], DeadLetters]:
+        queue = self._require_queue()
+        return queue, require(queue.backend, Capability.DEAD_LETTERS)
+
+    def _require_queue(self) -> Tier[Queue]:
+        if self._queue is None:
+            raise UnsupportedError("this node has no queue (queue.backend): it writes straight to the store")
+        return self._queue
+
+
+def _single_flight(name: str, call: Callable[[Sequence[T]], Awaitable[Sequence[U]]]) -> Batcher[T, U]:
+    return Batcher(call, name=name, in_flight=1, batch=1, waiting=_MAX_WAITING, coalesce=True)

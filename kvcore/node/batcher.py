@@ -1,0 +1,351 @@
+"""Combines concurrent calls into bulk calls.
+
+A set number of bulk calls can run at once. Meanwhile, new items wait in a list. When a call returns, the next one takes
+all of them, up to a limit. There is no timer: an idle node adds a few microseconds, a busy one makes large batches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import copy
+import itertools
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence, Sized
+from typing import Any, Final, Generic, TypeVar
+
+import msgspec
+
+from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
+from kvcore.tracing import REQUEST_CONTEXT, merge_contexts
+
+__all__ = ("Batcher", "linger")
+
+_MAX_LINGER_ITERATIONS: Final = 16
+"""How many iterations of the event loop a batch waits for more items."""
+_WAKE_BATCH_SIZE: Final = 100
+"""How many callers to wake before other tasks run. Each of them needs some microseconds."""
+_MAX_FAILED_CALLS: Final = 24
+"""Failed calls after which the backend counts as broken. Enough to find two items among a thousand."""
+_PENDING: Final[Any] = object()
+
+Item = TypeVar("Item")  # hashable if equal items are coalesced
+Result = TypeVar("Result")
+
+
+async def linger(batch: Sized, max_size: int) -> None:
+    """Wait as long as each iteration of the event loop adds to a batch, but only for a few iterations."""
+    size = 0
+    for _ in range(_MAX_LINGER_ITERATIONS):
+        if not size < len(batch) < max_size:
+            return
+        size = len(batch)
+        await asyncio.sleep(0)  # one iteration
+
+
+class _Caller:
+    """One call of a batcher, and its results so far. `wakeup` is done when there are more."""
+
+    __slots__ = ("context", "error", "is_waiting", "pending_count", "results", "wakeup")
+
+    def __init__(self, count: int, wakeup: asyncio.Future[None]) -> None:
+        self.results = [_PENDING] * count
+        self.pending_count = count
+        self.wakeup = wakeup
+        self.is_waiting = True
+        self.error: BaseException | None = None  # not a KvcoreError: it is raised
+        self.context = REQUEST_CONTEXT.get()
+
+    def wake(self) -> None:
+        """Let the caller look at its results."""
+        if not self.wakeup.done():
+            self.wakeup.set_result(None)
+
+    def abort(self, error: KvcoreError) -> None:
+        """Make an error the result of each item that has none yet, and ignore later results."""
+        self.results = [_copy_error(error) if result is _PENDING else result for result in self.results]
+        self.pending_count, self.is_waiting = 0, False
+        self.wake()
+
+    def pop(self, start: int, on_result: Callable[[Any], None] | None) -> list[Any]:
+        """Return the results from a position up to the first one that is missing, and free them."""
+        if self.error is not None:
+            raise self.error
+        stop = self.results.index(_PENDING, start) if self.pending_count else len(self.results)
+        results = self.results[start:stop]
+        self.results[start:stop] = [None] * len(results)
+        if on_result is not None:
+            for position, result in enumerate(results):
+                try:
+                    if not isinstance(result, KvcoreError):
+                        on_result(result)
+                except KvcoreError as error:
+                    results[position] = error
+                    if self.pending_count:
+                        self.abort(error)
+        return results
+
+
+class _QueuedItem(msgspec.Struct, gc=False):
+    """An item, its bytes, its caller, and its position among the items of that caller."""
+
+    item: Any
+    size_bytes: int
+    caller: _Caller
+    position: int
+
+
+class Batcher(Generic[Item, Result]):
+    """Passes the items of many concurrent callers to `call` together.
+
+    * `call` returns results in the order of its items. It may return those of the first items only: the rest is queued again.
+    * With `coalesce`, equal waiting items are sent once. An item never joins a running call, whose result may be too old.
+    * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
+    * Items keep their order. `item_size` returns the bytes of an item; a call takes at most `batch_bytes`, or one item.
+    * With `traced`, `REQUEST_CONTEXT` has the traces of all requests during a bulk call.
+    """
+
+    def __init__(
+        self,
+        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]],
+        *,
+        name: str,
+        in_flight: int,
+        batch: int,
+        waiting: int,
+        batch_bytes: int = 0,
+        waiting_bytes: float = math.inf,
+        item_size: Callable[[Item], int] = lambda item: 0,
+        coalesce: bool = False,
+        observe: Callable[[int], None] | None = None,
+        traced: bool = False,
+    ) -> None:
+        self._call = call
+        self._name = name
+        self._max_in_flight = in_flight
+        self._max_batch = batch
+        self._max_waiting = waiting
+        self._max_waiting_bytes = waiting_bytes
+        self._max_batch_bytes = batch_bytes
+        self._item_size = item_size
+        self._coalesce = coalesce
+        self._observe = observe
+        self._traced = traced
+        self._waiting: list[_QueuedItem] = []
+        self._waiting_bytes = 0
+        self._running: set[asyncio.Task[None]] = set()
+        self._is_collecting = False
+
+    async def iter_results(
+        self, items: Sequence[Item], deadline_at: float | None = None, on_result: Callable[[Result], None] | None = None
+    ) -> AsyncIterator[Iterator[tuple[Item, Result | KvcoreError]]]:
+        """Yield the items with their results, in order, as soon as a bulk call has returned them.
+
+        Instead of a result, an item can have the error of its bulk call, or `OverloadedError` if too many items wait.
+
+        Args:
+            items: The items.
+            deadline_at: A time of the event loop. Items that have no result by then get `UnavailableError`.
+            on_result: Called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and of all
+                items that have none yet.
+        """
+        if not items:
+            return
+        loop = asyncio.get_running_loop()
+        caller = _Caller(len(items), loop.create_future())
+        self._add(items, caller)
+        timer = (
+            None
+            if deadline_at is None
+            else loop.call_at(deadline_at, caller.abort, UnavailableError("no response in time"))
+        )
+        start = 0
+        try:
+            while start < len(items):
+                await caller.wakeup
+                caller.wakeup = loop.create_future()
+                results = caller.pop(start, on_result)
+                yield zip(items[start:], results, strict=False)
+                start += len(results)
+        finally:
+            caller.is_waiting = False
+            if timer is not None:
+                timer.cancel()
+
+    async def many(self, items: Sequence[Item], deadline_at: float | None = None) -> list[Result | KvcoreError]:
+        """Return the result or the error of each item: see `iter_results`."""
+        return [result async for chunk in self.iter_results(items, deadline_at) for _, result in chunk]
+
+    async def __call__(self, item: Item) -> Result:
+        """Return the result of one item, or raise its error."""
+        (result,) = await self.many([item])
+        if isinstance(result, KvcoreError):
+            raise result
+        return result
+
+    async def aclose(self) -> None:
+        """Wait until all items have a result."""
+        while self._running:
+            await asyncio.wait(self._running)
+
+    def _add(self, items: Sequence[Item], caller: _Caller) -> None:
+        sizes = list(map(self._item_size, items))
+        added = list(map(_QueuedItem, items, sizes, itertools.repeat(caller), itertools.count()))
+        self._waiting_bytes += sum(sizes)
+        rejected: list[_QueuedItem] = []
+        while added and (
+            len(self._waiting) + len(added) > self._max_waiting
+            or self._waiting_bytes - added[-1].size_bytes >= self._max_waiting_bytes
+        ):
+            self._waiting_bytes -= added[-1].size_bytes
+            rejected.append(added.pop())
+        if rejected:
+            _fail(rejected, OverloadedError(f"too many requests wait for {self._name}: try again"))
+        self._waiting += added
+        self._schedule()
+
+    def _schedule(self) -> None:
+        """Start the next bulk call if there is room for one."""
+        if self._waiting and not self._is_collecting and len(self._running) < self._max_in_flight:
+            self._is_collecting = True
+            task = asyncio.create_task(self._run(), context=contextvars.Context())
+            self._running.add(task)
+            task.add_done_callback(self._on_call_end)
+
+    def _on_call_end(self, task: asyncio.Task[None]) -> None:
+        self._running.discard(task)
+        self._schedule()
+
+    def _pop_batch(self) -> list[_QueuedItem]:
+        """Remove the items of the next bulk call from the list. Return those whose callers still wait."""
+        count, size_bytes = len(self._waiting), self._waiting_bytes
+        if count > self._max_batch or size_bytes > self._max_batch_bytes:
+            count = self._count_fitting()
+            size_bytes = sum(queued.size_bytes for queued in self._waiting[:count])
+        batch = [queued for queued in self._waiting[:count] if queued.caller.is_waiting]
+        del self._waiting[:count]
+        self._waiting_bytes -= size_bytes
+        return batch
+
+    def _count_fitting(self) -> int:
+        distinct: set[Any] = set()
+        total = 0
+        for count, queued in enumerate(self._waiting):
+            identity = queued.item if self._coalesce else count
+            if identity not in distinct and queued.caller.is_waiting:
+                total += queued.size_bytes
+                if len(distinct) == self._max_batch or (distinct and total > self._max_batch_bytes):
+                    return count
+                distinct.add(identity)
+        return len(self._waiting)
+
+    async def _run(self) -> None:
+        """Make a bulk call. If one or two items trigger a bug in the backend, find them and serve the others."""
+        # A caller with several items has collected them already.
+        if self._waiting_bytes <= self._max_batch_bytes and not self._waiting[-1].position:
+            await linger(self._waiting, self._max_batch)
+        batch = self._pop_batch()
+        self._is_collecting = False
+        self._schedule()
+        calls = deque([batch] if batch else [])
+        failures, error = 0, None
+        while calls:
+            chunk = calls.popleft()
+            if failures < _MAX_FAILED_CALLS:
+                error = await self._try_call(chunk, is_retry=failures > 0)
+            if error is None:
+                continue
+            failures += 1
+            first, second = self._split(chunk)
+            if first and failures < _MAX_FAILED_CALLS:
+                calls += (first, second)
+            else:
+                _fail(chunk, error)
+
+    def _split(self, batch: list[_QueuedItem]) -> tuple[list[_QueuedItem], list[_QueuedItem]]:
+        """Split a call in two. Coalesced items stay together. The first half of a single item is empty."""
+        if not self._coalesce:
+            return batch[: len(batch) // 2], batch[len(batch) // 2 :]
+        items = self._call_items(batch)
+        first = set(items[: len(items) // 2])
+        return [queued for queued in batch if queued.item in first], [
+            queued for queued in batch if queued.item not in first
+        ]
+
+    def _call_items(self, batch: list[_QueuedItem]) -> list[Item]:
+        items = [queued.item for queued in batch]
+        return list(dict.fromkeys(items)) if self._coalesce else items
+
+    async def _try_call(self, batch: list[_QueuedItem], *, is_retry: bool) -> BackendError | None:
+        """Make a bulk call and set the results. Return a `BackendError` instead of passing it on."""
+        items = self._call_items(batch)
+        if self._observe is not None:
+            self._observe(len(items))
+        if self._traced:
+            REQUEST_CONTEXT.set(merge_contexts(queued.caller.context for queued in batch))
+        try:
+            results = await self._call(items)
+            if not 0 < len(results) <= len(items):
+                raise BackendError(f"{self._name} returned {len(results)} results for {len(items)} items")
+        except BackendError as error:
+            return error
+        except BaseException as error:  # the callers get it
+            _fail(batch, error.after(may_have_applied=is_retry) if isinstance(error, UnavailableError) else error)
+            if not isinstance(error, Exception):
+                raise
+            return None
+        if len(results) < len(batch):
+            batch, results = self._requeue_unfinished(batch, items, results)
+        await _wake(_set_results(batch, results))
+        return None
+
+    def _requeue_unfinished(
+        self, batch: list[_QueuedItem], items: list[Item], results: Sequence[Result]
+    ) -> tuple[list[_QueuedItem], Sequence[Result]]:
+        """Return what has a result, and the result of each. The rest waits again, in front."""
+        if self._coalesce:
+            by_item = dict(zip(items, results, strict=False))
+            remaining = [queued for queued in batch if queued.item not in by_item]
+            batch = [queued for queued in batch if queued.item in by_item]
+            results = [by_item[queued.item] for queued in batch]
+        else:
+            batch, remaining = batch[: len(results)], batch[len(results) :]
+        self._waiting[:0] = remaining
+        self._waiting_bytes += sum(queued.size_bytes for queued in remaining)
+        return batch, results
+
+
+def _set_results(batch: list[_QueuedItem], results: Sequence[Any]) -> list[_Caller]:
+    """Give each result to its caller. Return the callers."""
+    callers: dict[_Caller, None] = {}
+    for queued, result in zip(batch, results, strict=True):
+        caller = queued.caller
+        if caller.is_waiting:
+            caller.results[queued.position] = result
+            caller.pending_count -= 1
+            callers[caller] = None
+    return list(callers)
+
+
+async def _wake(callers: list[_Caller]) -> None:
+    for count, caller in enumerate(callers, 1):
+        caller.wake()
+        if count % _WAKE_BATCH_SIZE == 0:
+            await asyncio.sleep(0)  # let other tasks run
+
+
+def _fail(batch: list[_QueuedItem], error: BaseException) -> None:
+    """Make a `KvcoreError` the result of each item. Raise any other exception in the callers."""
+    for caller in _set_results(batch, [_copy_error(error) for _ in batch]):
+        if not isinstance(error, KvcoreError):
+            caller.error = _copy_error(error)
+        caller.wake()
+
+
+def _copy_error(error: BaseException) -> BaseException:
+    """Return a copy if possible: callers change an error, and each `raise` adds to its traceback."""
+    try:
+        return copy.copy(error)
+    except Exception:  # noqa: BLE001 - the constructor of any exception class
+        return error

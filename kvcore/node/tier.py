@@ -1,0 +1,320 @@
+"""A tier of a running node: its backend behind a deadline and a circuit breaker.
+
+A call to a broken tier takes at most the deadline. After a few failures in a row the breaker opens, and calls fail at once
+until a trial call succeeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from enum import StrEnum
+from typing import Any, Generic, Literal, TypeVar
+
+from kvcore.backends import Kind
+from kvcore.config.settings import TierSettings
+from kvcore.errors import BackendError, CircuitOpenError, OverloadedError, ReadOnlyError, UnavailableError
+from kvcore.node.batcher import Batcher
+from kvcore.tracing import REQUEST_CONTEXT, Tracer, start_span
+
+__all__ = ("BreakerState", "CallOutcome", "CircuitBreaker", "Tier", "check_result_count", "with_none_results")
+
+logger = logging.getLogger(__name__)
+
+B = TypeVar("B")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
+
+CallOutcome = Literal["ok", "overloaded", "unavailable", "timeout", "fault", "cancelled"]
+"""How a call to a backend ended. "fault": it raised an exception that its contract does not allow."""
+
+CallObserver = Callable[[CallOutcome, float], None]
+"""Called with the outcome of a call and its duration in seconds."""
+
+
+def _null_observer(operation: str) -> CallObserver:
+    return lambda outcome, seconds: None
+
+
+class BreakerState(StrEnum):
+    """The state of a circuit breaker."""
+
+    CLOSED = "closed"
+    OPEN = "open"
+    HALF_OPEN = "half-open"
+
+
+class CircuitBreaker:
+    """Opens after `failures` failed calls in a row. After `recovery_s` it allows one trial call.
+
+    If the trial succeeds, the breaker closes. If not, it stays open for another `recovery_s`.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        *,
+        failures: int,
+        recovery_s: float,
+        clock: Callable[[], float] = time.monotonic,
+        on_state_change: Callable[[BreakerState], None] = lambda state: None,
+    ) -> None:
+        self._name = name
+        self._on_state_change = on_state_change
+        self._max_failures = failures
+        self._recovery_s = recovery_s
+        self._clock = clock
+        self._failure_count = 0
+        self._retry_at = 0.0
+        self.state = BreakerState.CLOSED
+
+    def acquire(self) -> None:
+        """Allow a call. It must end with `record_success`, `record_failure` or `record_cancellation`.
+
+        Raises:
+            CircuitOpenError: the breaker is open.
+        """
+        if self.state is BreakerState.CLOSED:
+            return
+        wait_s = self._retry_at - self._clock()
+        if self.state is BreakerState.HALF_OPEN or wait_s > 0:
+            raise CircuitOpenError(f"{self._name} failed a moment ago: try again", retry_after_s=max(wait_s, 0.1))
+        self._set_state(BreakerState.HALF_OPEN)
+
+    def record_success(self) -> None:
+        """Record a response."""
+        self._failure_count = 0
+        if self.state is not BreakerState.CLOSED:
+            self._set_state(BreakerState.CLOSED)
+
+    def record_failure(self) -> None:
+        """Record a call without a response, or one that the tier could not serve."""
+        self._failure_count += 1
+        if self.state is BreakerState.HALF_OPEN or self._failure_count >= self._max_failures:
+            self._retry_at = self._clock() + self._recovery_s
+            if self.state is not BreakerState.OPEN:
+                self._set_state(BreakerState.OPEN)
+
+    def record_cancellation(self) -> None:
+        """Record a call that says nothing about the tier, because it was cancelled."""
+        if self.state is BreakerState.HALF_OPEN:
+            self._set_state(BreakerState.OPEN)
+
+    def record_ping(self) -> None:
+        """Record a response to a ping. It counts as a trial if no other call comes."""
+        if self.state is BreakerState.OPEN and self._clock() >= self._retry_at:
+            self.record_success()
+
+    def _set_state(self, state: BreakerState) -> None:
+        # Log the first failure and the recovery, not each trial.
+        if state is BreakerState.CLOSED:
+            logger.info("%s works again", self._name)
+        elif self.state is BreakerState.CLOSED:
+            logger.warning("%s failed %d times in a row: its circuit breaker is open", self._name, self._failure_count)
+        self.state = state
+        self._on_state_change(state)
+
+
+class Tier(Generic[B]):
+    """One tier of a running node.
+
+    Args:
+        kind: "cache", "queue" or "store".
+        backend: The open backend.
+        settings: The limits of its calls.
+        clock: Returns seconds, for the circuit breaker.
+        call_observer: Returns the function that is called with the outcome of each call, given the name of the operation.
+        on_state_change: Called with each new state of the circuit breaker.
+        on_refused: Called for each call that the circuit breaker refused.
+        tracer: Makes a span for each call.
+    """
+
+    def __init__(
+        self,
+        kind: Kind,
+        backend: B,
+        settings: TierSettings,
+        *,
+        clock: Callable[[], float] = time.monotonic,
+        call_observer: Callable[[str], CallObserver] = _null_observer,
+        on_state_change: Callable[[BreakerState], None] = lambda state: None,
+        on_refused: Callable[[], None] = lambda: None,
+        tracer: Tracer | None = None,
+    ) -> None:
+        self.kind = kind
+        self.backend = backend
+        self.settings = settings
+        self.name = f"the {kind} ({settings.backend})"
+        self.breaker = CircuitBreaker(
+            self.name,
+            failures=settings.failures,
+            recovery_s=settings.recovery_s,
+            clock=clock,
+            on_state_change=on_state_change,
+        )
+        self.tracer = tracer
+        self._clock = clock
+        self._call_observer = call_observer
+        self._on_refused = on_refused
+
+    def guarded(
+        self,
+        operation: str,
+        call: Callable[[Item], Awaitable[Result]],
+        *,
+        deadline_s: float | None = None,
+        slow_is_failure: bool = True,
+        bypass_breaker: bool = False,
+    ) -> Callable[[Item], Awaitable[Result]]:
+        """Return `call`, an operation of the backend, behind the circuit breaker and with a deadline.
+
+        The returned function only raises `UnavailableError`.
+
+        Args:
+            operation: The name for metrics and traces.
+            call: The operation.
+            deadline_s: Default: the tier's deadline.
+            slow_is_failure: Count a call that exceeds the deadline as a failure of the tier.
+            bypass_breaker: Make the call even if the circuit breaker is open. If it succeeds, the breaker closes.
+        """
+        timeout_s = self.settings.deadline_s if deadline_s is None else deadline_s
+        on_call_end = self._call_observer(operation)
+
+        async def wrapper(argument: Item) -> Result:
+            self._acquire(bypass_breaker=bypass_breaker)
+            outcome: CallOutcome = "cancelled"
+            started_at = time.perf_counter()
+            try:
+                async with asyncio.timeout(timeout_s):
+                    result = await call(argument)
+            except TimeoutError:
+                outcome = "timeout"
+                if slow_is_failure:
+                    self.breaker.record_failure()
+                else:
+                    self.breaker.record_cancellation()
+                raise UnavailableError(f"{self.name} did not respond within {timeout_s:g} s") from None
+            except (OverloadedError, ReadOnlyError) as error:
+                outcome = "overloaded" if isinstance(error, OverloadedError) else "unavailable"
+                self.breaker.record_success()  # it responded, and an open breaker would refuse reads too
+                raise
+            except UnavailableError:
+                outcome = "unavailable"
+                self.breaker.record_failure()
+                raise
+            except (KeyboardInterrupt, GeneratorExit):
+                raise
+            # A bug in a backend must not stop the node. SystemExit and panics of Rust extensions are not an `Exception`.
+            except BaseException as error:
+                task = asyncio.current_task()
+                if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
+                    self.breaker.record_cancellation()
+                    raise
+                outcome = "fault"
+                self.breaker.record_cancellation()  # the server may be fine, and other calls may work
+                logger.exception("%s raised an unexpected error", self.name)
+                raise BackendError(f"{self.name} failed: {type(error).__name__}") from error
+            else:
+                outcome = "ok"
+                self.breaker.record_success()
+                return result
+            finally:
+                on_call_end(outcome, time.perf_counter() - started_at)
+
+        return wrapper if self.tracer is None else self._with_span(self.tracer, operation, wrapper)
+
+    def with_own_breaker(self, name: str) -> Tier[B]:
+        """Return the tier with another circuit breaker, for calls that say nothing about the others."""
+        tier = copy.copy(self)
+        tier.breaker = CircuitBreaker(
+            name, failures=self.settings.failures, recovery_s=self.settings.recovery_s, clock=self._clock
+        )
+        return tier
+
+    def guarded_slow(
+        self, operation: str, deadline_s: float, call: Callable[[Item], Awaitable[Result]]
+    ) -> Callable[[Item], Awaitable[Result]]:
+        """Return `guarded` for an operation that may be slow. Missing the deadline does not open the circuit breaker."""
+        deadline_s = max(deadline_s, self.settings.deadline_s)
+        return self.guarded(operation, call, deadline_s=deadline_s, slow_is_failure=False)
+
+    def _acquire(self, *, bypass_breaker: bool) -> None:
+        try:
+            self.breaker.acquire()
+        except CircuitOpenError:
+            if bypass_breaker:
+                return
+            self._on_refused()
+            raise
+
+    def _with_span(
+        self, tracer: Tracer, operation: str, call: Callable[[Item], Awaitable[Result]]
+    ) -> Callable[[Item], Awaitable[Result]]:
+        name = f"{self.kind}.{operation}"
+        attributes: dict[str, str | int] = {"kvcore.tier": self.kind, "kvcore.backend": self.settings.backend}
+
+        async def wrapper(argument: Item) -> Result:
+            context = REQUEST_CONTEXT.get()
+            if not context.traceparents:  # background work of the node belongs to no trace
+                return await call(argument)
+            with start_span(tracer, name, "client", context, attributes):
+                return await call(argument)
+
+        return wrapper
+
+    def batcher(
+        self,
+        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]],
+        *,
+        item_size: Callable[[Item], int],
+        coalesce: bool = False,
+        observe: Callable[[int], None] | None = None,
+    ) -> Batcher[Item, Result]:
+        """Return a batcher over `call`, with this tier's limits. `item_size` returns the approximate size of an item in bytes."""
+        return Batcher(
+            call,
+            name=self.name,
+            in_flight=self.settings.in_flight,
+            batch=self.settings.batch,
+            waiting=self.settings.waiting,
+            batch_bytes=self.settings.batch_bytes,
+            waiting_bytes=self.settings.waiting_bytes,
+            item_size=item_size,
+            coalesce=coalesce,
+            observe=observe,
+            traced=self.tracer is not None,
+        )
+
+
+def check_result_count(
+    call: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]], *, may_end_early: bool = False
+) -> Callable[[Sequence[Item]], Awaitable[Sequence[Result]]]:
+    """Return `call`, which now fails unless it returns one result for each item.
+
+    With `may_end_early`, results for the first items are enough.
+    """
+
+    async def wrapper(items: Sequence[Item]) -> Sequence[Result]:
+        results = await call(items)
+        count = len(results)
+        if count != len(items) and not (may_end_early and 0 < count < len(items)):
+            raise RuntimeError(f"{count} results for {len(items)} items")
+        return results
+
+    return wrapper
+
+
+def with_none_results(
+    call: Callable[[Sequence[Item]], Awaitable[Any]],
+) -> Callable[[Sequence[Item]], Awaitable[Sequence[None]]]:
+    """Return `call`, which now returns None for each item, as a batcher needs it."""
+
+    async def wrapper(items: Sequence[Item]) -> Sequence[None]:
+        await call(items)
+        return (None,) * len(items)
+
+    return wrapper

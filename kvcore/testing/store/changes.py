@@ -1,0 +1,177 @@
+"""The part of the suite for stores that is about the change log, for those that declare the capability."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+
+import msgspec
+import pytest
+
+from kvcore.backends import Capability, ChangeLog, HighWatermarks, RecordId, Store, require
+from kvcore.errors import UnsupportedError
+from kvcore.model import PRESENT, ZERO, Entry, Mutation, Version, successor, version_at
+from kvcore.testing.samples import edge_case_keys, version
+from kvcore.testing.store.fixtures import StoreFixtures, purge_all
+from kvcore.testing.store.model import PAST_MS
+from kvcore.testing.waiting import cancel_midway, now_ms
+
+__all__ = ("ChangeLogTests",)
+
+
+class ChangeLogTests(StoreFixtures):
+    """The log has every change, from the moment of its commit, and no gaps."""
+
+    async def test_logs_every_kind_of_write(self, store: Store, prefix: str) -> None:
+        """Puts and deletes are logged, with any condition or idempotency digest. Each has its whole version."""
+        if (reader := await self.open_reader(store)) is None:
+            return
+        steps = [
+            (ZERO, b"a"),
+            (PRESENT, b""),
+            (successor(version(2), version(9)), None),
+            (ZERO, b"b"),
+            (None, None),
+            (None, b"c"),
+        ]
+        for id_bytes in (0, 32) if Capability.IDEMPOTENCY in store.capabilities else (0,):
+            key = f"{prefix}{id_bytes}"
+            for number, (expected, value) in enumerate(steps, start=1):
+                idempotency_digest = secrets.token_bytes(id_bytes if expected else 0)
+                new = successor(version(number), version(9)) if expected else version(number)
+                await store.apply([Mutation(key, Entry(new, value), expected, idempotency_digest)])
+                assert await reader.read_new() == {key: new}
+
+    async def test_logs_every_key_of_a_batch(self, store: Store, prefix: str) -> None:
+        """A batch can have new and existing keys of every kind, and both puts and deletes."""
+        keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(900))]
+        await self.write_entries(store, dict.fromkeys(keys[::3], Entry(version(1), b"old")))
+        if (reader := await self.open_reader(store)) is None:
+            return
+        await self.write_entries(
+            store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)}
+        )
+        assert await reader.read_new() == {key: version(n + 2) for n, key in enumerate(keys)}
+
+    async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
+        """A repeated write, an older one and a failed condition are not changes."""
+        await self.write_entries(store, {prefix: Entry(version(5), b"five")})
+        if (reader := await self.open_reader(store)) is None:
+            return
+        for number, expected in ((5, None), (4, None), (6, ZERO)):
+            await store.apply([Mutation(prefix, Entry(version(number), b"five"), expected)])
+        assert await reader.read_new() == {}
+
+    async def test_logs_the_purge_of_an_expired_key(self, store: Store, prefix: str) -> None:
+        """The key is logged when it becomes a tombstone, and not again when the tombstone is removed."""
+        await purge_all(store, version_at(PAST_MS))
+        expired = dict.fromkeys(edge_case_keys(prefix, 255)[:40], Entry(version(1), b"x", expires_at_ms=PAST_MS - 1))
+        await self.write_entries(store, expired | {f"{prefix}deleted": Entry(version(2))})
+        if (reader := await self.open_reader(store)) is None:
+            return
+        await purge_all(store, ZERO)
+        assert await reader.read_new() == dict.fromkeys(expired, version(1))
+        await purge_all(store, version_at(PAST_MS))
+        assert await reader.read_new() == {}
+
+    async def test_a_reader_misses_no_concurrent_write(self, settings: msgspec.Struct, prefix: str) -> None:
+        """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
+        async with self.open_twice(settings) as (store, second):
+            if (reader := await self.open_reader(store)) is None:
+                return
+            stores = [store, second if Capability.SHARED in store.capabilities else store]
+            written: set[str] = set()
+            seen: set[str] = set()
+
+            async def write(number: int, size: int) -> None:
+                for iteration in range(8 if size > 1 else 40):
+                    keys = [f"{prefix}{number}/{iteration}/{n}" for n in range(size)]
+                    await self.write_entries(stores[number % 2], dict.fromkeys(keys, Entry(version(1), b"x")))
+                    written.update(keys)
+                    await asyncio.sleep(0)  # let the reader run
+
+            async with asyncio.TaskGroup() as tasks:
+                writers = [tasks.create_task(write(*arguments)) for arguments in enumerate((200, 1, 1, 50, 1, 1))]
+                while not all(writer.done() for writer in writers):
+                    keys = list(await reader.read_new())
+                    assert None not in await store.versions(keys)
+                    seen.update(keys)
+                    await asyncio.sleep(0)  # let the writers run
+            assert seen.union(await reader.read_new()) == written
+
+    async def test_logs_a_cancelled_write_that_was_applied(self, store: Store, prefix: str) -> None:
+        """The entry and its record are written in one transaction."""
+        if (reader := await self.open_reader(store)) is None:
+            return
+        keys = [f"{prefix}{n}" for n in range(30)]
+        mutations = [Mutation(key, Entry(version(1), b"x")) for key in keys]
+        await cancel_midway(store.apply([mutation]) for mutation in mutations)
+        await store.apply(mutations)  # writes only the missing ones
+        assert set(await reader.read_new()) == set(keys)
+
+    async def test_trims_only_the_given_records(self, store: Store, prefix: str) -> None:
+        """Trimming can be repeated, and changes neither the high watermarks nor other records."""
+        if (reader := await self.open_reader(store)) is None:
+            return
+        log = reader.log
+        for number in range(len(reader.watermarks.numbers) + 1):
+            await self.write_entries(store, {prefix: Entry(version(number + 1), b"x")})
+        await reader.read_new()
+        end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))
+        *old, last = [RecordId(partition, number) for number in range(1, end + 1)]
+        (header,) = await log.log_headers([last])
+        assert header is not None
+        assert PAST_MS < header.at_us / 1000 < now_ms() + 60_000
+        for _ in range(2):
+            await log.trim_log(old)
+        assert list(await log.log_headers([old[-1], last])) == [None, header]
+        assert [record is None for record in await log.log_records([old[-1], last])] == [True, False]
+        assert [*await log.log_headers([]), *await log.log_records([])] == []
+        await self.write_entries(store, {f"{prefix}later": Entry(version(1), b"x")})
+        assert await reader.read_new() == {f"{prefix}later": version(1)}
+
+    async def test_the_log_survives_reopening_or_gets_a_new_epoch(self, settings: msgspec.Struct, prefix: str) -> None:
+        """A store that keeps its entries keeps its log. If it loses them, old cursors must expire."""
+        async with self.factory.open(settings) as store:
+            if (reader := await self.open_reader(store)) is None:
+                return
+            await self.write_entries(store, {prefix: Entry(version(1), b"x")})
+        async with self.factory.open(settings) as store:
+            reader.log = require(store, Capability.CHANGES)
+            if list(await store.versions([prefix])) == [None]:
+                assert (await reader.log.log_watermarks()).epoch != reader.watermarks.epoch
+            else:
+                assert await reader.read_new() == {prefix: version(1)}
+
+    async def open_reader(self, store: Store) -> _Reader | None:
+        """Return a reader at the end of the log, or None if the store does not have the capability."""
+        if Capability.CHANGES not in self.factory.capabilities:
+            with pytest.raises(UnsupportedError):
+                require(store, Capability.CHANGES)
+            return None
+        log: ChangeLog = require(store, Capability.CHANGES)
+        watermarks = await log.log_watermarks()
+        assert 1 <= len(watermarks.numbers) <= 64
+        return _Reader(log, watermarks)
+
+
+class _Reader(msgspec.Struct):
+    log: ChangeLog
+    watermarks: HighWatermarks
+
+    async def read_new(self) -> dict[str, Version]:
+        """Return the keys of all records since the last call."""
+        before, self.watermarks = self.watermarks, await self.log.log_watermarks()
+        assert self.watermarks.epoch == before.epoch
+        ids: list[RecordId] = []
+        for partition, (read, end) in enumerate(zip(before.numbers, self.watermarks.numbers, strict=True)):
+            assert end >= read
+            ids += [RecordId(partition, number + 1) for number in range(read, end)]
+        keys: dict[str, Version] = {}
+        for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
+            assert record, (
+                f"{id_} is missing or empty, although its partition ends at {self.watermarks.numbers[id_.partition]}"
+            )
+            keys |= record
+        assert None not in await self.log.log_headers(ids)
+        return keys

@@ -1,0 +1,140 @@
+"""The part of the suite for stores that is about fences, for those that declare the capability."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import secrets
+
+import msgspec
+import pytest
+
+from kvcore.backends import Capability, Fences, Store, require
+from kvcore.errors import UnsupportedError
+from kvcore.model import (
+    FENCED,
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Mutation,
+    Version,
+    evaluate_mutation,
+    successor,
+    version_at,
+)
+from kvcore.testing.samples import edge_case_keys, version
+from kvcore.testing.store.fixtures import StoreFixtures, purge_all, purge_up_to
+from kvcore.testing.store.model import CONDITIONS, NOW_MS, PAST_MS, STORED_ENTRIES
+
+__all__ = ("FenceTests",)
+
+
+def _unique_version(ms: int) -> Version:
+    """Return a version of this time that no fence of another test has."""
+    return Version(f"{ms:012x}{secrets.token_hex(6)}")
+
+
+def _old_write(key: str) -> Mutation:
+    return Mutation(key, Entry(version(5), b"queued"))
+
+
+class FenceTests(StoreFixtures):
+    """A fence stops older plain writes and creates below its prefix."""
+
+    async def test_compares_a_create_by_its_base(self, store: Store, prefix: str) -> None:
+        """A key that was created below a fence would let queued writes through."""
+        if (fences := self.get_fences(store)) is None:
+            return
+        await fences.fence(prefix, _unique_version(20))
+        creates = [
+            Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b""), ZERO) for ms in (10, 30)
+        ]
+        assert [result.status for result in await store.apply(creates)] == [
+            ApplyStatus.SUPERSEDED,
+            ApplyStatus.APPLIED,
+        ]
+
+    async def test_passes_fences_to_the_pure_function(self, store: Store, prefix: str) -> None:
+        """Writes of every kind before, between and after two fences give the same result as `evaluate_mutation`."""
+        if (fences := self.get_fences(store)) is None:
+            return
+        versions = [_unique_version(20), _unique_version(40)]
+        entries = [
+            *STORED_ENTRIES.values(),
+            *(Entry(successor(version(5), version_at(ms)), b"x") for ms in (5, 25, 45)),
+        ]
+        kinds = itertools.product(entries, (10, 30, 50), (b"new", None), CONDITIONS.values(), (False, True))
+        cases = [
+            (current, Mutation(f"{prefix}in/{number}", Entry(version_at(ms), value), expected, restored=restored))
+            for number, (current, ms, value, expected, restored) in enumerate(kinds)
+        ]
+        await self.write_entries(store, {mutation.key: current for current, mutation in cases if current is not None})
+        await fences.fence(f"{prefix}in/", versions[1])
+        await fences.fence(prefix, versions[0])
+        results = await store.apply([mutation for _, mutation in cases])
+        stored_versions = await store.versions([mutation.key for _, mutation in cases])
+        for (current, mutation), result, stored in zip(cases, results, stored_versions, strict=True):
+            assert result == evaluate_mutation(mutation, current, NOW_MS, versions), (current, mutation)
+            after = mutation.entry if result.status is ApplyStatus.APPLIED else current
+            assert stored == (None if after is None else after.version), (current, mutation)
+
+    @pytest.mark.parametrize(
+        "end", ["", "a", "%", "_", "\\", "\uffff", "\U0010ffff", "k" * 200], ids=lambda end: end[:3]
+    )
+    async def test_a_fence_covers_its_prefix_and_nothing_else(self, store: Store, prefix: str, end: str) -> None:
+        """A prefix is no pattern, and covers the key that equals it."""
+        if (fences := self.get_fences(store)) is None:
+            return
+        keys = edge_case_keys(prefix, store.limits.max_key_bytes)
+        await fences.fence(prefix + end, _unique_version(20))
+        results = await store.apply([_old_write(key) for key in keys])
+        stopped = [result.status is ApplyStatus.SUPERSEDED for result in results]
+        assert stopped == [key.startswith(prefix + end) for key in keys]
+
+    async def test_no_write_commits_behind_a_fence(self, settings: msgspec.Struct, prefix: str) -> None:
+        """A concurrent write is visible when `fence` returns, or never."""
+        async with self.open_twice(settings) as (store, second):
+            if (fences := self.get_fences(second if Capability.SHARED in store.capabilities else store)) is None:
+                return
+            for iteration in range(10):
+                keys = [f"{prefix}{iteration}/{n}" for n in range(300)]
+                async with asyncio.TaskGroup() as tasks:
+                    tasks.create_task(store.apply([_old_write(key) for key in keys]))
+                    await asyncio.sleep(iteration / 2000)  # meet the write at different steps
+                    await fences.fence(f"{prefix}{iteration}/", _unique_version(20))
+                    seen = list(await store.versions(keys[:1]))
+                assert list(await store.versions(keys[:1])) == seen
+
+    async def test_a_purge_removes_fences_by_age(self, store: Store, prefix: str) -> None:
+        """A fence that is older than the bound is removed, and counts once even if it was added twice."""
+        if (fences := self.get_fences(store)) is None:
+            return
+        await purge_all(store, version_at(PAST_MS))
+        versions = {f"{prefix}early": _unique_version(PAST_MS - 1), f"{prefix}at the bound": _unique_version(PAST_MS)}
+        for key in 2 * list(versions):
+            await fences.fence(key, versions[key])
+        assert (await purge_up_to(store, version_at(PAST_MS), 100)).removed == 1
+        results = await store.apply([_old_write(key) for key in versions])
+        assert [result.status for result in results] == [ApplyStatus.APPLIED, ApplyStatus.SUPERSEDED]
+
+    async def test_fences_survive_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
+        """A queued write may arrive after a restart."""
+        fence = _unique_version(20)
+        async with self.factory.open(settings) as store:
+            if (fences := self.get_fences(store)) is None or Capability.DURABLE not in store.capabilities:
+                return
+            await fences.fence(prefix, fence)
+        async with self.factory.open(settings) as store:
+            assert list(await store.apply([_old_write(prefix)])) == [
+                ApplyResult(ApplyStatus.SUPERSEDED, fence, False, FENCED)
+            ]
+
+    def get_fences(self, store: Store) -> Fences | None:
+        """Return the store, or None if it does not have the capability."""
+        if Capability.FENCES not in self.factory.capabilities:
+            with pytest.raises(UnsupportedError):
+                require(store, Capability.FENCES)
+            return None
+        fences: Fences = require(store, Capability.FENCES)
+        return fences

@@ -1,0 +1,188 @@
+"""Finds the master, checks it, and replaces it after a failover.
+
+One task does this, and calls use the master that it has found, or fail at once. It guarantees, for servers with Sentinels:
+
+* A node uses a master only for `CHECK_VALID_S` after a successful check: the server said that it is the master and accepts writes,
+  and no Sentinel that replied knew of a newer failover. Checks run twice a second, and when a call fails. So a node soon
+  leaves a former master that was paused or cut off and still considers itself the master.
+* A new generation is used only `CHECK_VALID_S` after a node has first seen it. By then, no node uses the previous generation,
+  so no node can miss the refreshes of another.
+
+Limitation: a node that is cut off together with a former master, from all Sentinels that know of the failover, uses that
+server until it refuses writes. `min-replicas-to-write` limits that time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from kvcore.errors import UnavailableError
+from kvcore_cache_redis.connection import Connector, close, is_cluster, is_forbidden, translate_errors
+from kvcore_cache_redis.master import CHECK_VALID_S, Master
+from kvcore_cache_redis.settings import Address, RedisSettings
+
+__all__ = ("MasterMonitor",)
+
+logger = logging.getLogger(__name__)
+
+_CHECK_INTERVAL_S: Final = 0.5
+_RETRY_DELAY_S: Final = 0.2
+_CLOSED: Final = "the cache is closed"
+
+
+class MasterMonitor:
+    """Holds the current master while `run` runs.
+
+    Attributes:
+        initialized: Set when the first master may be used, or the first search has failed.
+        retries: How often the search for a master was repeated.
+        is_cluster: The server runs in cluster mode, so no process can have cached anything.
+        is_unusable: The server runs in cluster mode, or forbids a command. Waiting does not help.
+    """
+
+    def __init__(self, settings: RedisSettings) -> None:
+        self._settings = settings
+        self._server_connector = Connector(settings)
+        sentinel_connector = Connector(settings, to_sentinels=True)
+        self._sentinels = {address: sentinel_connector.client(address) for address in settings.sentinel_addresses}
+        self._master: Master | None = None
+        self._latest_master: Master | None = None
+        self._reason = _CLOSED
+        self.initialized = asyncio.Event()
+        self.retries = 0
+        self.is_cluster = self.is_unusable = False
+
+    @property
+    def connections(self) -> tuple[int, int]:
+        """The number of connections for calls, and how many of them are in use."""
+        return (0, 0) if self._master is None else self._master.pool.counts
+
+    def master(self) -> Master:
+        """Return the current master.
+
+        Raises:
+            UnavailableError: No usable server is available now.
+        """
+        master, now_s = self._master, asyncio.get_running_loop().time()
+        if master is None:
+            reason = self._reason if self.is_unusable else f"there is no Redis master: {self._reason}"
+        elif now_s > master.checked_at + CHECK_VALID_S:
+            reason = f"{master} was not checked in the last {CHECK_VALID_S:g} s"
+        elif now_s < master.usable_at:
+            reason = f"{master} has just become the master, and other nodes may still use the one before"
+        else:
+            return master
+        raise UnavailableError(reason, outcome="not-applied")
+
+    async def run(self) -> None:
+        """Find a master and use it until it is lost, again and again."""
+        while True:
+            requested_at = asyncio.get_running_loop().time()
+            try:
+                for address in await self._find_master_addresses():
+                    await self._use_master(address, requested_at)
+            except UnavailableError as error:
+                self._set_unavailable_reason(str(error))
+            except Exception as error:  # else nothing would look for the master again
+                logger.exception("unexpected error while watching the Redis master")
+                self._reason = f"unexpected {type(error).__name__}"
+            self.initialized.set()
+            await asyncio.sleep(_RETRY_DELAY_S)  # servers that are down need time to recover
+            self.retries += 1
+
+    async def aclose(self) -> None:
+        """Close all connections, after `run` was cancelled."""
+        if self._latest_master is not None:
+            await self._latest_master.aclose(_CLOSED)  # `run` may have been cancelled while it did this
+        await asyncio.gather(*map(close, self._sentinels.values()))
+
+    async def _use_master(self, address: Address, requested_at: float) -> None:
+        """Use the server at this address, which was named at `requested_at`, while it is the master."""
+        self._latest_master = master = Master(address, self._server_connector, self._settings)
+        try:
+            await master.check()
+            master.checked_at = requested_at
+            self._master, self._reason = master, _CLOSED
+            self.is_cluster = self.is_unusable = False
+            logger.info("the cache is %s", master)
+            asyncio.get_running_loop().call_at(
+                master.usable_at + 0.01, self.initialized.set
+            )  # timers may be 1 ms early
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_CHECK_INTERVAL_S):
+                        await master.check_requested.wait()
+                await self._check(master)
+        except UnavailableError as error:
+            self._set_unavailable_reason(str(error))
+            self.is_cluster = is_cluster(error.__cause__)
+            self.is_unusable = self.is_cluster or is_forbidden(error.__cause__)
+        finally:
+            self._master = None
+            await master.aclose(self._reason)
+
+    async def _check(self, master: Master) -> None:
+        """Check the master, and ask the Sentinels for it at the same time.
+
+        Raises:
+            UnavailableError: It is not the master any more.
+        """
+        failure, addresses = await asyncio.gather(master.check(), self._find_master_addresses(), return_exceptions=True)
+        if failure is not None:
+            raise failure
+        if isinstance(addresses, UnavailableError):
+            return  # the master stays if no Sentinel replies
+        if isinstance(addresses, BaseException):
+            raise addresses
+        if master.address not in addresses:
+            raise UnavailableError(f"the Sentinels have replaced {master}", outcome="not-applied")
+
+    async def _find_master_addresses(self) -> Sequence[Address]:
+        """Return the address of the master: several while the Sentinels disagree.
+
+        Raises:
+            UnavailableError: No Sentinel replies.
+        """
+        if (url := self._settings.parsed_url) is not None:
+            return [url.address]
+        replies = await asyncio.gather(*(self._query_sentinel(sentinel) for sentinel in self._sentinels))
+        valid_replies = [reply for reply in replies if isinstance(reply, _SentinelReply)]
+        if not valid_replies:
+            raise UnavailableError("; ".join(map(str, replies)), outcome="not-applied")
+        # Each failover increases the epoch. Sentinels with an older one may name a former master.
+        newest = max(reply.epoch for reply in valid_replies)
+        return list(dict.fromkeys(reply.master for reply in valid_replies if reply.epoch == newest))
+
+    async def _query_sentinel(self, sentinel: Address) -> _SentinelReply | UnavailableError:
+        """Ask a Sentinel for the master. One that does not reply costs `connect_timeout_s`, while the others are asked."""
+        name = self._settings.master_name
+        try:
+            with translate_errors(f"Sentinel {sentinel}", "not-applied"):
+                async with (
+                    asyncio.timeout(self._settings.connect_timeout_s),
+                    self._sentinels[sentinel].pipeline(transaction=False) as pipeline,
+                ):
+                    # During a failover, only the first command returns the new address.
+                    pipeline.sentinel_get_master_addr_by_name(name)
+                    pipeline.sentinel_master(name)
+                    (host, port), state = await pipeline.execute()
+        except UnavailableError as error:
+            return error
+        return _SentinelReply(state["config-epoch"], Address(host, port))
+
+    def _set_unavailable_reason(self, reason: str) -> None:
+        """Record why there is no master, and log it if it is new."""
+        if reason != self._reason:
+            logger.warning("the cache is unavailable: %s", reason)
+        self._reason = reason
+
+
+class _SentinelReply(NamedTuple):
+    """The reply of a Sentinel: its configuration epoch, and the master."""
+
+    epoch: int
+    master: Address

@@ -1,0 +1,135 @@
+"""One channel of the queue, with its consumers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from kvcore.backends import Message
+from kvcore.errors import UnavailableError
+from kvcore.model import ApplyResult, ApplyStatus, Mutation
+
+__all__ = ("ChannelQueue", "Consumer", "PendingMessage")
+
+
+class PendingMessage:
+    """A mutation without a result, and the future of the `probe` call that waits for it, if any."""
+
+    __slots__ = ("future", "message")
+
+    def __init__(self, mutation: Mutation, future: asyncio.Future[None] | None = None) -> None:
+        self.message = Message(mutation)
+        self.future = future
+
+    def resolve(self) -> None:
+        """Wake the caller."""
+        if self.future is not None and not self.future.done():
+            self.future.set_result(None)
+
+    def fail(self) -> None:
+        """Raise an error in the caller."""
+        if self.future is not None and not self.future.done():
+            self.future.set_exception(UnavailableError("the queue was closed before the probe was settled"))
+
+
+class ChannelQueue:
+    """Waiting messages, oldest first, and the consumers that compete for them."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[PendingMessage] = deque()
+        self.consumers: set[Consumer] = set()
+        self.closed = False
+        self._changed = asyncio.Event()
+
+    @property
+    def unacked(self) -> int:
+        """The number of messages delivered but not yet acknowledged."""
+        return sum(len(delivery.pending) for consumer in self.consumers for delivery in consumer.unacked)
+
+    def put(self, pending: Sequence[PendingMessage]) -> None:
+        """Put messages at the end."""
+        self.waiting.extend(pending)
+        self._changed.set()
+
+    def requeue(self, pending: Sequence[PendingMessage]) -> None:
+        """Put received messages back at the front."""
+        for item in reversed(pending):
+            item.message = Message(item.message.mutation, redelivered=True)
+            self.waiting.appendleft(item)
+        self._changed.set()
+
+    async def take(self, limit: int) -> list[PendingMessage]:
+        """Wait for messages and remove up to `limit` of them.
+
+        Raises:
+            UnavailableError: the queue was closed.
+        """
+        while not self.waiting and not self.closed:
+            self._changed.clear()
+            await self._changed.wait()
+        if self.closed:
+            raise UnavailableError("the queue is closed", outcome="not-applied")
+        return [self.waiting.popleft() for _ in range(min(limit, len(self.waiting)))]
+
+    def close(self) -> None:
+        """Raise `UnavailableError` in all waiting calls."""
+        self.closed = True
+        self._changed.set()
+        unacked = [
+            pending for consumer in self.consumers for delivery in consumer.unacked for pending in delivery.pending
+        ]
+        for pending in (*self.waiting, *unacked):
+            pending.fail()
+
+
+class Delivery:
+    """Received messages: see `kvcore.backends.Delivery`."""
+
+    def __init__(self, consumer: Consumer, pending: Sequence[PendingMessage]) -> None:
+        self._consumer = consumer
+        self.pending = pending
+        self.messages: Sequence[Message] = tuple(item.message for item in pending)
+
+    async def settle(self, results: Sequence[ApplyResult]) -> None:
+        self._consumer.settle(self, results)
+
+
+class Consumer:
+    """Iterates over deliveries, and puts back those that were not settled."""
+
+    def __init__(self, channel_queue: ChannelQueue, limit: int, on_rejected: Callable[[Mutation, str], None]) -> None:
+        self._channel_queue = channel_queue
+        self._limit = limit
+        self._on_rejected = on_rejected
+        self.unacked: list[Delivery] = []
+
+    def __aiter__(self) -> Consumer:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        delivery = Delivery(self, await self._channel_queue.take(self._limit))
+        self.unacked.append(delivery)
+        return delivery
+
+    def settle(self, delivery: Delivery, results: Sequence[ApplyResult]) -> None:
+        """Acknowledge a delivery.
+
+        Raises:
+            UnavailableError: it was settled or put back before.
+        """
+        if delivery not in self.unacked:
+            raise UnavailableError("this delivery was already settled or put back")
+        pairs = list(zip(delivery.pending, results, strict=True))
+        for pending, result in pairs:
+            if result.status is ApplyStatus.REJECTED:
+                self._on_rejected(pending.message.mutation, result.reason)
+        for pending in delivery.pending:
+            pending.resolve()
+        self.unacked.remove(delivery)
+
+    def requeue_unacked(self) -> None:
+        """Put back all deliveries that were not settled."""
+        for delivery in reversed(self.unacked):
+            self._channel_queue.requeue(delivery.pending)
+        self.unacked.clear()

@@ -1,0 +1,309 @@
+"""Receiving messages, settling the mutations in them, and counting the messages that consumers hold."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+import msgspec
+from aio_pika import ExchangeType, IncomingMessage
+from aio_pika import Message as OutgoingMessage
+from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMessage
+from aiormq.abc import AbstractChannel as DriverChannel
+from aiormq.abc import DeliveredMessage
+
+from kvcore.backends import Channel, Message
+from kvcore.errors import UnavailableError
+from kvcore.model import ApplyResult, ApplyStatus
+from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background, translate_errors
+from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
+
+__all__ = ("Consumer", "UnackedCounter")
+
+logger = logging.getLogger(__name__)
+
+_PREFETCH: Final = 64
+"""Maximum number of messages that a consumer holds: enough to receive more while it works, few enough for its memory."""
+_SUBSCRIBE_TIMEOUT_S: Final = 2.0
+_CLOSE_TIMEOUT_S: Final = 1.0
+_REPLY_TIMEOUT_S: Final = 0.3
+_WARNINGS: Final = "warnings"
+"""The correlation id of a request for warnings, and the type of its responses."""
+
+
+class UnackedMessage:
+    """A message that a consumer holds, until all its mutations are settled."""
+
+    def __init__(self, message: IncomingMessage) -> None:
+        self.message = message
+        self.mutations = unpack(message.body)
+        self.remaining = len(self.mutations)
+        message.body = b""  # do not keep the content in memory twice
+
+
+MutationRef = tuple[UnackedMessage, int]
+"""A mutation, as its message and its position in it."""
+
+
+class Delivery:
+    """Mutations of one or more messages: see `kvcore.backends.Delivery`."""
+
+    def __init__(self, consumer: Consumer, refs: Sequence[MutationRef]) -> None:
+        self._consumer = consumer
+        self._refs = refs
+        self.messages = [Message(parent.mutations[n], bool(parent.message.redelivered)) for parent, n in refs]
+
+    async def settle(self, results: Sequence[ApplyResult]) -> None:
+        refs, self._refs = self._refs, ()
+        if not refs:
+            raise UnavailableError("this delivery is already settled")
+        self._consumer.check()
+        publisher = self._consumer.publisher
+        rejected = [
+            (f"{get_message_id(parent.message)}/{position}", pack([parent.mutations[position]]), result.reason)
+            for (parent, position), result in zip(refs, results, strict=True)
+            if result.status is ApplyStatus.REJECTED
+        ]
+        await publisher.dead_letter(rejected)
+        finished = []
+        for parent, _ in refs:
+            parent.remaining -= 1
+            if not parent.remaining:
+                finished.append(parent.message)
+                if parent.message.reply_to:
+                    await publisher.reply(parent.message)
+        await self._consumer.acknowledge(finished)
+
+
+class Consumer:
+    """A consumer of a queue: see `kvcore.backends.Queue.consume`.
+
+    RabbitMQ can lose a subscription silently, so a consumer that receives nothing for `idle_s` subscribes again. If a queue is
+    deleted and declared again, messages can also get stuck on the old subscription. Only closing its channel releases them.
+    """
+
+    def __init__(
+        self, connection: Connection, publisher: Publisher, channel: Channel, queue: str, limit: int, idle_s: float
+    ) -> None:
+        self.channel = channel
+        self.unacked: deque[IncomingMessage] = deque()
+        """The messages that were received and not acknowledged, oldest first."""
+        self._connection = connection
+        self._queue = queue
+        self._limit = limit
+        self.publisher = publisher
+        self._idle_s = idle_s
+        # A channel of aiormq, because aio-pika keeps 4 KB in memory for every channel that was closed.
+        self._channel: DriverChannel | None = None
+        self._tag = ""
+        self._subscribe_task: asyncio.Task[None]
+        self._received: deque[IncomingMessage] = deque()
+        self._ready: deque[MutationRef] = deque()
+        self._changed = asyncio.Event()
+        self._failure_reason = ""
+
+    async def subscribe(self) -> None:
+        """Start to receive messages, or start again. Raises `UnavailableError` if the server refuses or does not reply."""
+        self._subscribe_task = in_background(self._subscribe())
+        if not (await asyncio.wait({self._subscribe_task}, timeout=_SUBSCRIBE_TIMEOUT_S))[0]:
+            self._fail(f"no reply within {_SUBSCRIBE_TIMEOUT_S:g} s")
+        self.check()
+
+    async def _subscribe(self) -> None:
+        try:
+            with translate_errors("not-applied"):
+                await self._connection.inspect(self._queue)  # if the queue is missing, this declares it again
+                if self._channel is not None:
+                    await self._channel.basic_cancel(self._tag)
+                if self._channel is None or not self.unacked:
+                    previous_channel = self._channel
+                    self._channel = await self._connection.driver.channel(publisher_confirms=False)
+                    if previous_channel is not None:
+                        in_background(previous_channel.close())
+                    self._channel.closing.add_done_callback(self._on_close)
+                    await self._channel.basic_qos(prefetch_count=min(self._limit, _PREFETCH))
+                self._tag = (await self._channel.basic_consume(self._queue, self._on_message)).consumer_tag or ""
+        except UnavailableError as error:
+            self._fail(str(error))
+        except Exception as error:  # the caller then starts a new consumer
+            logger.exception("unexpected error while subscribing to %s", self._queue)
+            self._fail(f"unexpected {type(error).__name__}")
+
+    async def aclose(self) -> None:
+        """Return all messages that are not acknowledged to the queue."""
+        self._fail("the consumer was closed")
+        if not (await asyncio.wait({in_background(self._close())}, timeout=_CLOSE_TIMEOUT_S))[0]:
+            self._connection.abort(f"a consumer of {self._queue} could not be closed")
+
+    async def _close(self) -> None:
+        await asyncio.wait({self._subscribe_task})
+        if self._channel is not None:
+            await self._channel.close()
+
+    def _on_close(self, closing: asyncio.Future[None]) -> None:
+        if self._channel is not None and self._channel.is_closed:  # else it was replaced
+            error = None if closing.cancelled() else closing.exception()
+            self._fail(f"the channel was closed ({error})")
+
+    def _fail(self, reason: str) -> None:
+        self._failure_reason = self._failure_reason or reason
+        self._changed.set()
+
+    def check(self) -> None:
+        """Raise `UnavailableError` if the consumer was closed or lost its channel."""
+        if self._failure_reason:
+            raise UnavailableError(f"cannot consume {self._queue}: {self._failure_reason}")
+
+    def __aiter__(self) -> Consumer:
+        return self
+
+    async def __anext__(self) -> Delivery:
+        while True:
+            self.check()
+            while self._received:
+                await self._unpack(self._received.popleft())
+            if self._ready:
+                return Delivery(self, [self._ready.popleft() for _ in range(min(self._limit, len(self._ready)))])
+            self._changed.clear()
+            try:
+                async with asyncio.timeout(self._idle_s):
+                    await self._changed.wait()
+            except TimeoutError:
+                await self.subscribe()
+
+    async def _on_message(self, raw_message: DeliveredMessage) -> None:
+        message = IncomingMessage(raw_message)
+        self.unacked.append(message)
+        self._received.append(message)
+        self._changed.set()
+
+    async def _unpack(self, message: IncomingMessage) -> None:
+        """Add the mutations of a message to those that are ready. A message that cannot be read becomes a dead letter."""
+        try:
+            parent = UnackedMessage(message)
+        except msgspec.DecodeError as error:
+            logger.warning("a message in %s becomes a dead letter: %s", self._queue, error)
+            await self.publisher.dead_letter(
+                [(get_message_id(message), message.body, f"the message cannot be read: {error}")]
+            )
+        else:
+            self._ready.extend((parent, position) for position in range(len(parent.mutations)))
+            if parent.mutations:
+                return
+        await self.acknowledge([message])
+
+    async def acknowledge(self, messages: Sequence[IncomingMessage]) -> None:
+        """Remove messages from the queue, with a single call if they are the oldest unacked ones."""
+        self.check()
+        oldest = list(islice(self.unacked, len(messages)))
+        for message in messages:
+            self.unacked.remove(message)
+        with translate_errors("unknown"):
+            if oldest and set(oldest) == set(messages):
+                await oldest[-1].ack(multiple=True)
+            else:
+                for message in messages:
+                    await message.ack()
+
+
+UnackedCounts = list[tuple[Channel, int]]
+"""The channel of each consumer, and the number of messages that it holds."""
+
+
+class UnackedCounter:
+    """Counts the messages that the consumers of all processes hold.
+
+    RabbitMQ only counts the messages that wait in a queue. So each process asks all others through an exchange.
+    `kvctl doctor` asks for their warnings in the same way.
+    """
+
+    def __init__(
+        self,
+        connection: Connection,
+        exchange: str,
+        consumers: Iterable[Consumer],
+        warnings: Callable[[], Sequence[str]],
+    ) -> None:
+        self._warnings = warnings
+        self._reported_warnings: set[str] = set()
+        self._connection = connection
+        self._exchange_name = exchange
+        self._consumers = consumers
+        self._channel: AbstractChannel
+        self._exchange: AbstractExchange | None = None
+        self._replies: dict[str, asyncio.Queue[UnackedCounts]] = {}
+
+    async def start(self) -> None:
+        """Start to reply. If a node hangs, this takes long: RabbitMQ waits for it before it creates a binding."""
+        try:
+            with translate_errors("not-applied"):
+                self._channel = await self._connection.channel(publisher_confirms=False)
+                workers = await self._channel.declare_exchange(
+                    self._exchange_name, ExchangeType.FANOUT, auto_delete=True
+                )
+                requests = await self._channel.declare_queue(
+                    f"{self._exchange_name}.{secrets.token_hex(8)}", exclusive=True
+                )
+                await requests.bind(workers)
+                await requests.consume(self._on_request, no_ack=True)
+                replies = await self._channel.get_queue(REPLY_TO, ensure=False)
+                await replies.consume(self._on_reply, no_ack=True)
+            self._exchange = workers
+        except UnavailableError as error:
+            if not self._connection.driver.is_closed:
+                logger.warning("the messages that workers hold are not counted: %s", error)
+        except Exception:  # the queue works without these counts
+            logger.exception("unexpected error: the messages that workers hold are not counted")
+
+    async def total(self, consumers: Mapping[Channel, int]) -> dict[Channel, int] | None:
+        """Return how many messages these consumers hold, or None if not all of them reply in time."""
+        if self._exchange is None:
+            return None
+        counts: UnackedCounts = []
+        correlation_id = secrets.token_hex(8)
+        replies = self._replies[correlation_id] = asyncio.Queue()
+        try:
+            async with asyncio.timeout(_REPLY_TIMEOUT_S):
+                with translate_errors("not-applied"):
+                    request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
+                    await self._exchange.publish(request, "", mandatory=False)
+                # By channel: a node that has just begun to consume "refreshes" must not count as a worker.
+                while Counter(consumers) - Counter(channel for channel, _ in counts):
+                    counts += await replies.get()
+        except TimeoutError:
+            return None
+        finally:
+            del self._replies[correlation_id]
+        return {channel: sum(count for name, count in counts if name == channel) for channel in consumers}
+
+    async def warnings(self) -> Sequence[str]:
+        """Return the warnings of the processes that respond in time."""
+        if self._exchange is not None:
+            with translate_errors("not-applied"):
+                await self._exchange.publish(
+                    OutgoingMessage(b"", correlation_id=_WARNINGS, reply_to=REPLY_TO), "", mandatory=False
+                )
+            await asyncio.sleep(_REPLY_TIMEOUT_S)  # the number of processes is not known
+        return sorted(self._reported_warnings)
+
+    async def _on_request(self, request: AbstractIncomingMessage) -> None:
+        if request.correlation_id == _WARNINGS:
+            reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
+        elif unacked := [(consumer.channel, len(consumer.unacked)) for consumer in self._consumers]:
+            reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
+        else:
+            return
+        with suppress(UnavailableError), translate_errors("unknown"):
+            await self._channel.default_exchange.publish(reply, request.reply_to or "", mandatory=False)
+
+    async def _on_reply(self, reply: AbstractIncomingMessage) -> None:
+        if reply.type == _WARNINGS:
+            self._reported_warnings |= msgspec.msgpack.decode(reply.body, type=set[str])
+        elif replies := self._replies.get(reply.correlation_id or ""):
+            replies.put_nowait(msgspec.msgpack.decode(reply.body, type=UnackedCounts))

@@ -1,0 +1,194 @@
+"""Checks of the servers for `kvctl doctor`. They change nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shlex
+import ssl
+from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, suppress
+from typing import Final
+
+from aio_pika.abc import AbstractQueue
+from aio_pika.exceptions import ChannelNotFoundEntity, DeliveryError, ProbableAuthenticationError
+from aiormq.exceptions import ChannelAccessRefused
+
+from kvcore.backends import Diagnosis, Finding
+from kvcore.errors import OverloadedError, SettingsError, UnavailableError
+from kvcore_queue_rabbitmq.connection import (
+    NO_ACCESS,
+    Connection,
+    connect,
+    in_background,
+    tls_context,
+    translate_errors,
+)
+from kvcore_queue_rabbitmq.consumer import UnackedCounter
+from kvcore_queue_rabbitmq.policies import format_policy_commands, policy_remedy
+from kvcore_queue_rabbitmq.publisher import Publisher
+from kvcore_queue_rabbitmq.settings import Arguments, RabbitSettings
+
+__all__ = ("diagnose",)
+
+_CONFIRM_TIMEOUT_S: Final = 3.0
+_ARGUMENT_MISMATCH: Final = re.compile(r"inequivalent arg '([^']+)'")
+
+
+async def diagnose(settings: RabbitSettings) -> Diagnosis:
+    """Check every host, then the queues on the first host that accepts a connection."""
+    settings = settings.expanded()
+    try:
+        tls = tls_context(settings)
+    except SettingsError as error:
+        setting = str(error).partition(":")[0]
+        remedy = "use readable PEM files, and for cert_file also the matching key"
+        return Diagnosis(findings=[_error(setting, "the file cannot be used", error, remedy)])
+    async with AsyncExitStack() as stack:
+        checks = await asyncio.gather(*(_check_host(settings, host, tls, stack) for host in settings.hosts))
+        findings = [finding for finding, _ in checks]
+        connection = next((connection for _, connection in checks if connection is not None), None)
+        if connection is not None:
+            try:
+                async for finding in _check_queues(connection, settings):
+                    findings.append(finding)  # noqa: PERF401 - if the connection is lost, the first findings still count
+            except UnavailableError as error:
+                about, remedy = connection.server, "see the server's log, then check again"
+                if isinstance(error.__cause__, ChannelAccessRefused):
+                    about, remedy = f"user {settings.username}", _permissions_remedy(settings)
+                findings.append(_error(about, "the check failed", error, remedy))
+    return Diagnosis(findings=findings)
+
+
+async def _check_host(
+    settings: RabbitSettings, host: str, tls: ssl.SSLContext | None, stack: AsyncExitStack
+) -> tuple[Finding, Connection | None]:
+    about = f"host {host}"
+    try:
+        async with asyncio.timeout(settings.connect_timeout_s):
+            connection = await stack.enter_async_context(connect(settings, host, tls))
+    except (TimeoutError, UnavailableError) as error:
+        evidence = str(error) or f"no reply within {settings.connect_timeout_s:g} s"
+        return _error(about, "it accepts no connection", evidence, _remedy(error, uses_tls=tls is not None)), None
+    if tuple(int(number) for number in re.findall(r"\d+", connection.server)[:2]) < (3, 10):
+        return _error(about, "it is too old", connection.server, "upgrade to RabbitMQ 3.10 or later"), connection
+    return Finding(level="ok", about=about, what=f"connected to {connection.server}"), connection
+
+
+def _remedy(error: Exception, *, uses_tls: bool) -> str:
+    """Return what to do if a host does not accept a connection."""
+    cause = error.__cause__
+    if isinstance(cause, ProbableAuthenticationError):
+        return "correct the URL or queue.rabbitmq.username and queue.rabbitmq.password. `guest` can only connect from the same machine"
+    if NO_ACCESS in str(cause):
+        return "correct the URL or queue.rabbitmq.virtual_host, or use `rabbitmqctl add_vhost` and `rabbitmqctl set_permissions`"
+    # In TLS 1.3 the server checks the client certificate after the handshake, and may only close the connection.
+    tls_errors = (ssl.SSLError, ConnectionResetError, BrokenPipeError, EOFError)
+    if uses_tls and (isinstance(cause, tls_errors) or isinstance(cause and cause.__cause__, tls_errors)):
+        return (
+            "queue.rabbitmq.ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
+            "the certificate and the TLS port. The server may also require queue.rabbitmq.cert_file: see its log"
+        )
+    return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
+
+
+async def _check_queues(connection: Connection, settings: RabbitSettings) -> AsyncIterator[Finding]:
+    """Yield findings. Raises `UnavailableError` if the connection is lost."""
+    queues: dict[str, AbstractQueue] = {}
+    for name, arguments in settings.queues().items():
+        try:
+            queues[name] = await _declare(connection, name, None)
+            await _declare(connection, name, arguments)
+        except UnavailableError as error:
+            yield _unusable_queue_finding(settings, name, error)
+    publisher = await Publisher(connection, settings).open()
+    try:
+        async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+            await publisher.probe("kvcore.nowhere", mandatory=False)  # an alarm only shows when something is published
+    except (TimeoutError, UnavailableError) as error:
+        if not await connection.is_blocked():
+            raise
+        remedy = "see `rabbitmq-diagnostics alarms`, then add memory or disk space. Workers still drain the queues"
+        yield _error(connection.server, "it accepts no messages", error, remedy)
+        return
+    unacked_counter = UnackedCounter(connection, f"{settings.prefix}.workers", (), tuple)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+            await asyncio.shield(in_background(unacked_counter.start()))
+    for warning in await unacked_counter.warnings():
+        yield _error("policies", warning, "a node or worker saw this in the last 10 minutes", policy_remedy(settings))
+    members = f"`rabbitmqctl list_queues -p {shlex.quote(settings.virtual_host)} name members`"
+    what = f"not checked, because AMQP hides them: see {members}, {format_policy_commands(settings)}"
+    yield Finding(level="ok", about="replicas and policies", what=what)
+    writes = settings.queue("writes")
+    if writes in queues:
+        finding = await _check_confirms(settings, publisher, writes)
+        yield finding
+        if finding.level == "ok":  # else the statistics are wrong
+            for finding in _check_statistics(settings, queues):
+                yield finding
+
+
+async def _declare(connection: Connection, name: str, arguments: Arguments | None) -> AbstractQueue:
+    """Declare a queue that exists, which changes nothing; without arguments, only look for it."""
+    passive = arguments is None
+    with translate_errors("not-applied"):
+        async with connection.channel() as channel:
+            return await channel.declare_queue(name, durable=True, passive=passive, arguments=dict(arguments or {}))
+
+
+def _permissions_remedy(settings: RabbitSettings) -> str:
+    pattern = f"^{re.escape(settings.prefix)}[.]"
+    arguments = [settings.virtual_host, settings.username, pattern, f"{pattern}|^amq[.]default$", pattern]
+    return f"run `rabbitmqctl set_permissions -p {shlex.join(arguments)}`, which replaces the user's permissions"
+
+
+def _unusable_queue_finding(settings: RabbitSettings, name: str, error: UnavailableError) -> Finding:
+    about, virtual_host = f"queue {name}", shlex.quote(settings.virtual_host)
+    if isinstance(error.__cause__, ChannelNotFoundEntity):
+        return Finding(level="ok", about=about, what="it does not exist yet; the next node that starts declares it")
+    if mismatch := _ARGUMENT_MISMATCH.search(str(error)):
+        remedy = (
+            "set queue.rabbitmq.* to the value that the queue has, or choose another queue.rabbitmq.prefix. Or stop the nodes,"
+            f" wait until `rabbitmqctl list_queues -p {virtual_host} name messages` shows 0, stop the workers, and run"
+            f" `rabbitmqctl delete_queue -p {virtual_host} {shlex.quote(name)}`; the next node that starts declares it again"
+        )
+        return _error(about, f"it was declared with another {mismatch[1]}", error, remedy)
+    return _error(about, "it cannot be used", error, _permissions_remedy(settings))
+
+
+async def _check_confirms(settings: RabbitSettings, publisher: Publisher, writes: str) -> Finding:
+    about = f"queue {writes}"
+    try:
+        async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+            await publisher.probe(writes)
+    except OverloadedError as error:
+        return _error(
+            about, "it is full", error, "start more workers; a higher queue.rabbitmq.max_length needs new queues"
+        )
+    except (TimeoutError, UnavailableError) as error:
+        evidence = str(error) or f"a message was not confirmed within {_CONFIRM_TIMEOUT_S:g} s"
+        status = f"rabbitmq-queues quorum_status -p {shlex.join([settings.virtual_host, writes])}"
+        remedy = f"start the nodes that `{status}` shows as missing"
+        if isinstance(error.__cause__, DeliveryError):
+            remedy += f". If all run, start more workers, or {policy_remedy(settings)}"
+            return _error(about, "it refuses messages", evidence, remedy)
+        return _error(about, "it has no majority of its replicas", evidence, remedy)
+    return Finding(level="ok", about=about, what="it confirms messages")
+
+
+def _check_statistics(settings: RabbitSettings, queues: dict[str, AbstractQueue]) -> Iterator[Finding]:
+    for name, queue in queues.items():
+        messages, consumers = queue.declaration_result.message_count, queue.declaration_result.consumer_count
+        what = remedy = ""
+        if name not in (settings.removed_queue, settings.dead_letter_queue) and not consumers:
+            what, remedy = "it has no consumer", "start a worker: `kvctl worker`"
+        if name in (settings.removed_queue, settings.dead_letter_queue) and messages:
+            what, remedy = "there are dead letters", "see `kvctl dead-letters list`, then replay or discard them"
+        if what:
+            evidence = f"{messages} messages, {consumers} consumers"
+            yield Finding(level="warning", about=f"queue {name}", what=what, evidence=evidence, remedy=remedy)
+
+
+def _error(about: str, what: str, evidence: object, remedy: str) -> Finding:
+    return Finding(level="error", about=about, what=what, evidence=str(evidence), remedy=remedy)

@@ -1,0 +1,197 @@
+"""The format of messages, publishing them, and receiving the replies to probes.
+
+A message is a version byte, then a list in msgpack. Later releases only append fields to the structs of `kvcore.model`, so different
+releases can read each other's messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import time
+from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
+from typing import Any, Final, Self
+
+from aio_pika import DeliveryMode, Message
+from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
+from aio_pika.exceptions import DeliveryError, PublishError
+from msgspec import DecodeError
+from msgspec.msgpack import Decoder, Encoder
+
+from kvcore.errors import FailureOutcome, OverloadedError, UnavailableError
+from kvcore.model import Mutation
+from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background, translate_errors
+from kvcore_queue_rabbitmq.settings import RabbitSettings
+
+__all__ = ("REASON_HEADER", "REMOVED_HEADER", "Publisher", "get_message_id", "pack", "unpack")
+
+logger = logging.getLogger(__name__)
+
+_VERSION: Final = b"\x01"
+_encode = Encoder().encode
+_decode = Decoder(list[Mutation]).decode
+
+REASON_HEADER: Final = "x-kvcore-reason"
+"""The header that says why a message is a dead letter."""
+REMOVED_HEADER: Final = "x-kvcore-removed"
+"""The header that says why RabbitMQ has made a whole message a dead letter."""
+_CONTENT_TYPE: Final = "application/vnd.kvcore.pack"
+_MAX_REASON_CHARS: Final = 4096  # characters; all headers must fit into one frame
+_ALARM_CHECK_INTERVAL_S: Final = 0.05
+_CONFIRM_TIMEOUT_S: Final = 3.0
+_ALMOST_FULL_RATIO: Final = 0.7
+"""A queue that was full accepts messages again below 80 % of its length, so with less than this it is not full."""
+
+
+def pack(content: Sequence[Mutation]) -> bytes:
+    """Return the body of a message."""
+    return _VERSION + _encode(content)
+
+
+def unpack(body: bytes) -> list[Mutation]:
+    """Return the mutations in a message. Raises `DecodeError` if this release does not support the format."""
+    if body[:1] != _VERSION:
+        raise DecodeError(f"unknown format {body[:1].hex() or '(empty)'}")
+    return _decode(memoryview(body)[1:])
+
+
+def get_message_id(message: AbstractIncomingMessage) -> str:
+    """Return the id of a message from kvcore. Others get a new one, since theirs may be missing or not unique."""
+    return (message.content_type == _CONTENT_TYPE and message.message_id) or secrets.token_hex(12)
+
+
+class Publisher:
+    """Publishes messages over one connection. Each message is persistent, confirmed, and refused if its queue is missing."""
+
+    def __init__(self, connection: Connection, settings: RabbitSettings) -> None:
+        self.connection = connection
+        self.confirmed_at = float("-inf")
+        self.unconfirmed: set[asyncio.Task[None]] = set()
+        self._settings = settings
+        self._confirm_channel: AbstractChannel
+        self._reply_channel: AbstractChannel
+        self._replies: dict[str, asyncio.Future[bool]] = {}  # False: the connection was lost
+
+    async def open(self) -> Self:
+        """Open the channels, and start to receive replies."""
+        self._confirm_channel = await self.connection.open_channel(on_return_raises=True)
+        self._reply_channel = await self.connection.open_channel(publisher_confirms=False)
+        self._confirm_channel.close_callbacks.add(self._on_close)
+        with translate_errors("not-applied"):
+            replies = await self._confirm_channel.get_queue(REPLY_TO, ensure=False)
+            await replies.consume(self._on_reply, no_ack=True)
+        return self
+
+    async def publish(self, queue: str, mutations: Sequence[Mutation]) -> None:
+        """Publish mutations. Raises the same errors as `kvcore.backends.Queue.publish`."""
+        if mutations:
+            await self._publish(queue, pack(mutations))
+
+    async def round_trip(self, queue: str, mutation: Mutation) -> None:
+        """Publish a mutation and wait until it is settled. Raises the same errors as `kvcore.backends.Queue.probe`."""
+        message_id = secrets.token_hex(12)
+        reply = self._replies[message_id] = asyncio.Future()
+        try:
+            await self._publish(queue, pack([mutation]), message_id=message_id, reply_to=REPLY_TO)
+            if not await reply:
+                raise UnavailableError("the connection to RabbitMQ was lost before a worker replied")
+        finally:
+            del self._replies[message_id]
+
+    async def reply(self, request: AbstractIncomingMessage) -> None:
+        """Tell the caller of `round_trip` that its message is settled, if possible."""
+        reply = Message(b"", correlation_id=request.message_id)
+        try:
+            await self.connection.check()
+            with translate_errors("unknown"):
+                await self._reply_channel.default_exchange.publish(reply, request.reply_to or "", mandatory=False)
+        except UnavailableError as error:
+            logger.warning("could not reply to a probe: %s", error)
+
+    async def dead_letter(self, letters: Iterable[tuple[str, bytes, str]]) -> None:
+        """Publish dead letters, each given by its id, body and reason."""
+        calls = [
+            self._publish(
+                self._settings.dead_letter_queue,
+                body,
+                message_id=name,
+                headers={REASON_HEADER: reason[:_MAX_REASON_CHARS]},
+            )
+            for name, body, reason in letters
+        ]
+        await asyncio.gather(*calls)
+
+    async def move(self, message: AbstractIncomingMessage, queue: str, headers: dict[str, str]) -> None:
+        """Publish a received message again, with these headers only. Then acknowledge the original."""
+        await self._publish(queue, message.body, message_id=get_message_id(message), headers=headers)
+        with translate_errors("unknown"):
+            await message.ack()
+
+    async def probe(self, queue: str, *, mandatory: bool = True) -> None:
+        """Publish a message without mutations, which workers skip. If it is not `mandatory`, the queue may be missing."""
+        await self._publish(queue, pack([]), mandatory=mandatory)
+
+    async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **properties: Any) -> None:
+        """Publish a message and wait until it is confirmed."""
+        await self.connection.check()
+        message = Message(
+            body,
+            content_type=_CONTENT_TYPE,
+            delivery_mode=DeliveryMode.PERSISTENT,
+            timestamp=datetime.now(UTC),
+            **{"message_id": secrets.token_hex(12)} | properties,
+        )
+        delivery = in_background(self._deliver(queue, message, mandatory))
+        self.unconfirmed.add(delivery)
+        delivery.add_done_callback(self.unconfirmed.discard)
+        while not (await asyncio.wait({delivery}, timeout=_ALARM_CHECK_INTERVAL_S))[0]:
+            await self.connection.check("unknown")  # the server may read the message when the alarm is over
+        delivery.result()
+
+    async def _deliver(self, queue: str, message: Message, mandatory: bool) -> None:
+        """Publish a message. Continues if the caller is cancelled, to detect a confirm that does not come."""
+        with translate_errors("unknown"):
+            try:
+                exchange = self._confirm_channel.default_exchange
+                await exchange.publish(message, queue, mandatory=mandatory, timeout=_CONFIRM_TIMEOUT_S)
+            except (DeliveryError, TimeoutError) as error:
+                raise await self._handle_failure(queue, error) from error
+        self.confirmed_at = time.monotonic()
+
+    async def _handle_failure(self, queue: str, error: DeliveryError | TimeoutError) -> UnavailableError:
+        """Return why a message was not confirmed. Unless the queue may be full, close the connection.
+
+        The next connection declares a missing queue. It also finds the new leader of a queue: a channel that used the queue while
+        its leader was lost waits for the old leader forever, or refuses all messages.
+        """
+        outcome: FailureOutcome = "unknown"
+        if isinstance(error, TimeoutError):
+            await self.connection.check("unknown")
+            problem = f"did not confirm a message within {_CONFIRM_TIMEOUT_S:g} s"
+        elif isinstance(error, PublishError):
+            problem, outcome = "is missing", "not-applied"
+        else:
+            # A nack has no reason. Unless the reason is overflow, the queue may have kept the message.
+            try:
+                queue_length, _ = await self.connection.inspect(queue)
+            except UnavailableError as failure:
+                return failure.after(may_have_applied=True)
+            if queue_length >= self._settings.max_length:
+                return OverloadedError(f"the queue {queue} is full")
+            if queue_length >= _ALMOST_FULL_RATIO * self._settings.max_length:
+                return UnavailableError(f"the queue {queue} is almost full, and refuses messages")
+            problem = "refuses messages below queue.rabbitmq.max_length: it has lost its leader, or a policy limits it"
+        self.connection.abort(f"the queue {queue} {problem}")
+        return UnavailableError(f"the queue {queue} {problem}", outcome=outcome)
+
+    async def _on_reply(self, message: AbstractIncomingMessage) -> None:
+        reply = self._replies.get(message.correlation_id or "")
+        if reply is not None and not reply.done():
+            reply.set_result(True)
+
+    async def _on_close(self, *_: Any) -> None:
+        for reply in self._replies.values():
+            if not reply.done():
+                reply.set_result(False)

@@ -1,0 +1,196 @@
+"""What `kvctl doctor` checks on the servers of the database."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from typing import Final, Literal
+
+import psycopg
+from psycopg.sql import Identifier
+
+from kvcore.backends import Diagnosis, Finding
+from kvcore.errors import SettingsError
+from kvcore_store_cockroach.connection import Connection, Server, connect
+from kvcore_store_cockroach.dangers import describe_dangers
+from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error
+from kvcore_store_cockroach.schema import check, tables
+from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.target import Target
+
+__all__ = ("diagnose",)
+
+_CHECK_TIMEOUT_S: Final = 3.0
+"""How long the checks of one server may take."""
+_CONNECTION_ERRORS: Final = (
+    # Why a connection failed, by the message: the driver has no code for it. The first pattern that matches counts.
+    ("no reply", "the server does not reply: check it and the network, or raise store.{backend}.connect_timeout_s"),
+    ("resolve host", "the host name is unknown: correct {hosts} or the name service"),
+    ("connection refused|on socket .* no such file", "no server listens at this address: start it, or correct {hosts}"),
+    ("has the encoding", "the database is not in UTF-8: create one with ENCODING 'UTF8' LOCALE 'C' TEMPLATE template0"),
+    (
+        "database .* not exist|no such database",
+        "the database does not exist: run `CREATE DATABASE {database} OWNER {user}`, then `kvctl store migrate`",
+    ),
+    (
+        "permission denied for database",
+        "the user may not connect: run `GRANT CONNECT ON DATABASE {database} TO {user}`",
+    ),
+    (NO_FREE_CONNECTION, "the server has no free connection: raise its limit, or lower store.{backend}.connections"),
+    ("starting up|shutting down|recovery|not accepting", "the server is starting or stopping: wait, or see its log"),
+    ("startup parameter", "the pooler refuses a parameter: remove it from store.{backend}.url"),
+    ("authentication failed", "the login failed: check {login}"),
+    ("not support SSL", 'the server does not offer TLS: enable it there, or set {tls} to "disable"'),
+    ("SSL .*required|secure mode", 'the server requires TLS: set {tls} to "verify-full"'),
+    ("pg_hba", "the server allows no such connection: set {tls}, or change pg_hba.conf"),
+    ("certificate|ssl", "the TLS handshake failed: check store.{backend}.ca_file and the names in the certificate"),
+    ("password|role|user", "the login failed: check {login}"),
+    ("", "the connection failed: check {hosts} and the network"),
+)
+_STATEMENT_ERRORS: Final = (
+    # Failed statements for which there is a more exact remedy than that of `classify_error`.
+    ("is a standby", "the server is a standby, and no primary was reached: add the primary to {hosts}, or promote it"),
+    ("row-level security", "row security may hide keys: run `{disable_row_security}`"),
+    (
+        "42501",
+        "the user lacks privileges: run `GRANT USAGE ON SCHEMA {schema} TO {user}; "
+        "GRANT SELECT, INSERT, UPDATE, DELETE ON TABLE {tables} TO {user}`",
+    ),
+    (
+        "25006",
+        "the database is read-only: check that its disk is not full, then run `SET default_transaction_read_only = off` "
+        "and `ALTER ROLE {user} IN DATABASE {database} SET default_transaction_read_only = off`",
+    ),
+    (
+        "(relation|column) .* does not exist",
+        "a table was dropped or changed: restore a backup, or start again with another store.{backend}.schema",
+    ),
+)
+
+
+async def diagnose(settings: CockroachSettings) -> Diagnosis:
+    """Check each server: whether it accepts a connection, and whether the store can read and write there."""
+    try:
+        target = Target.from_settings(settings)
+    except SettingsError as error:
+        what, _, remedy = str(error).partition(": ")
+        finding = Finding(level="error", about="database", what=what, evidence="it cannot be parsed", remedy=remedy)
+        return Diagnosis(findings=[finding])
+    return await _Doctor(settings, target).run()
+
+
+class _Doctor:
+    """One run of the checks."""
+
+    def __init__(self, settings: CockroachSettings, target: Target) -> None:
+        self._settings = settings
+        self._hosts = target.hosts
+        self._ahead_ms: dict[str, int] = {}
+        self._standbys: set[str] = set()
+        self._primaries: dict[str, str] = {}  # by start time, because a server may have several addresses
+        self._findings: list[Finding] = []  # about the database as a whole
+        table = f"store.{settings.backend}"
+        self._placeholders = {  # for the placeholders in remedies
+            "backend": settings.backend,
+            "hosts": f"{table}.url" if settings.url else f"{table}.hosts",
+            "tls": f"sslmode in {table}.url" if settings.url else f"{table}.tls",
+            "login": f"{table}.{'url' if settings.url else 'username'} and {table}.password",
+            "user": Identifier(target.parameters["user"]).as_string(),
+            "database": Identifier(target.parameters["dbname"]).as_string(),
+        }
+        self._set_table_placeholders(settings.schema or "public", Server("PostgreSQL", ()))
+
+    async def run(self) -> Diagnosis:
+        servers = dict(zip(self._hosts, await asyncio.gather(*map(self._check_server, self._hosts)), strict=True))
+        if self._ahead_ms:  # a primary was reached
+            for host in self._standbys:
+                servers[host] = Finding(level="ok", about=servers[host].about, what="a standby, used once promoted")
+        if len(self._primaries) > 1:
+            what, hosts = "several servers are primaries, so their data diverges", sorted(self._primaries.values())
+            self._report("error", "database", what, ", ".join(hosts), "keep only one of them in {hosts}")
+        return Diagnosis(findings=[*servers.values(), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
+
+    def _set_table_placeholders(self, schema: str, server: Server) -> None:
+        names = [Identifier(schema, table).as_string() for table in tables(server)]
+        self._placeholders |= {
+            "schema": Identifier(schema).as_string(),
+            "tables": ", ".join(names),
+            "set_logged": "; ".join(f"ALTER TABLE {name} SET LOGGED" for name in names),
+            "disable_row_security": "; ".join(f"ALTER TABLE {name} DISABLE ROW LEVEL SECURITY" for name in names),
+        }
+
+    def _report(
+        self, level: Literal["ok", "warning", "error"], about: str, what: str, evidence: str, remedy: str
+    ) -> None:
+        remedy = remedy.format_map(self._placeholders)
+        self._findings.append(Finding(level=level, about=about, what=what, evidence=evidence, remedy=remedy))
+
+    async def _check_server(self, host: str) -> Finding:
+        about = f"database server {host}"
+        try:
+            async with await connect(self._settings, host) as connection, asyncio.timeout(_CHECK_TIMEOUT_S):
+                await self._check_database(connection)
+        except TimeoutError:
+            what = "the server accepts connections, but does not finish statements"
+            evidence = f"a small read and write took more than {_CHECK_TIMEOUT_S:g} s"
+            remedy = "check what locks the tables, and that the synchronous standbys or a majority of the cluster run"
+        except psycopg.Error as error:
+            if isinstance(error, StandbyError):
+                self._standbys.add(host)
+            failure = classify_error(error)
+            evidence, patterns = failure.evidence, _CONNECTION_ERRORS if error.sqlstate is None else _STATEMENT_ERRORS
+            reasons = (reason for pattern, reason in patterns if re.search(pattern, evidence, re.IGNORECASE))
+            what, _, remedy = next(reasons, failure.reason).format_map(self._placeholders).partition(": ")
+        else:
+            if connection.server.is_supported:
+                path = ", through a pooler" if connection.is_behind_pooler else ""
+                return Finding(level="ok", about=about, what=f"{connection.server} reads and writes{path}")
+            what, remedy = "the server is too old", "update to CockroachDB 21.2.2, PostgreSQL 15 or later"
+            return Finding(level="warning", about=about, what=what, evidence=str(connection.server), remedy=remedy)
+        return Finding(
+            level="error", about=about, what=what, evidence=evidence, remedy=remedy or "see the server's log"
+        )
+
+    async def _check_database(self, connection: Connection) -> None:
+        self._set_table_placeholders(connection.schema, connection.server)
+        started_at = time.time()
+        ((server_ms,),) = await connection.run("now")
+        self._ahead_ms[connection.host] = int(server_ms - (started_at + time.time()) / 2 * 1000)
+        await check(connection)
+        if missing := await connection.run("privileges"):
+            privileges = ", ".join(f"{privilege} on {table}" for table, privilege in missing)
+            raise psycopg.errors.InsufficientPrivilege(f"missing: {privileges}")
+        ((_, names),) = await connection.run("ping")
+        for danger in describe_dangers(self._settings, names):
+            self._report(danger.level, danger.about, danger.what, danger.evidence, danger.remedy)
+        if connection.server.kind == "PostgreSQL":
+            await self._check_postgresql(connection)
+        elif await connection.run("may_log") != [(True,)]:
+            raise psycopg.errors.InsufficientPrivilege("missing: UPDATE on change_lanes")
+        else:
+            await connection.run("log_watermarks")
+
+    async def _check_postgresql(self, connection: Connection) -> None:
+        ((start_time, standbys),) = await connection.run("replication")
+        self._primaries[start_time] = connection.host
+        if standbys:
+            self._report(
+                "warning",
+                "database",
+                "all standbys are asynchronous, so a failover to one of them can lose stored writes",
+                "synchronous_standby_names is empty",
+                "if you fail over to them, run `ALTER SYSTEM SET synchronous_standby_names = '*'` and "
+                "`SELECT pg_reload_conf()`; writes then wait while no standby runs",
+            )
+        for pid, user, application, age_s, locked_tables in await connection.run("long_transactions"):
+            self._report(
+                "warning",
+                "change feed",
+                f"a transaction holds locks on {locked_tables}, so writes and their events may wait"
+                if locked_tables
+                else "a long transaction keeps the log from being vacuumed, but does not delay events",
+                f"process {pid} of user {user}, application {application!r}"
+                + (f", open for {age_s:.0f} s" if age_s else ""),
+                f"let it finish, or end it with `SELECT pg_terminate_backend({pid})`",
+            )

@@ -1,0 +1,55 @@
+"""`kvctl doctor` for a database file."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from kvcore.backends import Diagnosis, Finding
+from kvcore.errors import DiskFullError, KvcoreError
+from kvcore_store_sqlite.database import connect, schema_version
+from kvcore_store_sqlite.locking import InUseError, open_locked
+from kvcore_store_sqlite.reserve import ReserveFile
+from kvcore_store_sqlite.settings import SqliteSettings
+from kvcore_store_sqlite.sql import migrations
+from kvcore_store_sqlite.store import open_sqlite
+
+__all__ = ("diagnose",)
+
+
+async def diagnose(settings: SqliteSettings) -> Diagnosis:
+    """Open the database as a node does, without creating or upgrading it."""
+    return Diagnosis(findings=[await _check_database(settings)])
+
+
+async def _check_database(settings: SqliteSettings) -> Finding:
+    about = f"database {settings.path}"
+    if not Path(settings.path).exists():  # noqa: ASYNC240 - nothing else runs in this loop
+        return Finding(level="ok", about=about, what="it does not exist yet; the first node creates it")
+    try:
+        if _needs_upgrade(settings.path):
+            message = "its schema is old; the next node upgrades it. Make a backup first if you may want to go back"
+            return Finding(level="ok", about=about, what=message)
+        async with open_sqlite(settings) as store:
+            return Finding(level="ok", about=about, what=await store.ping())
+    except InUseError:
+        message = "a node uses it; run `kvctl doctor --url …` to examine that node"
+        return Finding(level="ok", about=about, what=message)
+    except DiskFullError:
+        remedy = "free disk space, or start a node and delete keys"
+        return Finding(level="error", about=about, what="its disk is full", remedy=remedy)
+    except KvcoreError as error:
+        return Finding(
+            level="error",
+            about=about,
+            what="no node can use it",
+            evidence=str(error),
+            remedy="check store.sqlite.path (kvctl config show), and run `kvctl sqlite check`",
+        )
+
+
+def _needs_upgrade(name: str) -> bool:
+    """Return True if a node would upgrade this database, which cannot be undone."""
+    path = Path(os.path.realpath(name))
+    with open_locked(path) as file, ReserveFile(path).released(), connect(path, file) as connection:
+        return 0 < schema_version(path, connection) < max(migrations())

@@ -1,0 +1,101 @@
+"""Translates exceptions of the driver into errors of kvcore."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import apsw
+
+from kvcore.errors import DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
+
+__all__ = ("describe_error", "disk_full", "read_only", "translate_errors", "translate_write_errors", "unavailable")
+
+_REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
+    ((apsw.FullError,), "the disk is full: free some space"),
+    ((apsw.IOError,), "the disk reported an error: check its free space and the system log"),
+    ((apsw.NoMemError, apsw.TooBigError), "there is not enough memory"),
+    (
+        (apsw.BusyError, apsw.LockedError, apsw.ProtocolError),
+        "another program is using the database: only a node may write to it",
+    ),
+    (
+        (apsw.CantOpenError, apsw.PermissionsError, apsw.ReadOnlyError, apsw.AuthError),
+        "the file cannot be opened for writing: correct the permissions of the file and its folder",
+    ),
+    ((apsw.NotADBError,), "the file is not an SQLite database"),
+    (
+        (apsw.CorruptError, apsw.FormatError),
+        "the database is damaged: stop the node, run `kvctl sqlite check`, and restore a backup",
+    ),
+    ((apsw.ConnectionClosedError, apsw.CursorClosedError, apsw.VFSFileClosedError), "the store has been closed"),
+    ((apsw.NoLFSError, apsw.VFSNotImplementedError), "the file system does not support SQLite: use a local disk"),
+    ((apsw.AbortError, apsw.InterruptError), "the work was interrupted"),
+    # These would be bugs in this plugin.
+    (
+        (
+            apsw.BindingsError,
+            apsw.ConnectionNotClosedError,
+            apsw.ConstraintError,
+            apsw.EmptyError,
+            apsw.ExecTraceAbort,
+            apsw.ExecutionCompleteError,
+            apsw.ExtensionLoadingError,
+            apsw.ForkingViolationError,
+            apsw.IncompleteExecutionError,
+            apsw.InternalError,
+            apsw.InvalidContextError,
+            apsw.MismatchError,
+            apsw.MisuseError,
+            apsw.NoFTS5Error,
+            apsw.NotFoundError,
+            apsw.RangeError,
+            apsw.SQLError,
+            apsw.SchemaChangeError,
+            apsw.ThreadingViolationError,
+        ),
+        "a bug in kvcore-store-sqlite",
+    ),
+)
+
+
+def describe_error(error: apsw.Error) -> str:
+    """Return what an exception means and what to do, with the message of the driver."""
+    meaning = next((text for classes, text in _REASONS if isinstance(error, classes)), "SQLite failed")
+    return f"{meaning} ({type(error).__name__}: {error})"
+
+
+def unavailable(outcome: FailureOutcome) -> Callable[[str], UnavailableError]:
+    """Return a function that makes the error of a store that cannot serve now."""
+    return lambda reason: UnavailableError(f"the SQLite store cannot serve now: {reason}", outcome=outcome)
+
+
+def read_only(outcome: FailureOutcome) -> Callable[[str], ReadOnlyError]:
+    """Return a function that makes the error of a store that cannot write now."""
+    return lambda reason: ReadOnlyError(f"the SQLite store cannot write now: {reason}", outcome=outcome)
+
+
+@contextmanager
+def translate_errors(make_error: Callable[[str], KvcoreError]) -> Iterator[None]:
+    """Translate exceptions of the driver with `make_error`, which gets the reason."""
+    try:
+        yield
+    except apsw.Error as error:
+        raise make_error(describe_error(error)) from error
+
+
+def disk_full() -> DiskFullError:
+    """Return the error of a write that does not fit."""
+    return DiskFullError("the SQLite store cannot take new values: the disk is full. Delete keys, or free disk space")
+
+
+@contextmanager
+def translate_write_errors(outcome: FailureOutcome) -> Iterator[None]:
+    """Translate exceptions of the writer. A commit that did not fit lacks its last page, so it is never recovered."""
+    try:
+        yield
+    except apsw.FullError as error:
+        raise disk_full() from error
+    except apsw.Error as error:
+        raise read_only(outcome)(describe_error(error)) from error

@@ -1,0 +1,45 @@
+"""Frees expired values and removes old rows, by index."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import apsw
+import msgspec
+
+from kvcore.backends import MAX_KEY_BYTES, PurgeResult
+from kvcore_store_sqlite import changelog
+from kvcore_store_sqlite.rows import TABLES
+from kvcore_store_sqlite.sql import statement
+
+__all__ = ("purge",)
+
+_MAX_PURGE_BYTES: Final = 16 << 20
+"""A purge stops after this many bytes of keys and values, since SQLite reads a value to free it."""
+
+
+def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: int) -> PurgeResult:
+    """Do the work of `Store.purge` in the open transaction."""
+    removed = 0
+    for table in TABLES:
+        # One row for all keys: each row would have to wait for the GIL.
+        bindings = {"now": now_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
+        record, size_bytes = connection.execute(statement("expired", table), bindings).get
+        if expired := msgspec.json.decode(record):
+            connection.execute(statement("expire", table), (record,))
+            changelog.append(connection, expired)
+            removed += len(expired)
+        if removed == limit or size_bytes >= _MAX_PURGE_BYTES:
+            return PurgeResult(removed, more=True)
+    for text, max_rows in (
+        (statement("purge", "kv"), limit),
+        (statement("purge", "kv_long"), _MAX_PURGE_BYTES // MAX_KEY_BYTES),
+        (statement("purge_answered"), limit),
+        (statement("purge_fences"), limit),
+    ):
+        row_limit = min(max_rows, limit - removed)
+        connection.execute(text, {"before": f"{before_ms:012x}", "before_ms": before_ms, "limit": row_limit})
+        removed += connection.changes()
+        if connection.changes() == row_limit:
+            return PurgeResult(removed, more=True)
+    return PurgeResult(removed, more=False)

@@ -1,0 +1,144 @@
+"""Nodes and workers of the product on fake tiers, without a server."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, TypeVar
+
+from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
+from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.model import Entry
+from kvcore.node.clock import HybridClock
+from kvcore.node.invalidator import Invalidator
+from kvcore.node.metrics import Metrics
+from kvcore.node.service import Ack, KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
+from kvcore.node.tier import Tier
+from kvcore.node.worker import Worker
+from tests.support.fakes import FakeCache, FakeQueue, FakeStore, Fault, loop_ms
+
+__all__ = ("FakeCluster", "SingleKeyService", "make_settings")
+
+
+T = TypeVar("T")
+
+
+def make_settings(**overrides: Any) -> Settings:
+    """Return the default settings of a node on fakes, with changes."""
+    defaults = {
+        "cache": CacheSettings(backend="fake", ttl_jitter=0),
+        "queue": QueueSettings(backend="fake"),
+        "store": StoreSettings(backend="fake"),
+        "worker": WorkerSettings(deadline_s=1.0),
+    }
+    return Settings(**(defaults | overrides))
+
+
+class SingleKeyService:
+    """A service with calls for a single key, which raise its error."""
+
+    def __init__(self, service: KeyValueService) -> None:
+        self.batch = service
+
+    async def get(self, key: str, **options: Any) -> ReadResult:
+        """Read a key."""
+        return _unwrap_single(await self.batch.read([key], **options))
+
+    async def put(
+        self, key: str, value: bytes, *, ack: Ack | None = None, idempotency_key: bytes = b"", **fields: Any
+    ) -> WriteResult:
+        """Write a key."""
+        return _unwrap_single(
+            await self.batch.write([Write(key, value, idempotency_key=idempotency_key, **fields)], ack=ack)
+        )
+
+    async def delete(
+        self, key: str, *, ack: Ack | None = None, idempotency_key: bytes = b"", **fields: Any
+    ) -> WriteResult:
+        """Delete a key."""
+        return _unwrap_single(await self.batch.write([Write(key, idempotency_key=idempotency_key, **fields)], ack=ack))
+
+    async def restore(self, key: str, entry: Entry) -> RestoreStatus:
+        """Restore a key."""
+        return _unwrap_single(await self.batch.restore({key: entry}))
+
+
+def _unwrap_single(results: Sequence[T | KvcoreError]) -> T:
+    (result,) = results
+    if isinstance(result, KvcoreError):
+        raise result
+    return result
+
+
+class FakeCluster:
+    """Three fake tiers, and the nodes and workers on them, each with its own circuit breakers."""
+
+    def __init__(
+        self, *, with_queue: bool = True, settings: Settings | None = None, store: FakeStore | None = None
+    ) -> None:
+        self.settings = settings or make_settings()
+        self.cache = FakeCache()
+        self.queue = FakeQueue()
+        self.store = store or FakeStore()
+        self.invalidators: list[asyncio.Task[None]] = []
+        """The invalidator task of each node. They end with the event loop."""
+        self.with_queue = with_queue
+        self.service = self.node()
+
+    def node(self, *, ahead_ms: int = 0, metrics: Metrics | None = None, **backends: Any) -> SingleKeyService:
+        """Return another node, whose wall clock may be ahead."""
+        clock = HybridClock(max_ahead_ms=60_000, now_ms=lambda: loop_ms() + ahead_ms)
+        tiers = self._tiers(**backends)
+        if not self.with_queue:
+            tiers["queue"] = None
+        metrics = metrics or Metrics()
+        invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
+        self.invalidators.append(asyncio.create_task(invalidator.run()))
+        return SingleKeyService(
+            KeyValueService(self.settings, clock=clock, invalidator=invalidator, metrics=metrics, **tiers)
+        )
+
+    def worker(self, **overrides: Any) -> Worker:
+        """Return a worker that is not running."""
+        return Worker(self.settings, **({"metrics": Metrics()} | self._tiers() | overrides))
+
+    def _tiers(self, **backends: Any) -> dict[str, Any]:
+        by_kind = {"cache": self.cache, "queue": self.queue, "store": self.store} | backends
+        clock = asyncio.get_running_loop().time
+        return {kind: Tier(kind, by_kind[kind], getattr(self.settings, kind), clock=clock) for kind in by_kind}  # type: ignore[arg-type]  # the keys are kinds
+
+    @asynccontextmanager
+    async def run_worker(self, **overrides: Any) -> AsyncIterator[asyncio.Task[None]]:
+        """Run a worker inside the context."""
+        task = asyncio.create_task(self.worker(**overrides).run())
+        try:
+            yield task
+        finally:
+            task.cancel()
+            await asyncio.gather(task, return_exceptions=True)
+
+    async def wait_until_drained(self) -> None:
+        """Return when the queue is empty."""
+        async with asyncio.timeout(600):
+            while not self.queue.is_empty:
+                await asyncio.sleep(0.01)
+
+    def heal(self) -> None:
+        """Let all tiers work from now on."""
+        for backend in (self.cache, self.queue, self.store):
+            backend.faults.heal()
+
+    def fail(self, **faults: Fault | None) -> None:
+        """Let tiers fail from now on: `fail(cache="before", store="hang")`."""
+        for kind, fault in faults.items():
+            getattr(self, kind).faults.always = fault
+
+
+async def write_status(write: Any) -> str:
+    """Return "stored" or "accepted", or the outcome of a write's error."""
+    try:
+        write_result = await write
+    except UnavailableError as error:
+        return error.outcome
+    return "stored" if write_result.stored else "accepted"

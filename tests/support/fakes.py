@@ -1,0 +1,391 @@
+"""Minimal backends for the three tiers, which fail on demand."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import ClassVar, Final, Literal, NoReturn, TypeVar
+
+from kvcore import slots
+from kvcore.backends import (
+    CachePage,
+    CacheStats,
+    Capability,
+    ChangeRecord,
+    ChangeRecordHeader,
+    Channel,
+    HighWatermarks,
+    InstallRequest,
+    KeyMetadata,
+    Limits,
+    Message,
+    PurgeResult,
+    QueueStats,
+    RecordId,
+    RefreshRequest,
+    ReserveRequest,
+    ScanPage,
+    StoreStats,
+    build_change_record,
+)
+from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, is_final
+from kvcore.slots import Reservation, Slot
+
+__all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
+
+T = TypeVar("T")
+
+EPOCH_MS: Final = 1_700_000_000_000
+
+Fault = Literal["before", "after", "hang", "hang after", "full", "bug"]
+"""A call fails or hangs, before or after it has had its effect; or the backend is full, or has a bug."""
+
+
+def loop_ms() -> int:
+    """Return the time of the running loop as a wall clock, in Unix milliseconds."""
+    return EPOCH_MS + int(asyncio.get_running_loop().time() * 1000)
+
+
+class Faults:
+    """The faults of one backend: those planned for the next calls, and then `always`."""
+
+    def __init__(self) -> None:
+        self.always: Fault | None = None
+        self.planned: deque[Fault | None] = deque()
+        self.calls: Counter[str] = Counter()
+        self._healed = asyncio.Event()
+
+    def heal(self) -> None:
+        """Work from now on; calls that hang fail."""
+        self.always = None
+        self.planned.clear()
+        self._healed.set()
+        self._healed = asyncio.Event()
+
+    async def call(self, name: str, operation: Callable[[], T]) -> T:
+        """Run an operation, with the next fault."""
+        self.calls[name] += 1
+        fault = self.planned.popleft() if self.planned else self.always
+        healed = self._healed
+        await asyncio.sleep(0)
+        if fault == "hang":
+            await _hang_until_healed(healed)
+        if fault == "before":
+            raise UnavailableError("the server is down", outcome="not-applied")
+        if fault == "full":
+            raise OverloadedError("the server is full")
+        if fault == "bug":
+            raise KeyError("a bug in the backend")
+        result = operation()
+        await asyncio.sleep(0)
+        if fault == "hang after":
+            await _hang_until_healed(healed)
+        if fault == "after":
+            raise UnavailableError("the connection was lost")
+        return result
+
+
+async def _hang_until_healed(healed: asyncio.Event) -> NoReturn:
+    await healed.wait()
+    raise UnavailableError("the connection was lost")
+
+
+class FakeCache:
+    """Slots in a dict."""
+
+    capabilities: ClassVar = frozenset({Capability.SHARED})
+
+    def __init__(self) -> None:
+        self.faults = Faults()
+        self.slots: dict[str, tuple[Slot, int]] = {}
+        self.saved_checkpoint = ""
+        self.fences: list[Version] = []
+
+    def slot(self, key: str) -> Slot:
+        """Return the slot of a key."""
+        slot, expires_at_ms = self.slots.get(key, (None, 0))
+        return slot if loop_ms() < expires_at_ms else None
+
+    def _set_slot(self, key: str, slot: Slot, ttl_ms: int) -> None:
+        if slot is not self.slot(key):
+            self.slots[key] = (slot, loop_ms() + ttl_ms)
+
+    async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        return await self.faults.call("read", lambda: [slots.read(self.slot(key)) for key in keys])
+
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        def operation() -> list[Reservation]:
+            results = []
+            for request in requests:
+                slot, result = slots.reserve(self.slot(request.key), request.token, reader=request.reader)
+                self._set_slot(request.key, slot, request.ttl_ms)
+                results.append(result)
+            return results
+
+        return await self.faults.call("reserve", operation)
+
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        def operation(request: InstallRequest) -> bool:
+            if not (request.accepted and any(request.entry.version < fence for fence in self.fences)):
+                self._set_slot(
+                    request.key, slots.install(self.slot(request.key), request.entry, request.token), request.ttl_ms
+                )
+            return slots.has_at_least(self.slot(request.key), request.entry.version)
+
+        return await self.faults.call("install", lambda: list(map(operation, installs)))
+
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        def operation(request: RefreshRequest) -> bool:
+            before = self.slot(request.key)
+            self._set_slot(
+                request.key, slots.refresh(before, request.version, request.entry, request.token), request.ttl_ms
+            )
+            return slots.is_stale(before, request.version)
+
+        return await self.faults.call("refresh", lambda: list(map(operation, refreshes)))
+
+    async def fence(self, version: Version) -> None:
+        await self.faults.call("fence", lambda: self.fences.append(version))
+
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        def operation() -> CachePage:
+            entries = {key: slots.read(self.slot(key)) for key in self.slots if key.startswith(prefix)}
+            return CachePage({key: entry.version for key, entry in entries.items() if entry is not None}, None)
+
+        return await self.faults.call("scan", operation)
+
+    async def checkpoint(self) -> str:
+        return await self.faults.call("checkpoint", lambda: self.saved_checkpoint)
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        def operation() -> bool:
+            if is_unchanged := self.saved_checkpoint == previous:
+                self.saved_checkpoint = checkpoint
+            return is_unchanged
+
+        return await self.faults.call("save_checkpoint", operation)
+
+    async def clear(self) -> None:
+        await self.faults.call("clear", self.slots.clear)
+
+    async def stats(self) -> CacheStats:
+        return CacheStats(keys_count=len(self.slots), memory_used_bytes=0, hits=0, misses=0, evictions=0)
+
+    async def ping(self) -> str:
+        return await self.faults.call("ping", lambda: "a fake")
+
+
+class FakeDelivery:
+    """Messages that a consumer has taken."""
+
+    def __init__(self, queue: FakeQueue, messages: Sequence[Message]) -> None:
+        self._queue = queue
+        self.messages = messages
+        self.settled = False
+
+    async def settle(self, results: Sequence[ApplyResult]) -> None:
+        await self._queue.faults.call("settle", lambda: self._settle(results))
+
+    def _settle(self, results: Sequence[ApplyResult]) -> None:
+        self.settled = True
+        for message, result in zip(self.messages, results, strict=True):
+            if result.status is ApplyStatus.REJECTED:
+                self._queue.rejected.append((message.mutation, result.reason))
+            if probe := self._queue.probes.pop(message.mutation.version, None):
+                probe.set()
+
+
+class FakeQueue:
+    """Two lists of messages."""
+
+    capabilities: ClassVar = frozenset({Capability.SHARED, Capability.DURABLE})
+
+    def __init__(self, max_messages: int = 10_000) -> None:
+        self.faults = Faults()
+        self.waiting: dict[Channel, list[Message]] = {"writes": [], "refreshes": []}
+        self.unacked: dict[Channel, int] = {"writes": 0, "refreshes": 0}
+        self.probes: dict[Version, asyncio.Event] = {}
+        self.rejected: list[tuple[Mutation, str]] = []
+        self.max_messages = max_messages
+        self._arrived = asyncio.Event()
+
+    @property
+    def is_empty(self) -> bool:
+        """Tell whether no message waits or is being handled."""
+        return not any(self.waiting.values()) and not any(self.unacked.values())
+
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        if len(self.waiting[channel]) + len(mutations) > self.max_messages:
+            raise OverloadedError("the queue is full")
+        messages = [Message(mutation) for mutation in mutations]
+        await self.faults.call(f"publish {channel}", lambda: self._put(channel, len(self.waiting[channel]), messages))
+
+    def _put(self, channel: Channel, index: int, messages: Sequence[Message]) -> None:
+        self.waiting[channel][index:index] = messages
+        self._arrived.set()
+
+    async def probe(self, mutation: Mutation) -> None:
+        settled = self.probes[mutation.version] = asyncio.Event()
+        await self.publish("writes", [mutation])
+        await settled.wait()
+
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[FakeDelivery]]:
+        unacked: list[FakeDelivery] = []
+
+        async def deliveries() -> AsyncGenerator[FakeDelivery, None]:
+            while True:
+                while not self.waiting[channel]:
+                    self._arrived.clear()
+                    await self._arrived.wait()
+                delivery = await self.faults.call("take", lambda: self._take(channel, limit, unacked))
+                yield delivery
+                if delivery.settled:
+                    unacked.remove(delivery)
+                    self.unacked[channel] -= len(delivery.messages)
+
+        iterator = deliveries()
+        try:
+            yield iterator
+        finally:
+            await iterator.aclose()
+            for delivery in unacked:
+                self.unacked[channel] -= len(delivery.messages)
+                if not delivery.settled:
+                    self._put(
+                        channel, 0, [Message(message.mutation, redelivered=True) for message in delivery.messages]
+                    )
+
+    def _take(self, channel: Channel, limit: int, unacked: list[FakeDelivery]) -> FakeDelivery:
+        delivery = FakeDelivery(self, self.waiting[channel][:limit])
+        del self.waiting[channel][:limit]
+        self.unacked[channel] += len(delivery.messages)
+        unacked.append(delivery)
+        return delivery
+
+    async def stats(self) -> QueueStats:
+        waiting: dict[Channel, int] = {channel: len(messages) for channel, messages in self.waiting.items()}
+        return QueueStats(waiting=waiting, unacked=dict(self.unacked), consumers={})
+
+    async def ping(self) -> str:
+        return await self.faults.call("ping", lambda: "a fake")
+
+
+class FakeStore:
+    """Entries in a dict, guarded by `evaluate_mutation`."""
+
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(
+        {Capability.SHARED, Capability.DURABLE, Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY}
+    )
+    limits = Limits(max_key_bytes=65_536, max_value_bytes=1 << 20)
+
+    def __init__(self) -> None:
+        self.faults = Faults()
+        self.entries: dict[str, Entry] = {}
+        self.fences: dict[Version, str] = {}
+        self.rejected_values: set[bytes] = set()
+        """Values that this store rejects."""
+        self.crashing_values: set[bytes] = set()
+        """Values that make this store fail."""
+        self.skipped_values: set[bytes] = set()
+        """Values for which this store returns no result."""
+        self.bug: BaseException = KeyError("a bug in the backend")
+        self.unavailable_values: set[bytes] = set()
+        """Values for which this store is unavailable."""
+        self.idempotency_results: dict[bytes, ApplyResult] = {}
+        self.history: list[Mutation] = []
+        """The mutations that changed an entry, in order."""
+        self.max_get_results = 1000
+        self.skipped_keys: set[str] = set()
+        """Keys that make `get` return nothing."""
+        self.purgeable_rows = 0
+        """How many rows the next purge removes."""
+
+    async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        served_keys = keys[: self.max_get_results] if self.skipped_keys.isdisjoint(keys) else []
+        return await self.faults.call("get", lambda: [self.entries.get(key) for key in served_keys])
+
+    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
+        stored = [self.entries.get(key) for key in keys]
+        return await self.faults.call(
+            "versions", lambda: [None if entry is None else entry.version for entry in stored]
+        )
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        assert len({mutation.key for mutation in mutations}) == len(mutations), "a key appears once in a call"
+        to_apply = [mutation for mutation in mutations if mutation.entry.value not in self.skipped_values]
+        return await self.faults.call("apply", lambda: [self._apply(mutation) for mutation in to_apply])
+
+    def _apply(self, mutation: Mutation) -> ApplyResult:
+        if mutation.entry.value in self.crashing_values:
+            raise self.bug
+        if mutation.entry.value in self.unavailable_values:
+            raise UnavailableError("no majority for this key")
+        if mutation.entry.value in self.rejected_values:
+            return ApplyResult(ApplyStatus.REJECTED, reason="poison")
+        if mutation.idempotency_digest in self.idempotency_results:
+            return self.idempotency_results[mutation.idempotency_digest]
+        stored = self.entries.get(mutation.key)
+        fences = [version for version, prefix in self.fences.items() if mutation.key.startswith(prefix)]
+        result = evaluate_mutation(mutation, stored, loop_ms(), fences)
+        if mutation.idempotency_digest and is_final(mutation, result):
+            self.idempotency_results[mutation.idempotency_digest] = result
+        if result.status is ApplyStatus.APPLIED:
+            if stored is None or stored.version != mutation.version:
+                self.history.append(mutation)
+            self.entries[mutation.key] = mutation.entry
+        return result
+
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        def operation() -> ScanPage:
+            listed = [
+                KeyMetadata(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms)
+                for key, entry in sorted(self.entries.items())
+                if key.startswith(prefix)
+                and key > (after or "")
+                and entry.value is not None
+                and entry.is_live(loop_ms())
+            ]
+            return ScanPage(listed[:limit], listed[limit - 1].key if len(listed) > limit else None)
+
+        return await self.faults.call("scan", operation)
+
+    async def fence(self, prefix: str, version: Version) -> None:
+        await self.faults.call("fence", lambda: self.fences.update({version: prefix}))
+
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        return await self.faults.call("purge", self._purge)
+
+    def _purge(self) -> PurgeResult:
+        removed, self.purgeable_rows = self.purgeable_rows, 0
+        return PurgeResult(removed, more=False)
+
+    async def stats(self) -> StoreStats:
+        return StoreStats()
+
+    async def ping(self) -> str:
+        return await self.faults.call("ping", lambda: "a fake")
+
+
+class ChangeLogStore(FakeStore):
+    """A fake store whose history is its change log."""
+
+    capabilities = FakeStore.capabilities | {Capability.CHANGES}
+    epoch = 0
+
+    async def log_watermarks(self) -> HighWatermarks:
+        return await self.faults.call(
+            "log_watermarks", lambda: HighWatermarks(epoch=self.epoch, numbers=(len(self.history),))
+        )
+
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
+        return [ChangeRecordHeader(number, 1) if number <= len(self.history) else None for _, number in ids]
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
+        return [build_change_record(self.history[number - 1 : number]) or None for _, number in ids]
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        pass

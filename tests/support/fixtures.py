@@ -1,0 +1,152 @@
+"""Real servers as fixtures, shared by all tests of a session.
+
+In the top-level conftest.py::
+
+    pytest_plugins = ["tests.support.fixtures"]
+
+
+    def test_something(redis_servers: RedisServers) -> None: ...
+
+All servers that the selected tests ask for start at the same time, before the first test. A test that stops a server brings it
+back with `restore()`. If a test fails, the report ends with the logs of its servers.
+
+If an executable is missing, the tests that need it are skipped, and the reason says what to install. If the environment
+variable `CI` is set, they fail instead.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Generator
+from typing import Final, NoReturn, TypeVar, cast
+
+import pytest
+
+from deploy.servers import (
+    Database,
+    MissingServerError,
+    RabbitCluster,
+    RedisServers,
+    ServerError,
+    ServerGroup,
+    ServerProcess,
+    database_class,
+)
+from deploy.servers.nodes import NodeProcess
+
+__all__ = ("database", "rabbitmq_cluster", "redis_servers", "required", "skip_or_fail")
+
+T = TypeVar("T")
+
+_GROUPS = pytest.StashKey[dict[str, ServerGroup]]()
+_VERSIONS = pytest.StashKey[list[str]]()
+_KINDS: Final[dict[str, type[ServerGroup]]] = {  # the slowest to start comes first
+    "rabbitmq_cluster": RabbitCluster,
+    "database": database_class(),
+    "redis_servers": RedisServers,
+}
+_LOG_LINES: Final = 8
+_LOG_COLUMNS: Final = 240
+
+
+@pytest.fixture(scope="session")
+def redis_servers(pytestconfig: pytest.Config) -> RedisServers:
+    """A Redis master, two replicas and three sentinels."""
+    return cast("RedisServers", _start_group(pytestconfig, "redis_servers"))
+
+
+@pytest.fixture(scope="session")
+def rabbitmq_cluster(pytestconfig: pytest.Config) -> RabbitCluster:
+    """A RabbitMQ cluster of three nodes."""
+    return cast("RabbitCluster", _start_group(pytestconfig, "rabbitmq_cluster"))
+
+
+@pytest.fixture(scope="session")
+def database(pytestconfig: pytest.Config) -> Database:
+    """A CockroachDB cluster of three nodes if `cockroach` is on PATH, else one PostgreSQL server."""
+    return cast("Database", _start_group(pytestconfig, "database"))
+
+
+def required(factory: Callable[[], T]) -> T:
+    """Return what `factory` returns; if it needs an executable that is missing, skip the test, or fail if `CI` is set."""
+    try:
+        return factory()
+    except MissingServerError as error:
+        skip_or_fail(str(error))
+
+
+def skip_or_fail(reason: str) -> NoReturn:
+    """Skip the test, or fail it if `CI` is set; `reason` says what to install."""
+    if os.environ.get("CI"):
+        pytest.fail(reason, pytrace=False)
+    pytest.skip(reason)  # the summary shows what to install
+
+
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Launch the servers that the selected tests ask for, without waiting for any of them."""
+    if session.config.option.collectonly:
+        return
+    used_fixtures = {
+        name
+        for item in session.items
+        if isinstance(item, pytest.Function)
+        for name, definitions in item._fixtureinfo.name2fixturedefs.items()
+        if definitions[-1].func.__module__ == __name__  # and not a fixture of the same name that a test defines
+    }
+    for name in _KINDS:
+        if name in used_fixtures:
+            try:
+                _group(session.config, name).launch()
+            except MissingServerError:
+                pass  # the fixture skips the tests
+            except (OSError, ServerError) as error:
+                raise pytest.UsageError(f"{name}: {error}") from error
+
+
+@pytest.hookimpl(trylast=True)  # after the fixtures that use the servers
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Stop all servers."""
+    for group in session.config.stash.get(_GROUPS, {}).values():
+        group.stop()
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: pytest.Config) -> None:
+    """Name the servers that the tests ran on."""
+    if versions := config.stash.get(_VERSIONS, []):
+        terminalreporter.write_line("tested with " + ", ".join(versions))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Add the end of the logs of its servers to the report of a test that failed."""
+    report = yield
+    if report.failed:
+        for process in sorted(_processes(item), key=lambda process: process.name):
+            lines = [line[:_LOG_COLUMNS] for line in process.log_tail().splitlines()[-_LOG_LINES:]]
+            report.sections.append((f"log of {process.name}", "\n".join(lines)))
+    return report
+
+
+def _processes(item: pytest.Item) -> set[ServerProcess | NodeProcess]:
+    """Return the processes behind the fixtures of a test."""
+    processes: set[ServerProcess | NodeProcess] = set()
+    for value in getattr(item, "funcargs", {}).values():
+        candidates = getattr(value, "processes", None)
+        for candidate in candidates if isinstance(candidates, tuple) else (value,):
+            if isinstance(candidate, ServerProcess | NodeProcess):
+                processes.add(candidate)
+    return processes
+
+
+def _group(config: pytest.Config, name: str) -> ServerGroup:
+    groups = config.stash.setdefault(_GROUPS, {})
+    if name not in groups:
+        groups[name] = _KINDS[name]()
+    return groups[name]
+
+
+def _start_group(config: pytest.Config, name: str) -> ServerGroup:
+    group = required(lambda: _group(config, name))
+    group.start()
+    config.stash.setdefault(_VERSIONS, []).append(group.version)
+    return group

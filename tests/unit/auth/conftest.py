@@ -1,0 +1,7 @@
+"""Authentication is tested in virtual time."""
+
+from __future__ import annotations
+
+from tests.unit.node.conftest import anyio_backend
+
+__all__ = ("anyio_backend",)

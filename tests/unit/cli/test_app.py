@@ -1,0 +1,116 @@
+"""kvctl as a whole: its start, its exit codes, its output, and the commands that plugins add."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Iterable
+from importlib.metadata import EntryPoint
+
+import pytest
+import typer
+from typer.main import get_command
+
+from kvcore import __version__, plugins
+from kvcore.cli._app import RootGroup, app
+from kvcore.hookspecs import hookimpl
+from tests.support.fake_node import kvctl
+
+
+def shell(command: str) -> subprocess.CompletedProcess[str]:
+    """Run a command of the shell, in which `kvctl` is the one to be tested."""
+    script = f'kvctl() {{ "{sys.executable}" -m kvcore.cli "$@"; }}\n{command}'
+    return subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=False, timeout=120)
+
+
+def test_the_version_is_printed() -> None:
+    """There is an option and a command for this."""
+    assert kvctl("--version").stdout == kvctl("version").stdout == f"kvcore {__version__}\n"
+
+
+@pytest.mark.parametrize(("argument", "unwanted"), [("--version", {"apsw", "pluggy"}), ("--help", set())])
+def test_a_command_loads_only_what_it_needs(argument: str, unwanted: set[str]) -> None:
+    """Importing the server, the client and drivers would make every command slow."""
+    code = "import sys; from kvcore.cli import main\ntry: main()\nfinally: print(*sys.modules, file=sys.stderr)"
+    command = [sys.executable, "-c", code, argument]
+    loaded = subprocess.run(command, capture_output=True, text=True, check=True, timeout=120).stderr.split()
+    assert "kvcore.cli" in loaded
+    assert not {"litestar", "uvicorn", "httpx", *unwanted} & set(loaded)
+
+
+def test_ctrl_c_has_exit_code_130(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The shell expects this, without a traceback."""
+
+    def interrupt(**_: object) -> None:
+        raise KeyboardInterrupt
+
+    command = get_command(app)
+    assert isinstance(command, RootGroup)
+    monkeypatch.setattr(command.commands["health"], "callback", interrupt)
+    with pytest.raises(SystemExit) as raised:
+        command.main(["health"])
+    assert raised.value.code == 128 + signal.SIGINT
+
+
+def test_output_that_cannot_be_written_is_no_traceback() -> None:
+    """A full disk is a failure, reported in one line; a reader that has seen enough is not."""
+    full = shell("kvctl --version > /dev/full")
+    assert (full.returncode, full.stderr.count("\n")) == (1, 1)
+    assert shell("kvctl config show --profile memory | head -1").stderr == ""
+
+
+class GreetingPlugin:
+    """A plugin that adds a group of commands."""
+
+    def __init__(self, name: str = "greeting") -> None:
+        self._name = name
+
+    @hookimpl
+    def kvcore_commands(self) -> Iterable[typer.Typer]:
+        """Return a group with one command."""
+        if not self._name:
+            raise RuntimeError("no commands today")
+        group = typer.Typer(name=self._name)
+        group.command("hello")(lambda: typer.echo("hello"))
+        group.callback()(lambda: None)
+        return [group]
+
+
+def install(monkeypatch: pytest.MonkeyPatch, *instances: GreetingPlugin) -> None:
+    """Let kvctl find these plugins."""
+    loaded = plugins.load_plugins([], extra=[(f"plugin-{index}", plugin) for index, plugin in enumerate(instances)])
+    monkeypatch.setattr(plugins, "load_plugins", lambda: loaded)
+
+
+def test_a_plugin_can_add_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are listed in the help."""
+    install(monkeypatch, GreetingPlugin())
+    assert "greeting" in kvctl("--help").stdout
+    assert kvctl("greeting", "hello").stdout == "hello\n"
+
+
+@pytest.mark.parametrize("names", [["serve"], ["greeting", "greeting"], [""]], ids=["taken", "twice", "failing"])
+def test_a_plugin_with_wrong_commands_is_named(monkeypatch: pytest.MonkeyPatch, names: list[str]) -> None:
+    """It does not affect the commands of kvcore."""
+    install(monkeypatch, *map(GreetingPlugin, names))
+    assert kvctl("--version").exit_code == 0
+    result = kvctl("--help")
+    assert (result.exit_code, f"plugin-{len(names) - 1}" in result.stderr) == (1, True)
+
+
+def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A plugin that cannot be imported is listed with the reason."""
+    installed = json.loads(kvctl("plugins", "--json").stdout)["plugins"]
+    capabilities = {
+        backend["name"]: backend["capabilities"]
+        for plugin in installed
+        for backend in plugin["backends"]
+        if backend["kind"] == "store"
+    }
+    assert capabilities["sqlite"] == ["changes", "durable", "fences", "idempotency", "listing"]
+    monkeypatch.setattr(plugins, "entry_points", lambda group: [EntryPoint("broken", "kvcore_missing", plugins.GROUP)])
+    result = kvctl("plugins", "--json")
+    [broken] = json.loads(result.stdout)["broken"]
+    assert (broken["name"], "kvcore_missing" in broken["reason"], "broken" in result.stderr) == ("broken", True, True)

@@ -1,0 +1,225 @@
+"""`kvctl config` and `kvctl token`: settings with their sources, and tokens that are shown only once."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import threading
+import tomllib
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvcore.auth.tokens import hash_token, parse_tokens
+from kvcore.cli._config import format_toml
+from kvcore.cli._token import create
+from kvcore.config import describe
+from kvcore.config.settings import Token
+from kvcore.plugins import load_plugins
+from tests.support.fake_node import kvctl
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """Run each test in an empty folder."""
+    monkeypatch.chdir(tmp_path)
+    return tmp_path
+
+
+def show_config(*arguments: str) -> dict[str, Any]:
+    """Return what `kvctl config show` prints as JSON."""
+    settings: dict[str, Any] = json.loads(kvctl("config", "show", "--json", *arguments).stdout)
+    return settings
+
+
+def test_each_setting_is_shown_with_its_source(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Options have precedence over --set, --set over the environment, and that over file, profile and default."""
+    Path("kvcore.toml").write_text("[cache]\nttl_s = 60\n[http]\nport = 1\n", encoding="utf-8")
+    monkeypatch.setenv("KVCORE_HTTP__PORT", "9001")
+    settings = show_config("--profile", "memory", "--set", "profile=embedded", "--set", "http.host=::1")
+    assert settings["clock.max_ahead_s"] == {"value": 60.0, "source": "default"}
+    assert settings["worker.in_node"] == {"value": True, "source": "profile memory"}
+    assert settings["cache.ttl_s"] == {"value": 60, "source": "kvcore.toml"}
+    assert settings["http.port"]["value"] == 9001
+    assert "KVCORE_HTTP__PORT" in settings["http.port"]["source"]
+    assert settings["http.host"]["value"] == "::1"
+    assert tomllib.loads(kvctl("config", "show").stdout)["cache"]["ttl_s"] == 60
+    Path("other.toml").write_text("[cache]\nttl_s = 61\n", encoding="utf-8")
+    monkeypatch.setenv("KVCORE_CONFIG", "other.toml")
+    assert show_config()["cache.ttl_s"] == {"value": 61, "source": "other.toml"}
+
+
+def test_check_names_what_cannot_work(folder: Path) -> None:
+    """It finds a wrong setting, and files of tokens or keys that are missing."""
+    assert json.loads(kvctl("config", "check", "--profile", "memory", "--json").stdout)["store"] == "memory"
+    (folder / "bad.toml").write_text("[http]\nprot = 1\n", encoding="utf-8")
+    jwt = "--set auth.mode=jwt --set auth.jwt.keys=missing --set auth.jwt.issuer=i --set auth.jwt.audience=a"
+    for options, names in (
+        ("--config bad.toml", ["http.prot", "bad.toml"]),
+        (jwt, ["auth.jwt.keys", "missing"]),
+        ("--set auth.file=missing", ["auth.file", "missing"]),
+    ):
+        result = kvctl("config", "check", *options.split())
+        assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (1, "", 1)
+        assert all(name in result.stderr for name in names)
+
+
+@pytest.mark.parametrize("profile", ["memory", "embedded"])
+def test_init_writes_every_setting_at_its_default(profile: str) -> None:
+    """Removing the comment signs from the file changes no setting."""
+    before = show_config("--profile", profile)
+    assert kvctl("config", "init", "--profile", profile).exit_code == 0
+    file = Path("kvcore.toml")
+    names = {setting.path.rpartition(".")[2] for setting in describe(load_plugins())}
+    lines = file.read_text(encoding="utf-8").splitlines()
+    file.write_text("\n".join(line[2:] if line[2:].partition(" = ")[0] in names else line for line in lines))
+    after = show_config()
+    assert {path: entry["value"] for path, entry in after.items()} == {
+        path: entry["value"] for path, entry in before.items()
+    }
+    assert {entry["source"] for entry in after.values() if entry["value"] is not None} == {"kvcore.toml"}
+
+
+def test_init_does_not_replace_a_file() -> None:
+    """Only --force does; an unknown profile or folder is named."""
+    file = Path("kvcore.toml")
+    file.write_text("# mine\n", encoding="utf-8")
+    for arguments, name in (([], "--force"), (["--profile", "fancy"], "fancy"), (["none/a.toml"], "none/a.toml")):
+        result = kvctl("config", "init", *arguments)
+        assert (result.exit_code, result.stderr.count("\n"), name in result.stderr) == (1, 1, True)
+    assert file.read_text(encoding="utf-8") == "# mine\n"
+    assert kvctl("config", "init", "--force").exit_code == 0
+    assert "[http]" in file.read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize("value", ["", 'a "b" \\ \x7f\n é', True, -1, 0.5, 1e300, [], ["a", 1], {"a b": [True]}])
+def test_a_value_round_trips_through_toml(value: object) -> None:
+    """Settings have values of all these types."""
+    assert tomllib.loads(f"value = {format_toml(value)}") == {"value": value}
+
+
+FILE = Path("tokens.toml")
+
+
+def tokens() -> list[Token]:
+    """Return the tokens in the file."""
+    return list(parse_tokens(FILE.read_bytes(), "file"))
+
+
+def names() -> list[str]:
+    """Return whose tokens are in the file."""
+    return [token.name for token in tokens()]
+
+
+def test_a_token_is_printed_once_and_only_its_digest_kept() -> None:
+    """Only the owner can read the file, and stdout has nothing but the token."""
+    options = ["--scope", "read", "--scope", "write", "--prefix", "a/", "--expires", "90d", "--file", FILE]
+    result = kvctl("token", "create", "one", *options)
+    token = result.stdout.removesuffix("\n")
+    assert token.startswith("kvc_")
+    assert token not in FILE.read_text(encoding="utf-8") + result.stderr
+    assert stat.S_IMODE(FILE.stat().st_mode) == 0o600
+    (entry,) = tokens()
+    assert (entry.scopes, entry.prefixes, entry.digest) == (("read", "write"), ("a/",), hash_token(token))
+    assert entry.expires is not None
+    assert abs(entry.expires - datetime.now(UTC) - timedelta(days=90)) < timedelta(hours=1)
+
+
+def test_without_a_file_the_entry_for_the_configuration_is_printed() -> None:
+    """The configuration accepts it, and its name is then taken, also in a file of tokens."""
+    result = kvctl("token", "create", "own", "--scope", "read", "--prefix", 'quo"te\\')
+    toml = result.stderr.partition("\n\n")[2]
+    (entry,) = tomllib.loads(toml)["auth"]["tokens"]
+    assert (entry["sha256"], entry["prefixes"]) == (hash_token(result.stdout.strip()).hex(), ['quo"te\\'])
+    Path("kvcore.toml").write_text(f'auth.file = "{FILE}"\n{toml}', encoding="utf-8")
+    assert kvctl("token", "create", "one", "--scope", "read").exit_code == 0
+    assert kvctl("config", "check").exit_code == 0
+    for command in (["create", "own", "--scope", "read"], ["revoke", "own"]):
+        result = kvctl("token", *command)
+        assert (result.exit_code, "own" in result.stderr, names()) == (1, True, ["one"])
+    assert "auth.mode" in kvctl("token", "list", "--set", "auth.mode=none").stderr
+
+
+def test_changing_the_file_keeps_everything_else() -> None:
+    """The other tokens stay, and so do owner, mode and a link, so that nodes can still read the file."""
+    link = Path("link.toml")
+    link.symlink_to(FILE)
+    options = ["--scope", "admin", "--prefix", "é\n", "--expires", "2999-01-01T00:00:00+02:00"]
+    kvctl("token", "create", "one", *options, "--file", link)
+    (first,) = tokens()
+    FILE.chmod(0o640)
+    if os.geteuid() == 0:
+        os.chown(FILE, 12_345, 12_346)
+    before = FILE.stat()
+    kvctl("token", "create", "two", "--scope", "read", "--file", link)
+    after = FILE.stat()
+    assert (after.st_mode, after.st_uid, after.st_gid) == (before.st_mode, before.st_uid, before.st_gid)
+    assert after.st_ino != before.st_ino  # it was replaced, so that no node reads half of it
+    assert (tokens()[0], names()) == (first, ["one", "two"])
+    assert kvctl("token", "revoke", "two", "--file", link).exit_code == 0
+    assert kvctl("token", "revoke", "two", "--file", link).exit_code == 1
+    assert (tokens(), link.is_symlink()) == ([first], True)
+
+
+def test_comments_in_the_file_are_kept() -> None:
+    """A comment stays where it is, above its token, when tokens before and after it come and go."""
+    for name in ("one", "two", "three"):
+        kvctl("token", "create", name, "--scope", "read", "--file", FILE)
+        with FILE.open("a", encoding="utf-8") as file:
+            file.write(f"\n# after {name}\n")
+    before = FILE.read_text(encoding="utf-8").splitlines()
+    assert before[before.index("# after one") + 1 :][:3] == ["", "[[tokens]]", 'name = "two"']
+    for name, remaining in (("one", ["two", "three"]), ("three", ["two"]), ("two", [])):
+        assert kvctl("token", "revoke", name, "--file", FILE).exit_code == 0
+        assert names() == remaining
+        lines = FILE.read_text(encoding="utf-8").splitlines()
+        assert [line for line in lines if line.startswith("#")] == ["# after one", "# after two", "# after three"]
+
+
+def test_tokens_that_are_created_at_once_are_all_kept() -> None:
+    """Each process waits until the file is free."""
+    expected = [f"t{number}" for number in range(16)]
+    threads = [threading.Thread(target=create, args=(name, ["read"]), kwargs={"file": FILE}) for name in expected]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert sorted(names()) == sorted(expected)
+
+
+@pytest.mark.parametrize(
+    ("options", "exit_code", "name"),
+    [
+        ("--scope all", 2, "all"),
+        ("", 2, "--scope"),
+        ("--scope read --expires soon", 2, "soon"),
+        ("--scope read --expires 2020-01-01T00:00:00Z", 2, "2020"),
+        ("--scope read --expires 999999999d", 2, "999999999d"),
+        ("--scope read --file /nowhere/tokens.toml", 1, "/nowhere/tokens.toml"),
+        ("--scope read --file broken.toml", 1, "broken.toml"),
+    ],
+)
+def test_an_invalid_token_is_not_created(folder: Path, options: str, exit_code: int, name: str) -> None:
+    """A file that cannot be read is not replaced."""
+    (folder / "broken.toml").write_text('[[tokens]]\nname = "one"\n', encoding="utf-8")
+    result = kvctl("token", "create", "one", *options.split())
+    assert (result.exit_code, result.stdout, name in result.stderr) == (exit_code, "", True)
+    assert [path.read_text(encoding="utf-8") for path in folder.iterdir()] == ['[[tokens]]\nname = "one"\n']
+
+
+def test_the_list_shows_what_tokens_allow_but_not_the_tokens() -> None:
+    """It says which have expired."""
+    kvctl("token", "create", "one", "--scope", "read", "--prefix", "a/", "--file", FILE)
+    digest = tokens()[0].digest.hex()
+    with FILE.open("a", encoding="utf-8") as file:
+        file.write(
+            f'[[tokens]]\nname = "two"\nsha256 = "{"0" * 64}"\nscopes = ["read"]\nexpires = 2020-01-01T00:00:00Z\n'
+        )
+    text, document = (kvctl("token", "list", "--file", FILE, *options).stdout for options in ([], ["--json"]))
+    assert digest[:12] not in text + document
+    assert all(name in text for name in ("one", "read", "a/", "two", "2020"))
+    first, second = json.loads(document)
+    assert (first["prefixes"], first["expired"], second["expired"]) == (["a/"], False, True)

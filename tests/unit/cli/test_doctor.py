@@ -1,0 +1,162 @@
+"""What `kvctl doctor --url` concludes from the responses of nodes and workers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+
+from kvcore.cli._findings import diagnose
+from kvcore.cli._snapshots import Samples, Snapshot
+from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, QueueStats, Setting, Tier
+from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
+from tests.support.fake_node import FakeNode, kvctl
+
+A, B, C = "http://a:8000", "http://b:8000", "http://c:8001"
+BACKENDS = {"cache": "redis", "queue": "rabbitmq", "store": "cockroach"}
+SHARED = [Backend(kind=kind, name=name, capabilities=["shared"]) for kind, name in BACKENDS.items()]
+PLUGINS = Plugins(loaded=[Plugin(name="all", distribution="all 1", hooks=[], backends=SHARED)], broken=[])
+NOT_FOUND = RequestError("there is nothing at this path")
+UNAVAILABLE = UnavailableError("no node responds")
+
+
+def tier(**members: Any) -> Tier:
+    """Return a healthy tier, except for these members."""
+    return Tier(**{"status": "up", "backend": "redis", "ping_ms": 0.1, "breaker": "closed", "server": "x", **members})
+
+
+def health(status: str = "healthy", *, version: str = "1.0", is_worker: bool = False, **tiers: Tier) -> Health:
+    """Return the health of a node or worker."""
+    components = {kind: tier() for kind in BACKENDS} | tiers
+    limits = None if is_worker else Limits(max_key_bytes=1, max_value_bytes=1)
+    return Health(status=status, components=components, version=version, node="a1", profile="production", limits=limits)
+
+
+def settings(**values: Any) -> list[Setting]:
+    """Return settings; two underscores in a name stand for a dot."""
+    all_values = {f"{kind}__backend": name for kind, name in BACKENDS.items()} | values
+    return [
+        Setting(setting=name.replace("__", "."), value=value, source="default") for name, value in all_values.items()
+    ]
+
+
+def queue(waiting: int | None = 0, consumers: int | None = 1, dead_letters: int = 0) -> QueueStats:
+    """Return the state of the queue."""
+    return QueueStats(channels={"writes": Channel(waiting=waiting, consumers=consumers)}, dead_letters=dead_letters)
+
+
+def make_snapshot(url: str = A, **members: Any) -> Snapshot:
+    """Return the responses of a healthy node, except for these members."""
+    defaults: dict[str, Any] = {
+        "health": health(),
+        "metrics": Samples({}),
+        "settings": settings(),
+        "plugins": PLUGINS,
+        "queue": queue(),
+        "lag_s": 0.004,
+    }
+    return Snapshot(url=url, **{**defaults, **members})
+
+
+def same_responses(response: object) -> dict[str, Any]:
+    """Return the same response for each query."""
+    return dict.fromkeys(("health", "metrics", "settings", "plugins", "queue", "lag_s"), response)
+
+
+def worker(**members: Any) -> Snapshot:
+    """Return the responses of a healthy worker, which has only health and metrics."""
+    defaults = {"health": health(is_worker=True), "metrics": Samples({})}
+    return make_snapshot(C, **{**same_responses(NOT_FOUND), **defaults, **members})
+
+
+def make_mismatched_nodes(setting: str) -> list[Snapshot]:
+    """Return two nodes with different values of a setting."""
+    return [make_snapshot(A, settings=settings(**{setting: 61})), make_snapshot(B, settings=settings(**{setting: 62}))]
+
+
+NO_QUEUE: dict[str, Any] = dict.fromkeys(("queue", "lag_s"), UnsupportedError("no queue"))
+NO_TOKEN: dict[str, Any] = dict.fromkeys(("settings", "plugins", "queue"), UnauthenticatedError("no token"))
+SQLITE_SETTINGS = settings(store__backend="sqlite")
+
+CASES = {
+    "a healthy cluster": ([make_snapshot(A), make_snapshot(B), worker()], []),
+    "a node does not respond": ([make_snapshot(A, **same_responses(UNAVAILABLE)), make_snapshot(B)], ["error address"]),
+    "another server responds": ([make_snapshot(A, **same_responses(NOT_FOUND))], ["error address"]),
+    "a tier is down": ([make_snapshot(health=health("degraded", store=tier(status="down")))], ["warning health"]),
+    "a node is unhealthy": ([make_snapshot(health=health("unhealthy", store=tier(status="down")))], ["error health"]),
+    "a breaker is open": (
+        [make_snapshot(health=health(store=tier(breaker="half-open")))],
+        ["warning circuit breakers"],
+    ),
+    "a process has an open breaker": (
+        [make_snapshot(metrics=Samples.parse('kvcore_breaker_open{tier="cache"} 1\n'))],
+        ["warning circuit breakers"],
+    ),
+    "versions are ahead": (
+        [make_snapshot(metrics=Samples.parse("kvcore_clock_ahead_seconds 1.5\n"))],
+        ["warning clock"],
+    ),
+    "versions are too far ahead": (
+        [make_snapshot(metrics=Samples.parse("kvcore_clock_ahead_seconds 70\n"))],
+        ["error clock"],
+    ),
+    "a worker cannot store": (
+        [make_snapshot(), worker(metrics=Samples.parse("kvcore_lag_oldest_seconds 61\n"))],
+        ["warning lag"],
+    ),
+    "writes do not reach the store": ([make_snapshot(lag_s=UNAVAILABLE)], ["error lag"]),
+    "a node without a queue": (
+        [make_snapshot(health=msgspec.structs.replace(health(), components={}), **NO_QUEUE)],
+        [],
+    ),
+    "the token is missing": (
+        [make_snapshot(**NO_TOKEN)],
+        ["warning not checked", "warning not checked", "warning workers"],
+    ),
+    "different versions of kvcore": (
+        [make_snapshot(A), make_snapshot(B, health=health(version="1.1"))],
+        ["warning versions"],
+    ),
+    "backends of one process": (
+        [make_snapshot(A, settings=SQLITE_SETTINGS), make_snapshot(B, settings=SQLITE_SETTINGS)],
+        ["error backends"],
+    ),
+    "one node on its own": ([make_snapshot(A, settings=SQLITE_SETTINGS)], []),
+    "different caches": ([make_snapshot(A), make_snapshot(B, health=health(cache=tier(server="y")))], ["error cache"]),
+    "no workers": ([make_snapshot(queue=queue(waiting=9, consumers=0))], ["error workers"]),
+    "a worker on another queue": (
+        [make_snapshot(A, settings=settings(worker__in_node=True)), worker()],
+        ["warning workers"],
+    ),
+    "workers are not known": ([make_snapshot(queue=queue(consumers=None))], ["warning workers"]),
+    "dead letters": ([make_snapshot(queue=queue(dead_letters=3))], ["warning dead letters"]),
+    "different TTLs in the cache": (make_mismatched_nodes("cache__ttl_s"), ["warning setting cache.ttl_s"]),
+    "different limits": (make_mismatched_nodes("limits__max_value_bytes"), ["warning setting limits.max_value_bytes"]),
+    "different databases": (
+        make_mismatched_nodes("store__cockroach__database"),
+        ["error setting store.cockroach.database"],
+    ),
+    "different namespaces": (make_mismatched_nodes("cache__redis__namespace"), ["error setting cache.redis.namespace"]),
+    "different ports": (make_mismatched_nodes("http__port"), []),
+    "different hosts of the queue": (make_mismatched_nodes("queue__rabbitmq__hosts"), []),
+    "different users": (make_mismatched_nodes("store__cockroach__username"), []),
+    "different timeouts": (make_mismatched_nodes("queue__rabbitmq__connect_timeout_s"), []),
+}
+
+
+@pytest.mark.parametrize(("snapshots", "expected"), CASES.values(), ids=CASES)
+def test_the_findings_name_what_is_wrong(snapshots: list[Snapshot], expected: list[str]) -> None:
+    """Each problem is found once, with evidence and what to do."""
+    findings = [finding for report in diagnose(snapshots) for finding in report.findings if finding.level != "ok"]
+    assert [f"{finding.level} {finding.about}" for finding in findings] == expected
+    assert all(finding.evidence and finding.remedy for finding in findings)
+
+
+@pytest.mark.parametrize("status", [200, 404])
+def test_doctor_accepts_any_response(node: FakeNode, status: int) -> None:
+    """A server that is not a node is an error and not a crash."""
+    node.respond_with(httpx.Response(status, text="<html>"))
+    result = kvctl("doctor", "--url", A)
+    assert (result.exit_code, "error    address" in result.stdout) == (1, True)

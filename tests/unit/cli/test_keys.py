@@ -1,0 +1,408 @@
+"""The commands of kvctl for keys: what they send, print and return."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+
+from kvcore.cli import _arguments
+from tests.support.fake_node import (
+    VERSION,
+    FakeNode,
+    data_response,
+    failed_result,
+    kvctl,
+    problem,
+    stored_result,
+    value_response,
+    write_response,
+)
+
+UNKNOWN = problem(503, "unavailable", outcome="unknown")
+KEY_METADATA = {"version": VERSION, "size": 3, "media_type": "application/json", "expires_at": None}
+TOKEN = "a-very-secret-token"  # noqa: S105 - made up
+
+
+@pytest.mark.parametrize(
+    ("response", "output"),
+    [
+        (value_response(b'"a \\u00e9"'), "a é\n".encode()),
+        (value_response(b'{"n": 1.10}'), b'{"n": 1.10}\n'),
+        (value_response(b"null"), b"null\n"),
+        (value_response(b"\x00\xff\r\n", media_type="image/png"), b"\x00\xff\r\n"),
+    ],
+)
+def test_get_prints_the_value(node: FakeNode, response: httpx.Response, output: bytes) -> None:
+    """A JSON string is printed as text, other JSON and bytes unchanged."""
+    node.respond_with(response)
+    assert kvctl("get", "k").stdout_bytes == output
+
+
+def test_control_characters_reach_a_pipe_but_not_a_terminal(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A value or key could otherwise rename the window, hide text or type for the user."""
+    hostile = "a\x1b]0;t\x07\x9b2J\u202eb"
+    as_json = value_response(json.dumps(hostile).encode())
+    as_bytes = value_response(f"{hostile}\xff".encode("latin-1", "replace"), media_type="text/plain")
+    line = {"key": "a\u202eb", "version": VERSION, "size": 1, "media_type": "x", "expires_at": None}
+    node.respond_with(as_json)
+    assert kvctl("get", "k").stdout == f"{hostile}\n"
+    assert "\\u001b" in kvctl("get", "k", "--json").stdout
+    monkeypatch.setattr("kvcore.cli._output._stdout_is_terminal", lambda: True)
+    for response, command in (
+        (as_json, "get"),
+        (as_json, "get --json"),
+        (as_bytes, "get"),
+        (data_response([line], cursor=None), "list"),
+    ):
+        node.respond_with(response)
+        output = kvctl(*command.split(), "k").stdout
+        assert (output[-1], output[:-1].isprintable()) == ("\n", True), command
+
+
+def test_get_prints_json_with_the_metadata(node: FakeNode) -> None:
+    """No number loses a digit, and the document is on one line."""
+    node.respond_with(
+        value_response(b'{"n":\n 123456789012345678901234567890.10}'), value_response(b"\xff", media_type="image/png")
+    )
+    output = kvctl("get", "a key/ü&", "--json", "--min-version", VERSION, "--no-cache").stdout
+    assert '"value":{"n":123456789012345678901234567890.10}' in output
+    assert output.count("\n") == 1
+    assert node.last_request.url.raw_path == f"/kv/a%20key%2F%C3%BC%26?min_version={VERSION}&wait=10000".encode()
+    assert node.last_request.headers["cache-control"] == "no-cache"
+    assert json.loads(kvctl("get", "k", "--json").stdout) == {
+        "key": "k",
+        "value_base64": "/w==",
+        "version": VERSION,
+        "media_type": "image/png",
+        "expires_at": None,
+    }
+
+
+@pytest.mark.parametrize(
+    ("response", "exit_code", "hint"),
+    [
+        (problem(404, "key-not-found"), 3, "'k'"),
+        (problem(404, "no-such-resource"), 1, ""),
+        (httpx.Response(404, text="not found"), 1, ""),
+        (httpx.Response(204), 1, ""),
+        (httpx.ConnectError("refused"), 1, "kvctl serve"),
+        (problem(401, "unauthenticated"), 1, "--token-file"),
+        (problem(403, "forbidden"), 1, "--token-file"),
+        (problem(429, "rate-limited"), 1, "kvctl batch"),
+        (problem(501, "unsupported"), 1, "kvctl plugins"),
+    ],
+    ids=str,
+)
+def test_an_error_is_one_line_that_says_what_to_do(node: FakeNode, response: Any, exit_code: int, hint: str) -> None:
+    """Only a key that does not exist has exit code 3, so that a script can tell it from a failure."""
+    node.respond_with(response)
+    result = kvctl("get", "k")
+    assert (result.exit_code, result.stdout, result.stderr.count("\n")) == (exit_code, "", 1)
+    assert hint in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "stdin", "body"),
+    [
+        (["42"], None, b'"42"'),
+        (['{"a": 1}'], None, b'"{\\"a\\": 1}"'),
+        (['{"a": [1.10, null]}', "--json-value"], None, b'{"a": [1.10, null]}'),
+        (["--", "-5"], None, b'"-5"'),
+        (["-5", "--ack", "stored"], None, b'"-5"'),
+        (["-hello"], None, b'"-hello"'),
+        (["-----BEGIN KEY-----"], None, b'"-----BEGIN KEY-----"'),
+        (["--", "--all"], None, b'"--all"'),
+        (["-"], "zwölf\n".encode(), '"zwölf\\n"'.encode()),
+        (["--file", "-", "--media-type", "image/png"], b"\x00\xff\n", b"\x00\xff\n"),
+    ],
+)
+def test_put_stores_text_json_or_bytes(node: FakeNode, arguments: list[str], stdin: bytes | None, body: bytes) -> None:
+    """Text is never taken for JSON unless the user says so, and stdin is read to the last byte."""
+    assert kvctl("put", "k", *arguments, stdin=stdin).stdout == f"stored {VERSION}\n"
+    assert (node.last_request.method, node.last_request.url.path, node.last_request.content) == ("PUT", "/kv/k", body)
+    assert node.last_request.headers["content-type"] == ("image/png" if "--file" in arguments else "application/json")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "stdin"),
+    [
+        (["nonsense"], None),
+        (["config", "show", "--set", "no-equals-sign"], None),
+        (["export", "--json"], None),
+        (["import", "-", "--resume"], None),
+        (["get", "k", "--min-version", f'"{VERSION}"'], None),
+        (["get", "\udcff"], None),
+        (["put", "k"], None),
+        (["put", "k", "{", "--json-value"], None),
+        (["put", "k", "-"], b"\xff"),
+        (["put", "k", "v", "--ttl", "0"], None),
+        (["put", "k", "--tll"], None),
+        (["put", "k", "v", "--media-type"], None),
+        (["dead-letters", "show", "\udcff"], None),
+        (["put", "k", "v", "--file", "f"], None),
+        (["put", "k", "v", "--media-type", "text/html"], None),
+        (["put", "k", "--file", "/no/such/file"], None),
+        (["put", "k", "v", "--if-match", "abc"], None),
+        (["put", "k", "v", "--if-match", VERSION, "--if-none-match"], None),
+        (["delete"], None),
+        (["delete", "k", "--prefix", "k"], None),
+        (["delete", "--prefix", "k"], None),
+        (["delete", "--prefix", "k", "--yes", "--if-match", "*"], None),
+        (["list", "--values"], None),
+    ],
+    ids=str,
+)
+def test_wrong_usage_is_refused_before_anything_is_sent(
+    node: FakeNode, arguments: list[str], stdin: bytes | None
+) -> None:
+    """The exit code is 2, also if a prefix would be deleted and nobody can confirm it."""
+    result = kvctl(*arguments, stdin=stdin)
+    assert (result.exit_code, result.stdout, node.requests) == (2, "", [])
+
+
+def test_write_options_are_sent(node: FakeNode) -> None:
+    """A condition has a random idempotency key, unless another one or '' is given."""
+    kvctl("put", "k", "v", "--ttl", "1m", "--ack", "stored", "--if-match", VERSION)
+    assert dict(node.last_request.url.params) == {"ttl": "60", "ack": "stored"}
+    assert node.last_request.headers["if-match"] == f'"{VERSION}"'
+    assert len(node.last_request.headers["idempotency-key"]) >= 32
+    kvctl("put", "k", "v", "--if-none-match", "--idempotency-key", "")
+    assert node.last_request.headers["if-none-match"] == "*"
+    assert "idempotency-key" not in node.last_request.headers
+    kvctl("delete", "k", "--if-match", "*", "--idempotency-key", "mine")
+    assert (node.last_request.method, node.last_request.headers["if-match"]) == ("DELETE", "*")
+    assert node.last_request.headers["idempotency-key"] == "mine"
+
+
+def test_writes_print_their_result(node: FakeNode) -> None:
+    """Only a conditional write can tell that it created the key."""
+    result = {"key": "k", "version": VERSION, "detail": "stored"}
+    assert json.loads(kvctl("delete", "k", "--json").stdout) == result
+    node.respond_with(write_response(status=201))
+    assert json.loads(kvctl("put", "k", "v", "--if-none-match", "--json").stdout) == result | {"created": True}
+    node.respond_with(problem(412, "condition-failed"))
+    for command in (["put", "k", "v", "--if-none-match"], ["delete", "k", "--if-match", VERSION]):
+        failure = kvctl(*command)
+        assert (failure.exit_code, failure.stdout) == (4, "")
+
+
+def test_an_unknown_outcome_says_how_to_repeat_the_write(node: FakeNode) -> None:
+    """The message has the idempotency key that was sent, quoted for the shell."""
+    node.respond_with(UNKNOWN)
+    message = kvctl("put", "k", "v", "--if-match", VERSION).stderr
+    assert f"--idempotency-key {node.last_request.headers['idempotency-key']}" in message
+    assert "--idempotency-key 'a;b'" in kvctl("delete", "k", "--if-match", "*", "--idempotency-key", "a;b").stderr
+    without_key = kvctl("delete", "k", "--if-match", "*", "--idempotency-key", "")
+    assert (without_key.exit_code, "read the key" in without_key.stderr, "safe" in without_key.stderr) == (
+        1,
+        True,
+        False,
+    )
+    assert "safe" in kvctl("put", "k", "v").stderr
+
+
+def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A person can say no; a script gives --yes."""
+    node.respond_with(data_response({"deleted": 2}, cursor="c"), data_response({"deleted": 1}, cursor=None))
+    result = kvctl("delete", "--prefix", "a/", "--yes")
+    assert (result.stdout, result.stderr) == ("deleted 3\n", "")
+    monkeypatch.setattr(_arguments, "_has_terminal", lambda: True)
+    refused = kvctl("delete", "--prefix", "a/", stdin=b"n\n")
+    assert (refused.exit_code, len(node.requests)) == (1, 2)
+    assert "'a/'" in refused.stderr
+    assert kvctl("delete", "--prefix", "", "--json", stdin=b"y\n").stdout.endswith('{"deleted":1}\n')
+
+
+def page(*keys: str, cursor: str | None = None) -> httpx.Response:
+    """Return a page of a listing."""
+    return data_response([KEY_METADATA | {"key": key} for key in keys], cursor=cursor)
+
+
+def test_list_prints_one_key_on_each_line(node: FakeNode) -> None:
+    """A key that would break a line, or look like a quoted one, is printed as a JSON string."""
+    node.respond_with(page("a", "b c", "é", cursor="x"), page(cursor="y"), page("d\ne", '"f"', "g\x1b[2J"))
+    assert kvctl("list", "p/").stdout == 'a\nb c\né\n"d\\ne"\n"\\"f\\""\n"g\\u001b[2J"\n'
+    assert dict(node.last_request.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "y"}
+
+
+def test_a_listing_can_be_limited(node: FakeNode) -> None:
+    """It ends after so many keys; with --json it has all that is known of them."""
+    node.respond_with(page("a", "b", cursor="x"), page("c", "d", cursor="y"))
+    assert kvctl("list", "--limit", "3").stdout == "a\nb\nc\n"
+    assert (len(node.requests), node.last_request.url.params["cursor"]) == (2, "x")
+    node.respond_with(page("a"))
+    assert json.loads(kvctl("list", "--json", "--values").stdout) == KEY_METADATA | {"key": "a"}
+    assert node.last_request.url.params["values"] == "true"
+
+
+def test_batch_prints_a_result_for_each_line(node: FakeNode) -> None:
+    """The operations have the form of the API; if one fails, the exit code is 1."""
+    operations = [
+        '{"op": "put", "key": "a", "value": 1.10, "ttl": 5, "if_none_match": "*"}',
+        '{"op": "get", "key": "b"}',
+        '{"op": "get", "key": "c"}',
+        '{"op": "put", "key": "d", "value_base64": "AA==", "media_type": "image/png", "if_match": "*"}',
+        '{"op": "delete", "key": "e", "if_match": "*", "idempotency_key": "n"}',
+    ]
+    value_members = {"value": [1], "version": VERSION, "media_type": "application/json", "expires_at": None}
+    results = [
+        stored_result("a") | {"status": 201},
+        {"status": 200, "key": "b", **value_members},
+        failed_result("c", 404, "key-not-found"),
+        failed_result("d", 412, "condition-failed", version=VERSION),
+        stored_result("e") | {"detail": "queued"},
+    ]
+    node.respond_with(data_response(results))
+    result = kvctl("batch", "-", "--ack", "stored", stdin="\n\n".join(operations).encode())
+    assert (result.exit_code, dict(node.last_request.url.params)) == (1, {"ack": "stored"})
+    assert json.loads(node.last_request.content)["operations"] == list(map(json.loads, operations))
+    assert b"1.10" in node.last_request.content
+    output = [json.loads(line) for line in result.stdout.splitlines()]
+    assert [(line["op"], line["key"]) for line in output] == list(
+        zip(["put", "get", "get", "put", "delete"], "abcde", strict=True)
+    )
+    assert (output[0]["created"], output[1]["value"], output[4]["detail"]) == (True, [1], "queued")
+    assert ("error" in output[2], output[3]["error"], output[3]["version"]) == (False, "condition-failed!", VERSION)
+
+
+def test_batch_says_whether_a_failed_operation_can_be_retried(node: FakeNode) -> None:
+    """A condition without an idempotency key could fail because of the first attempt."""
+    node.respond_with(data_response([failed_result("a", 503, "unavailable", outcome="unknown")]))
+    for members, is_safe in (('"if_match":"*"', False), ('"if_match":"*","idempotency_key":"n"', True)):
+        line = json.loads(kvctl("batch", "-", stdin=f'{{"op":"delete","key":"a",{members}}}'.encode()).stdout)
+        assert (line["outcome"], "is safe" in line["error"]) == ("unknown", is_safe)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        b"nonsense",
+        b'{"op": "burn", "key": "a"}',
+        b'{"op": "put", "key": "a"}',
+        b'{"op": "put", "key": "a", "value": 1, "value_base64": ""}',
+        b'{"op": "get", "key": "a", "ttl": 1}',
+        b'{"op": "put", "key": "a", "value": 1, "ttl": 0}',
+        b'{"op": "get", "key": "\xff"}',
+    ],
+)
+def test_batch_names_an_invalid_line(node: FakeNode, line: bytes) -> None:
+    """Nothing of the same request is sent."""
+    result = kvctl("batch", "-", stdin=b'{"op":"delete","key":"a"}\n' + line)
+    assert (result.exit_code, node.requests, "line 2" in result.stderr) == (1, [], True)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_batch_reads_what_powershell_writes(node: FakeNode, encoding: str) -> None:
+    """Its files are in UTF-16, or begin with a byte order mark."""
+    node.respond_with(data_response([stored_result("é")]))
+    result = kvctl("batch", "-", stdin='{"op":"delete","key":"é"}\r\n'.encode(encoding))
+    assert (result.exit_code, json.loads(node.last_request.content)["operations"][0]["key"]) == (0, "é")
+
+
+def test_batch_says_where_it_stopped_when_nobody_reads_its_output(
+    node: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """`kvctl batch … | head` closes the pipe after some lines, and the shell shows no error."""
+
+    def raise_broken_pipe(*_: object, **__: object) -> None:
+        raise BrokenPipeError
+
+    keys = [f"{number}" for number in range(1500)]
+    node.respond_with(data_response([stored_result(key) for key in keys[:1000]]))
+    monkeypatch.setattr("kvcore.cli._batch.show", raise_broken_pipe)
+    result = kvctl("batch", "-", stdin="".join(f'{{"op":"delete","key":"{key}"}}\n' for key in keys).encode())
+    assert (result.exit_code, len(node.requests)) == (1, 1)
+    assert "line 1001" in result.stderr
+
+
+def test_the_token_comes_from_a_file_or_the_environment(
+    node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It is never an argument, which all users of the machine could read; if it is refused, its source is named."""
+    node.respond_with(problem(401, "unauthenticated"))
+    kvctl("get", "k")
+    assert "authorization" not in node.last_request.headers
+    monkeypatch.setenv("KVCORE_TOKEN", TOKEN)
+    message = kvctl("get", "k").stderr
+    assert ("KVCORE_TOKEN" in message, TOKEN in message) == (True, False)
+    assert node.last_request.headers["authorization"] == f"Bearer {TOKEN}"
+    (tmp_path / "token").write_text("another\n")
+    assert str(tmp_path / "token") in kvctl("get", "k", "--token-file", tmp_path / "token").stderr
+    assert node.last_request.headers["authorization"] == "Bearer another"
+
+
+def test_the_url_variable_is_normalized(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It may be in a variable in lower case, and in quotation marks."""
+    monkeypatch.setenv("KVCORE_URL", "")
+    monkeypatch.setenv("kvcore_url", '"http://elsewhere:1"\r')
+    kvctl("get", "k")
+    assert node.last_request.url.host == "elsewhere"
+
+
+def test_a_closed_stdout_is_an_error() -> None:
+    """The result would otherwise be lost silently."""
+    command = ["sh", "-c", '"$0" -m kvcore.cli --version >&-', sys.executable]
+    process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)
+    assert (process.returncode, process.stderr.count("\n")) == (1, 1)
+
+
+@pytest.mark.parametrize("content", [None, b"", f"{TOKEN} {TOKEN}".encode(), b"\xff"])
+def test_a_file_without_a_token_is_refused(node: FakeNode, tmp_path: Path, content: bytes | None) -> None:
+    """The message does not show what is in the file."""
+    if content is not None:
+        (tmp_path / "token").write_bytes(content)
+    result = kvctl("get", "k", "--token-file", tmp_path / "token")
+    assert (result.exit_code, result.stderr.count("\n"), node.requests) == (1, 1, [])
+    assert TOKEN not in result.stderr
+
+
+def test_get_saves_the_exact_bytes(node: FakeNode, tmp_path: Path) -> None:
+    """A JSON string keeps its quotes, and the file is private."""
+    file = tmp_path / "value"
+    node.respond_with(value_response(b'"v"'))
+    assert kvctl("get", "k", "-o", str(file)).stdout == ""
+    assert (file.read_bytes(), file.stat().st_mode & 0o077) == (b'"v"', 0)
+
+
+def test_get_can_leave_out_the_value(node: FakeNode) -> None:
+    """--head prints the metadata, and --if-none-match prints nothing for an unchanged key."""
+    node.respond_with(value_response())
+    result = kvctl("get", "k", "--head", "--json", "--min-version", VERSION, "--wait", "2")
+    assert json.loads(result.stdout) == KEY_METADATA | {"key": "k"}
+    assert (node.last_request.method, node.last_request.url.params["wait"]) == ("HEAD", "2000")
+    node.respond_with(httpx.Response(304))
+    result = kvctl("get", "k", "--if-none-match", VERSION)
+    assert (result.exit_code, result.stdout) == (4, "")
+
+
+def test_a_limited_listing_can_be_continued(node: FakeNode) -> None:
+    """Only the remaining keys are requested, so the cursor skips none."""
+    node.respond_with(page("a", cursor="x"), page("b", cursor="y"))
+    lines = kvctl("list", "--limit", "2", "--json").stdout.splitlines()
+    assert list(map(json.loads, lines)) == [KEY_METADATA | {"key": "a"}, KEY_METADATA | {"key": "b", "cursor": "y"}]
+    assert node.last_request.url.params["limit"] == "1"
+    node.respond_with(page("c", cursor="z"))
+    assert "--cursor=z" in kvctl("list", "--limit", "1", "--cursor", "y").stderr
+    assert node.last_request.url.params["cursor"] == "y"
+
+
+def test_import_keeps_failed_entries_in_the_chosen_file(node: FakeNode, tmp_path: Path) -> None:
+    """The file that is imported cannot be chosen."""
+    source, failed_path = tmp_path / "keys.jsonl", tmp_path / "kept.jsonl"
+    source.write_text('{"key": "no value"}\n{"key": "old", "value": 1, "expires_at": "2001-01-01T00:00:00Z"}\n')
+    health = {"status": "healthy", "components": {}, "version": "1.0", "node": "a1", "profile": "memory"}
+    ready = httpx.Response(200, json={"status": "ready"})
+    node.respond_with(
+        ready, httpx.Response(200, json=health | {"limits": {"max_key_bytes": 99, "max_value_bytes": 99}})
+    )
+    assert kvctl("import", str(source), "--failed", str(source)).exit_code == 2
+    result = kvctl("import", str(source), "--failed", str(failed_path))
+    assert result.exit_code == 1
+    assert str(failed_path) in result.stderr
+    assert "no value" in failed_path.read_text()

@@ -1,0 +1,84 @@
+"""`kvctl serve` and `kvctl worker`: their settings, and how a worker runs and ends."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvcore.config import ResolvedSettings
+from kvcore.http.server import run as server
+from tests.support.fake_node import kvctl
+
+# The queue in memory claims to be shared, so that a worker in its own process accepts it.
+WORKER = """
+from kvcore.backends import Capability
+from kvcore.cli import main
+from kvcore_queue_memory import FACTORY
+
+FACTORY.backend.capabilities |= {Capability.SHARED}
+main()
+"""
+
+
+@pytest.fixture(autouse=True)
+def _empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run each test in an empty folder."""
+    monkeypatch.chdir(tmp_path)
+
+
+def test_serve_passes_its_options_to_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An option has precedence over --set, and --set over the file."""
+    calls: list[ResolvedSettings] = []
+    monkeypatch.setattr(server, "run_node", lambda resolved, plugins: calls.append(resolved))
+    Path("my.toml").write_text("[cache]\nttl_s = 7\nlease_ttl_s = 8\n", encoding="utf-8")
+    options = "--host ::1 --port 0 --profile memory --config my.toml --with-worker"
+    assert kvctl("serve", *options.split(), "--set", "cache.lease_ttl_s=3", "--set", "http.port=1").exit_code == 0
+    settings = calls[0].settings
+    assert (settings.http.host, settings.http.port, settings.profile) == ("::1", 0, "memory")
+    assert (settings.worker.in_node, settings.cache.ttl_s, settings.cache.lease_ttl_s) == (True, 7, 3)
+
+
+@pytest.mark.parametrize(
+    ("command", "setting"),
+    [
+        ("serve --profile embedded --with-worker", "worker.in_node"),
+        ("worker --profile embedded", "queue.backend"),
+        ("worker --profile memory", "queue.backend"),
+    ],
+)
+def test_a_worker_without_a_shared_queue_is_refused(command: str, setting: str) -> None:
+    """Otherwise it would wait forever for messages that cannot reach it."""
+    result = kvctl(*command.split())
+    assert (result.exit_code, result.stderr.count("\n"), setting in result.stderr) == (1, 1, True)
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+def test_a_worker_reports_its_health_until_a_signal_ends_it(signum: signal.Signals) -> None:
+    """It serves health and metrics but no keys, and exits with 0 and without a traceback."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCORE_")}
+    command = [sys.executable, "-c", WORKER, "worker", "--port", "0", "--profile", "memory"]
+    with subprocess.Popen(command, stderr=subprocess.PIPE, text=True, env=environment) as process:
+        assert process.stderr is not None
+        try:
+            url = ""
+            for line in process.stderr:
+                if line.startswith("health "):
+                    url = line.split()[1].removesuffix("/health")
+                if "the worker is ready" in line:
+                    break
+            with httpx.Client(base_url=url) as client:
+                assert client.get("/health").json()["status"] == "healthy"
+                assert client.get("/health/ready").status_code == 200
+                assert "kvcore_queue_messages{" in client.get("/metrics").text
+                assert client.get("/kv/a").status_code == 404
+            process.send_signal(signum)
+            _, rest = process.communicate(timeout=60)
+        finally:
+            process.kill()
+    assert (process.returncode, "Traceback" in rest) == (0, False)

@@ -1,0 +1,283 @@
+"""Settings: which layer wins, what is refused, and that no secret is shown."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from collections.abc import Mapping
+from pathlib import Path
+from types import MappingProxyType, SimpleNamespace
+from typing import Annotated, Any
+
+import pytest
+from msgspec import Meta
+
+from kvcore.config import ResolvedSettings, describe, resolve
+from kvcore.environment import LOCAL_URL
+from kvcore.errors import SettingsError
+from kvcore.hookspecs import hookimpl
+from kvcore.plugins import load_plugins
+from kvcore.secret import Secret
+from tests.support.fake_plugins import FakePlugin, FakeSettings
+from tests.support.fakes import FakeStore
+
+EMPTY: Mapping[str, str] = MappingProxyType({})
+PLAINTEXT = "swordfish"
+
+
+class LockedSettings(FakeSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """Settings with a secret."""
+
+    password: Annotated[Secret | None, Meta(description="Password.")] = None
+    name_file: str = "an ordinary setting, since there is no secret `name`"
+
+
+LOCKED = SimpleNamespace(kvcore_stores=hookimpl(lambda: [FakePlugin().factory("locked", FakeStore, LockedSettings)]))
+PLUGINS = load_plugins((), extra=[("fake", FakePlugin()), ("locked", LOCKED)])
+BACKENDS = {"KVCORE_CACHE__BACKEND": "fake", "KVCORE_QUEUE__BACKEND": "none", "KVCORE_STORE__BACKEND": "locked"}
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run where there is no configuration file."""
+    monkeypatch.chdir(tmp_path)
+
+
+def resolve_settings(
+    toml: str = "", environment: Mapping[str, str] = EMPTY, flags: Mapping[str, str] = EMPTY
+) -> ResolvedSettings:
+    """Resolve settings over the fake backends."""
+    file = Path("given.toml")
+    file.write_text(toml)
+    return resolve(PLUGINS, file=file, environment={**BACKENDS, **environment}, flags=flags)
+
+
+def get_store_setting(resolved: ResolvedSettings, name: str) -> Any:
+    """Return a setting as the store gets it."""
+    return getattr(resolved.backends["store"], name)
+
+
+def test_each_layer_overrides_the_one_before() -> None:
+    """The order is defaults, profile, file, environment, flags; the source of each value is known."""
+    toml = "profile = 'memory'\n[http]\nport = 2\ndrain_s = 3\nshutdown_s = 4\n[store.remote]\nurl = 'not chosen'"
+    environment = {"KVCORE_PROFILE": "production", "KVCORE_HTTP__PORT": "5", "KVCORE_HTTP__DRAIN_S": "6"}
+    resolved = resolve_settings(toml, environment, {"http.port": "7"})
+    values = resolved.flatten()
+    for path, value, source in (
+        ("http.port", 7, "flag for http.port"),
+        ("http.drain_s", 6, "environment variable KVCORE_HTTP__DRAIN_S"),
+        ("http.shutdown_s", 4, "given.toml"),
+        ("log.format", "auto", "profile production"),
+        ("http.keep_alive_s", 75, None),
+    ):
+        assert (values[path], resolved.sources.get(path)) == (value, source)
+    assert "store.remote.url" not in values
+
+
+def test_the_file_is_the_named_one_or_kvcore_toml() -> None:
+    """A named file must exist; without any file a node listens where clients look for it by default."""
+    Path("named.toml").write_text("[http]\nport = 1")
+    Path("kvcore.toml").write_text("[http]\nport = 2")
+    assert resolve(PLUGINS, environment=BACKENDS | {"KVCORE_CONFIG": "named.toml"}).settings.http.port == 1
+    assert resolve(PLUGINS, environment=BACKENDS).settings.http.port == 2
+    Path("kvcore.toml").unlink()
+    http = resolve(PLUGINS, environment=BACKENDS).settings.http
+    assert f"http://{http.host}:{http.port}" == LOCAL_URL
+    with pytest.raises(SettingsError, match=r"missing\.toml"):
+        resolve(PLUGINS, environment=BACKENDS | {"KVCORE_CONFIG": "missing.toml"})
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "expected"),
+    [
+        ("path", "[::1]", "[::1]"),
+        ("path", "{x}", "{x}"),
+        ("size", "12", 12),
+        ("ratio", "2", 2.0),
+        ("on", "true", True),
+        ("on", "0", False),
+        ("hosts", '["a", "b"]', ("a", "b")),
+        ("hosts", "[]", ()),
+        ("name_file", "x", "x"),
+        *(("password", text, Secret(text)) for text in ("5", "true", "[a", '{"a": 1}', " a ", "é")),
+    ],
+)
+def test_text_is_converted_to_the_type_of_the_setting(name: str, text: str, expected: object) -> None:
+    """The environment has only text; a setting that is text, or a secret, takes it as it is."""
+    assert (
+        get_store_setting(resolve_settings(environment={f"KVCORE_STORE__LOCKED__{name.upper()}": text}), name)
+        == expected
+    )
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "port"),
+    [
+        ("kvcore_http__port", "1", 1),
+        ("KVCORE_HTTP__PORT", "", 8000),
+        ("KVCORE_HTTP__PORT", '"1" ', 1),
+        ("KVCORE_HTTP__PORT", " 1\r\n", 1),
+        ("KVCORE_SERVICE_HOST", "10.0.0.1", 8000),
+        ("KVCORE_SERVICE_PORT_HTTP_API", "80", 8000),
+        ("KVCORE_PORT", "tcp://10.0.0.1:80", 8000),
+        ("KVCORE_HTTP_PORT", "udp://10.0.0.1:80", 8000),
+        ("KVCORE_STORE_PORT_8000_TCP_ADDR", "10.0.0.1", 8000),
+        ("KVCORE_NAME", "/web/kvcore", 8000),
+        ("KVCORE_ENV_KVCORE_HTTP__PORT", "1", 8000),
+    ],
+)
+def test_variables_are_taken_as_platforms_make_them(name: str, text: str, port: int) -> None:
+    """Docker keeps quotation marks and empty variables; Kubernetes adds some for each Service, whatever it is called."""
+    assert resolve_settings(environment={name: text}).settings.http.port == port
+
+
+@pytest.mark.parametrize(
+    ("name", "suggestion"),
+    [
+        ("KVCORE_PORT", "KVCORE_HTTP__PORT"),
+        ("KVCORE_HTTP_PORT", "KVCORE_HTTP__PORT"),
+        ("kvcore_store__fake_path", "KVCORE_STORE__FAKE__PATH"),
+        ("KVCORE_SERVICE", "choose one of"),
+        ("KVCORE_NAME", "choose one of"),
+    ],
+)
+def test_a_variable_with_an_unknown_name_gets_a_suggestion(name: str, suggestion: str) -> None:
+    """A name with too few underscores is the usual mistake."""
+    with pytest.raises(SettingsError, match=rf"{suggestion}.*{name.upper()}"):
+        resolve_settings(environment={name: "8000"})
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_file_may_come_from_windows(encoding: str) -> None:
+    """It begins with a byte order mark, and its lines end with CR LF."""
+    Path("kvcore.toml").write_bytes("[http]\r\nport = 1\r\n".encode(encoding))
+    assert resolve(PLUGINS, environment=BACKENDS).settings.http.port == 1
+
+
+@pytest.mark.parametrize(
+    ("toml", "expected"),
+    [
+        ("[http]\nprot = 1", ["http.prot", "'port'"]),
+        ("[htp]\nport = 1", ["htp", "'http'"]),
+        ("[htp]", ["htp", "'http'"]),
+        ("[store.fake]\npaht = 'x'", ["store.fake.paht", "'path'"]),
+        ("[http]\nport = '80'", ["http.port", "'80'"]),
+        ("profile = 'x'", ["profile", "'x'", "embedded"]),
+        ("[http", []),
+    ],
+)
+def test_a_mistake_in_the_file_is_refused(toml: str, expected: list[str]) -> None:
+    """The message names the setting and the file, and what may have been meant."""
+    with pytest.raises(SettingsError) as caught:
+        resolve_settings(toml)
+    for part in [*expected, "given.toml"]:
+        assert part in str(caught.value)
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("http.prot", "1"),
+        ("http.port.x", "1"),
+        ("http.port", "x"),
+        ("http.port", "65536"),
+        ("http", "x"),
+        ("http.trusted_proxies", '["10.0.0.1/8"]'),
+        ("limits.max_key_bytes", "0"),
+        ("store.fake.hosts", "[1"),
+        ("store.fake.hosts", "a:1"),
+        ("clock.max_ahead_s", "inf"),
+        ("clock.max_ahead_s", "nan"),
+        ("cache.ttl_s", "1e300"),
+        ("cache.ttl_s", "-1"),
+        ("http.drain_s", "inf"),
+        ("http.drain_s", "-1"),
+    ],
+)
+def test_a_mistake_in_a_variable_or_flag_is_refused(path: str, text: str) -> None:
+    """The message names the setting and where the value comes from."""
+    variable = f"KVCORE_{path.upper().replace('.', '__')}"
+    with pytest.raises(SettingsError, match=rf"^{path}: .*{variable}"):
+        resolve_settings(environment={variable: text})
+    with pytest.raises(SettingsError, match=rf"^{path}: .*flag for {path}"):
+        resolve_settings(flags={path: text})
+
+
+@pytest.mark.parametrize(
+    ("flags", "expected"),
+    [
+        ({"store.backend": "remote"}, r"store\.remote.*url"),
+        ({"cache.backend": "private"}, r"cache\.backend.*store\.backend"),
+        ({"queue.backend": "fake", "worker.in_node": "true", "store.backend": "volatile"}, r"queue\.backend"),
+        ({"queue.backend": "volatile"}, r"queue\.backend.*worker\.in_node"),
+        ({"worker.in_node": "true"}, r"queue\.backend.*worker\.in_node"),
+        ({"limits.address_burst": "9", "limits.token_burst": "9"}, r"token_rate_per_s.*address_rate_per_s"),
+        ({"store.tombstone_retention_s": "60"}, r"tombstone_retention_s.*cache\.pending_ttl_s"),
+    ],
+    ids=str,
+)
+def test_settings_that_conflict_are_refused(flags: dict[str, str], expected: str) -> None:
+    """The message names all of them, so that nobody has to start again for each."""
+    with pytest.raises(SettingsError, match=expected):
+        resolve_settings(flags=flags)
+
+
+@pytest.mark.parametrize("content", [PLAINTEXT, f"{PLAINTEXT}\n", f"{PLAINTEXT}\r\n"])
+def test_a_secret_can_be_read_from_a_file(content: str) -> None:
+    """`password_file` names the file. The end of its last line is no part of the secret."""
+    Path("secret").write_bytes(content.encode())
+    resolved = resolve_settings(environment={"KVCORE_STORE__LOCKED__PASSWORD_FILE": "secret"})
+    assert get_store_setting(resolved, "password") == Secret(PLAINTEXT)
+    source = resolved.sources["store.locked.password"]
+    assert source.startswith("secret, ")
+    assert "KVCORE_STORE__LOCKED__PASSWORD_FILE" in source
+    assert {"store.locked.password", "store.locked.password_file"} <= {setting.path for setting in describe(PLUGINS)}
+
+
+@pytest.mark.parametrize(
+    ("path", "toml", "environment"),
+    [
+        ("store.locked.password_file", "store.locked.password_file = 'nowhere'", {}),
+        ("store.locked.password", f"store.locked = {{ password = '{PLAINTEXT}', password_file = 'given.toml' }}", {}),
+        ("store.locked.password", f"store.locked.password = ['{PLAINTEXT}']", {}),
+        ("store.locked.password.a", f"store.locked.password = {{ a = '{PLAINTEXT}' }}", {}),
+        ("store.locked", "", {"KVCORE_STORE__LOCKED": f'{{"password": "{PLAINTEXT}"}}'}),
+        ("auth.tokens", f"auth.tokens = [{{ name = 'one', sha256 = '{PLAINTEXT}', scopes = ['read'] }}]", {}),
+        ("auth.tokens", f"auth.tokens = [{{ token = '{PLAINTEXT}' }}]", {}),
+        (
+            "auth.tokens",
+            "",
+            {"KVCORE_AUTH__TOKENS": f'[{{"name": "one", "sha256": "{PLAINTEXT}", "scopes": ["read"]}}]'},
+        ),
+        ("auth.tokens", "", {"KVCORE_AUTH__TOKENS": f'[{{"sha256": ["{PLAINTEXT}"]}}]'}),
+        ("auth.tokens", "", {"KVCORE_AUTH__TOKENS": f'{{"{PLAINTEXT}": 1}}'}),
+        ("auth.tokens", "", {"KVCORE_AUTH__TOKENS": f'["{PLAINTEXT}"]'}),
+        ("auth.tokens", "", {"KVCORE_AUTH__TOKENS": PLAINTEXT}),
+    ],
+)
+def test_a_refusal_does_not_repeat_a_secret(path: str, toml: str, environment: dict[str, str]) -> None:
+    """The message names the setting, but not the value, which may be a secret in the wrong place."""
+    with pytest.raises(SettingsError, match=f"^{path}: ") as caught:
+        resolve_settings(toml, environment)
+    assert PLAINTEXT not in str(caught.value)
+
+
+def test_a_secret_is_never_shown() -> None:
+    """Neither a representation nor a listing contains it, and it cannot be pickled or copied."""
+    resolved = resolve_settings(f"[store.locked]\npassword = '{PLAINTEXT}'")
+    secret = get_store_setting(resolved, "password")
+    assert secret.reveal() == PLAINTEXT
+    outputs = [
+        repr(secret),
+        str(secret),
+        f"{secret}",
+        repr(resolved),
+        repr(resolved.backends),
+        repr(resolved.flatten()),
+    ]
+    assert not [text for text in outputs if PLAINTEXT in text]
+    assert resolved.flatten()["store.locked.password"] == "******"
+    with pytest.raises(TypeError):
+        pickle.dumps(secret)
+    with pytest.raises(TypeError):
+        copy.copy(secret)

@@ -1,0 +1,465 @@
+"""The fast path gives the responses of the handlers, and no request suffers from the others of its group."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import re
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+from unittest.mock import patch
+from urllib.parse import quote
+
+import hypothesis
+import pytest
+from hypothesis import strategies as st
+
+from kvcore.auth.tokens import hash_token
+from kvcore.http.server.fast_path import FastPath
+from kvcore.http.server.protocol import HttpProtocol
+from kvcore.http.server.run import NodeServer
+from kvcore.logs import LineHandler
+from kvcore.model import Entry, Version, version_at
+from kvcore.node.runtime import Node
+from kvcore.slots import Lease
+from tests.support.fake_plugins import FakePlugin, fake_plugins
+from tests.support.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms
+from tests.support.virtual_time import VirtualTimeLoop
+from tests.unit.http.nodes import open_app
+from tests.unit.http.protocol_harness import CLOSE, FakeTransport, ProtocolHarness
+
+TOKENS = json.dumps(
+    [
+        {"name": name, "sha256": hash_token(name).hex(), "scopes": scopes, "prefixes": [prefix]}
+        for name, scopes, prefix in (
+            ("all", ["read", "write"], ""),
+            ("read", ["read"], ""),
+            ("a", ["read", "write"], "a"),
+        )
+    ]
+)
+OLD = version_at(EPOCH_MS - 5000)
+HOST, TOKEN = "Host: localhost", "Authorization: Bearer all"
+TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
+
+
+class Server(NamedTuple):
+    """A node on fakes, behind the HTTP protocol."""
+
+    node: Node
+    harness: ProtocolHarness
+    cache: FakeCache
+    store: FakeStore
+
+    def send(self, *requests: bytes) -> list[FakeTransport]:
+        """Send each request on a new connection, all in one turn of the event loop."""
+        return [self.harness.connect(payload)[1] for payload in requests]
+
+    async def wait_until_idle(self) -> None:
+        """Wait until no request is being served."""
+        while self.harness.connections.tasks:
+            await asyncio.gather(*self.harness.connections.tasks, asyncio.sleep(0))
+
+    async def statuses(self, *requests: bytes) -> list[int]:
+        """Send requests together, and return the status of each."""
+        transports = self.send(*requests)
+        await self.wait_until_idle()
+        assert [len(transport.writes) for transport in transports] == [1] * len(transports)
+        return [int(transport.written.split()[1]) for transport in transports]
+
+
+@asynccontextmanager
+async def open_server(*, fast_path: bool = True, **settings: str) -> AsyncIterator[Server]:
+    """Yield a server. At the end, nothing may count as in progress."""
+    plugin = FakePlugin()
+    async with open_app(plugin, **settings) as (node, app):
+        harness = ProtocolHarness(app=app, connections=1000, buffered_bytes=1 << 28)
+        if fast_path:
+            harness.connections.fast_path = FastPath(app, node.service, harness.connections.tasks)
+        server = Server(node, harness, plugin.opened["FakeCache"], plugin.opened["FakeStore"])
+        await harness.run()  # the first purge would use up a planned fault
+        yield server
+        await server.wait_until_idle()
+        assert (app.in_progress, harness.connections.buffered_bytes) == (0, 0)
+
+
+def request(
+    line: str, body: bytes | None = None, headers: tuple[str, ...] = (HOST, TOKEN), version: str = "1.1"
+) -> bytes:
+    """Return a request. `line` has the method and the target."""
+    length = () if body is None else (f"Content-Length: {len(body)}",)
+    return "\r\n".join((f"{line} HTTP/{version}", *headers, *length, "", "")).encode() + (body or b"")
+
+
+# --- both paths -------------------------------------------------------------------------------------------------------
+
+CONNECTION_PLACEHOLDER = "OWN"
+"""Is replaced by the number of the connection, since requests of different connections have no order."""
+UNUSUAL_KEYS = [
+    "b",
+    "%",
+    "%zz",
+    "%ff",
+    "%00",
+    "a+b",
+    "a%2Fb",
+    "a//",
+    "a&b",
+    "a?",
+    "a#b",
+    "a=b",
+    "%C3%A4",
+    "ä",
+    "k" * 70_000,
+]
+UNUSUAL_QUERIES = [
+    "ack=stored",
+    "ack=accepted",
+    "ack=no",
+    "ttl=60",
+    "ttl=0",
+    "ttl=9&ack=stored",
+    "wait=1",
+    "x",
+    "&",
+    "key=a",
+]
+UNUSUAL_VALUES = [b"", b"{", b"\xff", b'{"a":1,"a":2}', b"1e999", b"[" * 70 + b"]" * 70, b'"poison"', b'1,"ttl":60']
+UNUSUAL_VALUES += [b'"%s"' % (b"x" * size) for size in (5000, 32_765, 32_766, 32_767, 70_000, 90_000)]
+UNUSUAL_HEADERS = [
+    *(
+        HOST,
+        TOKEN,
+        "Cache-Control: no-cache",
+        "If-None-Match: *",
+        "If-Match: *",
+        "Idempotency-Key: a",
+        "Accept: text/html",
+    ),
+    *("If-Modified-Since: x", "If-Unmodified-Since: x", "Content-Encoding: gzip", "Content-Range: bytes 0-1/2"),
+    *("Content-Type: application/json; charset=utf-8", "CONTENT-TYPE: text/plain ", "Content-Type: none"),
+    *("X-Request-Id: mine", "X-Request-Id: not valid", f"traceparent: {TRACEPARENT}", "traceparent: x", "X-Empty:"),
+    *(
+        "Connection: close",
+        "Connection: keep-alive",
+        "Connection: Upgrade\r\nUpgrade: h2c",
+        "X-Forwarded-For: 10.0.0.1",
+    ),
+    *("Expect: 100-continue", "Transfer-Encoding: chunked", "Content-Length: 0", "Not a header"),
+]
+SETTINGS = [{}, {"auth__tokens": TOKENS}, {"auth__tokens": TOKENS, "queue__backend": "fake", "worker__in_node": "true"}]
+
+
+def biased_choice(usual: Any, others: list[Any]) -> st.SearchStrategy[Any]:
+    """Choose the usual value in four of five cases, so that many requests are plain."""
+    return st.sampled_from([usual] * 4 * len(others) + others)
+
+
+@st.composite
+def requests(draw: st.DrawFn) -> bytes:
+    """Return a request for one key."""
+    method = draw(biased_choice(draw(st.sampled_from(["GET", "PUT"])), ["DELETE", "HEAD", "POST"]))
+    key = draw(biased_choice("a", [*UNUSUAL_KEYS, quote(draw(st.text(max_size=3)))]))
+    key = draw(
+        biased_choice(
+            key[:1] + CONNECTION_PLACEHOLDER + key[1:] if key[:1] == "a" else CONNECTION_PLACEHOLDER + key, [""]
+        )
+    )
+    query = [draw(biased_choice("", UNUSUAL_QUERIES))]
+    body = draw(biased_choice(b'"v"', UNUSUAL_VALUES)) if method == "PUT" else draw(biased_choice(None, [b"", b"x"]))
+    path = draw(st.sampled_from(["/kv", f"/kv/{key}"]))
+    if path == "/kv" and method == "PUT":
+        body = b'{"data":{"key":"%s","value":%s}}' % (key.encode(), body)
+    elif path == "/kv":
+        query.insert(0, f"key={key}")
+    headers = (
+        draw(biased_choice(HOST, ["host: 127.0.0.1:80", "Host: example.com", ""])),
+        draw(biased_choice(TOKEN, ["", *(f"Authorization: Bearer {token}" for token in ("read", "a", "wrong"))])),
+        *draw(st.lists(st.sampled_from(UNUSUAL_HEADERS), max_size=2)),
+    )
+    target = f"{path}?{'&'.join(filter(None, query))}".removesuffix("?")
+    return request(f"{method} {target}", body, tuple(filter(None, headers)), draw(biased_choice("1.1", ["1.1", "1.0"])))
+
+
+class Script(NamedTuple):
+    """What a client sends, in how many parts, and how it ends: it waits, closes its sending side, or disappears."""
+
+    requests: list[bytes]
+    parts: int
+    end: str
+
+
+SCRIPTS = st.builds(
+    Script, st.lists(requests(), min_size=1, max_size=6), st.integers(1, 9), biased_choice("waits", ["eof", "lost"])
+)
+VOLATILE_PARTS = re.compile(rb"[0-9a-f]{24,48}|\b[0-9a-f]{8}-[0-9a-f]+|(?<=\ndate: )[^\r]+")
+
+
+async def run_scripts(
+    scripts: list[Script], settings: dict[str, str], *, store_fails: bool, fast_path: bool
+) -> list[Any]:
+    """Return what the clients that stay get, without versions, generated ids and the date, and what the store has of them."""
+    async with open_server(
+        fast_path=fast_path, limits__max_value_bytes="80000", store__failures="1000", **settings
+    ) as server:
+        if "queue__backend" not in settings:  # a worker would race with the next request
+            server.store.rejected_values.add(b'"poison"')
+            server.store.faults.always = "before" if store_fails else None
+        connections = [server.harness.connect() for _ in scripts]
+        for number, (script, (protocol, _)) in enumerate(zip(scripts, connections, strict=True)):
+            payload = b"".join(script.requests).replace(CONNECTION_PLACEHOLDER.encode(), b"~%d~" % number)
+            size = min(len(payload) // script.parts + 1, 100_000)
+            for start in range(0, len(payload), size):
+                protocol.data_received(payload[start : start + size])
+                if script.parts % 3 == 0:
+                    protocol.check(server.harness.clock.now_s)  # gives an incomplete upload to the handlers
+            if script.end == "eof":
+                protocol.eof_received()
+            elif script.end == "lost":
+                for _ in range(script.parts - 1):
+                    await asyncio.sleep(0)  # its first request gets further with each turn
+                protocol.connection_lost(None)
+        await asyncio.sleep(10)  # virtual time: longer than all deadlines
+        results: list[Any] = []
+        for number, (script, (protocol, transport)) in enumerate(zip(scripts, connections, strict=True)):
+            if script.end != "lost":
+                stored = {
+                    key: (entry.value, entry.media_type)
+                    for key, entry in server.store.entries.items()
+                    if f"~{number}~" in key
+                }
+                results += [
+                    *VOLATILE_PARTS.sub(b"*", transport.written).split(b"\r\n"),
+                    transport.is_half_closed,
+                    stored,
+                ]
+                protocol.connection_lost(None)
+        return results
+
+
+async def run_inline(function: Callable[[bytes], Any], body: bytes) -> Any:
+    """Replace `asyncio.to_thread`, which virtual time cannot wait for."""
+    return function(body)
+
+
+@pytest.mark.parametrize("examples", [25, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+def test_both_paths_give_the_same_responses(examples: int) -> None:
+    """Byte for byte, for random pipelined requests on several connections, of which some are lost on the way."""
+
+    @hypothesis.settings(max_examples=examples, phases=[hypothesis.Phase.generate])  # shrinking would take minutes
+    @hypothesis.given(
+        st.lists(SCRIPTS, min_size=4, max_size=8), st.sampled_from(SETTINGS), biased_choice(False, [True])
+    )
+    def compare(scripts: list[Script], settings: dict[str, str], store_fails: bool) -> None:
+        results = []
+        for fast_path in (False, True):
+            with patch("asyncio.to_thread", run_inline), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+                results.append(runner.run(run_scripts(scripts, settings, store_fails=store_fails, fast_path=fast_path)))
+        assert results[0] == results[1]
+
+    compare()
+
+
+@pytest.mark.parametrize("line", ["GET /kv/OWN", "PUT /kv/OWN"])
+async def test_no_header_is_overlooked(line: str) -> None:
+    """Each one has the same effect on both paths. Random requests could miss one."""
+    body = b"2" if line.startswith("PUT") else None
+    payload = [[request("PUT /kv/OWN", b"1"), request(line, body, (HOST, TOKEN, header))] for header in UNUSUAL_HEADERS]
+    scripts = [Script(item, 1, "waits") for item in payload]
+    handler_output, fast_path_output = [
+        await run_scripts(scripts, SETTINGS[1], store_fails=False, fast_path=fast_path) for fast_path in (False, True)
+    ]
+    assert [item for item in handler_output if "last-modified" not in str(item)] == [
+        item for item in fast_path_output if "last-modified" not in str(item)
+    ]
+
+
+@pytest.fixture
+def log_lines(caplog: pytest.LogCaptureFixture) -> Iterator[list[dict[str, Any]]]:
+    """Yield a list that receives the lines of the log."""
+    records: list[dict[str, Any]] = []
+    handler = LineHandler(2, is_json=True)
+    caplog.set_level(logging.INFO, "kvcore")
+    with patch.object(caplog.handler, "emit", lambda record: records.append(json.loads(handler.format(record)))):
+        yield records
+
+
+async def test_both_paths_count_and_log_alike(log_lines: list[dict[str, Any]]) -> None:
+    """The headers that NGINX adds reach the log and the mutation."""
+    headers = (HOST, "X-Request-Id: mine", f"traceparent: {TRACEPARENT}")
+    payload = request("PUT /kv/a", b"1", (*headers, TOKEN)) + request("GET /kv?key=a", None, (*headers, TOKEN))
+    results = []
+    for fast_path in (False, True):
+        async with open_server(fast_path=fast_path, auth__tokens=TOKENS, log__requests="true") as server:
+            server.send(payload + request("GET /kv/a", None, headers))
+            await server.wait_until_idle()
+            samples = [sample for family in server.node.metrics.registry.collect() for sample in family.samples]
+        counts = [sample for sample in samples if re.fullmatch("kvcore_.*_(count|total)", sample.name)]
+        logged = [line | {"time": 0, "duration_ms": 0, "version": 0} for line in log_lines]
+        assert [line["trace_id"] for line in logged] == ["a1" * 16] * 4
+        results.append((counts, logged))
+        log_lines.clear()
+    assert results[0] == results[1]
+
+
+# --- groups -----------------------------------------------------------------------------------------------------------
+
+
+async def test_requests_that_arrive_together_need_one_task() -> None:
+    """This includes those from NGINX, and writes to the same key, of which the last one stays."""
+    async with open_server(auth__tokens=TOKENS) as server:
+        headers = (HOST, TOKEN, f"traceparent: {TRACEPARENT}", "X-Forwarded-For: 10.0.0.1")
+        transports = server.send(
+            *(request("PUT /kv/a", b"%d" % n, (*headers, f"X-Request-Id: {n}")) for n in range(50))
+        )
+        assert len(server.harness.connections.tasks) == 1
+        await server.wait_until_idle()
+        assert len({json.loads(transport.written.split()[-1])["data"]["version"] for transport in transports}) == 50
+        assert (server.store.faults.calls["apply"], server.store.entries["a"].value) == (1, b"49")
+
+
+async def test_each_request_needs_its_own_token() -> None:
+    """A valid token does not authorize the requests that arrive with it."""
+    async with open_server(auth__tokens=TOKENS) as server:
+        payload = [("b", "all"), ("b", "wrong"), ("b", "read"), ("a+", "a"), ("b", "a")]
+        heads = [(key, (HOST, f"Authorization: Bearer {token}")) for key, token in payload]
+        puts = [request(f"PUT /kv/{key}", b"1", headers) for key, headers in heads]
+        puts += [
+            request("PUT /kv", b'{"data":{"key":"%s","value":1}}' % key.encode(), headers) for key, headers in heads
+        ]
+        assert await server.statuses(*puts) == [200, 401, 403, 200, 403] * 2
+        gets = [request(f"GET /kv/{key}", None, headers) for key, headers in heads]
+        assert await server.statuses(*gets) == [200, 401, 200, 200, 403]
+
+
+@pytest.mark.parametrize(
+    ("limit", "status"), [("concurrent_requests", 503), ("address_burst", 429), ("token_burst", 429)]
+)
+async def test_limits_count_each_request_of_a_group(limit: str, status: int) -> None:
+    """Only those beyond the limit are refused."""
+    settings: dict[str, Any] = {f"limits__{limit.replace('burst', 'rate_per_s')}": "0.001", f"limits__{limit}": "3"}
+    async with open_server(auth__tokens=TOKENS, **settings) as server:
+        assert Counter(await server.statuses(*[request("GET /kv/a")] * 5)) == {404: 3, status: 2}
+
+
+@pytest.mark.parametrize("size", [1, 70_000])
+async def test_a_cached_key_does_not_wait_for_the_store(size: int) -> None:
+    """The other read of its group gets 503 at the deadline."""
+    async with open_server() as server:
+        server.cache.slots["cached"] = (Entry(OLD, bytes(size)), 2 * EPOCH_MS)
+        server.store.faults.always = "hang"
+        missing, cached = server.send(request("GET /kv/missing"), request("GET /kv/cached"))
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (cached.count_responses(200), missing.written) == (1, b"")
+        await server.wait_until_idle()
+        assert missing.count_responses(503) == 1
+
+
+async def test_reads_are_served_part_by_part() -> None:
+    """A store returns large values in parts. The first reader does not wait for the last part."""
+    async with open_server() as server:
+        server.store.max_get_results = 1
+        server.store.faults.planned += (None, "hang")
+        first, second = server.send(request("GET /kv/a"), request("GET /kv/b"))
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (first.count_responses(404), second.written) == (1, b"")
+
+
+async def test_a_read_does_not_wait_for_the_lease_on_another_key() -> None:
+    """Only the reader of that key waits for the holder."""
+    async with open_server() as server:
+        server.cache.slots["leased"] = (Lease("of another node"), 2 * EPOCH_MS)
+        leased, other = server.send(request("GET /kv/leased"), request("GET /kv/other"))
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (other.count_responses(404), leased.written) == (1, b"")
+
+
+async def test_a_key_that_is_read_twice_gets_one_response_for_each_request() -> None:
+    """A second response would be taken for that of the next request. Here the cache fails between two parts of a group."""
+    async with open_server(cache__batch="1", cache__in_flight="1") as server:
+        await server.statuses(request("PUT /kv/a", b"1"))
+        server.cache.faults.planned += (None, None, "before")
+        assert await server.statuses(*(request(f"GET /kv/{key}") for key in "aba")) == [200, 404, 200]
+
+
+async def test_a_bad_entry_harms_no_other_request() -> None:
+    """Another program, or a node with a wrong clock, may have written it."""
+    async with open_server() as server:
+        server.store.entries["date"] = Entry(OLD, b"1", expires_at_ms=1 << 62)
+        server.store.entries["type"] = Entry(OLD, b"1", "a/b\r\nset-cookie: x")
+        server.store.entries["future"] = Entry(version_at(2 * EPOCH_MS), b"1")
+        assert await server.statuses(request("PUT /kv/future", b"2"), request("PUT /kv/a", b"2")) == [503, 200]
+        server.store.entries["version"] = Entry(Version(OLD + "\r\nset-cookie: x"), b"1")
+        gets = [request(f"GET /kv/{key}") for key in ("date", "type", "version", "a")]
+        assert await server.statuses(*gets) == [500, 500, 500, 200]
+
+
+async def test_a_write_does_not_wait_for_the_second_try_of_another() -> None:
+    """The other one has lost against a node whose clock is ahead."""
+    async with open_server() as server:
+        server.store.entries["hot"] = Entry(version_at(loop_ms() + 1000), b"1")
+        hot, other = server.send(request("PUT /kv/hot", b"2"), request("PUT /kv/other", b"2"))
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (hot.count_responses(200), other.count_responses(200)) == (0, 1)
+        await server.wait_until_idle()
+        assert (hot.count_responses(200), other.count_responses(200)) == (1, 1)
+
+
+async def test_the_server_of_a_node_serves_all_four_forms_on_the_fast_path() -> None:
+    """There is one task for each form. The handlers would need one for each request."""
+    async with open_app(FakePlugin()) as (node, _):
+        server = NodeServer(node, fake_plugins())
+        forms = [
+            request("GET /kv?key=a"),
+            request("GET /kv/a"),
+            request("PUT /kv", b"1"),
+            request("PUT /kv/a?ttl=5", b"1"),
+        ]
+        for payload in forms * 3:
+            protocol = HttpProtocol(server.config, server.connections, {})
+            protocol.connection_made(FakeTransport())
+            protocol.data_received(payload)
+        assert len(await asyncio.gather(*server.connections.tasks)) == 4
+
+
+async def test_a_late_body_is_left_to_the_handlers() -> None:
+    """They refuse the request without waiting for the rest, or write all of it."""
+    async with open_server(auth__tokens=TOKENS) as server:
+        protocol, _ = server.harness.connect(request("GET /kv/a") + request("PUT /kv/a", b"123")[:-1])
+        await server.wait_until_idle()
+        (refused,) = server.send(request("PUT /kv/a", b"123", (HOST,))[:-1])
+        server.harness.advance()
+        protocol.data_received(b"3")
+        await server.wait_until_idle()
+        assert (refused.count_responses(401), server.store.entries["a"].value) == (1, b"123")
+
+
+async def test_a_client_that_reads_no_responses_gets_no_more() -> None:
+    """Its requests wait until it reads again."""
+    async with open_server() as server:
+        protocol, transport = server.harness.connect(request("GET /kv/a") * 3)
+        protocol.pause_writing()
+        await server.wait_until_idle()
+        assert transport.count_responses(404) == 1
+        protocol.resume_writing()
+        await server.wait_until_idle()
+        assert transport.count_responses(404) == 3
+
+
+async def test_a_node_that_stops_responds_to_all_requests() -> None:
+    """The connection ends with the response. A write that has to be cancelled has the outcome "unknown"."""
+    async with open_server() as server:
+        server.harness.connections.is_draining = True
+        (drained,) = server.send(request("PUT /kv/a", b"1") * 2)
+        await server.wait_until_idle()
+        assert (drained.count_responses(200), CLOSE in drained.written, drained.is_half_closed) == (1, True, True)
+        server.store.faults.always = "hang"
+        transports = server.send(request("PUT /kv/a", b"1"), request("PUT /kv/b", b"1"))
+        await server.harness.run()
+        for task in server.harness.connections.tasks:
+            task.cancel()
+        await server.wait_until_idle()
+        assert [b'"outcome":"unknown"' in transport.written for transport in transports] == [True, True]

@@ -1,0 +1,197 @@
+"""What operators do with the tiers of a running node."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from kvcore.backends import Capability, DeadLetter, PurgeResult, QueueStats
+from kvcore.errors import UnavailableError, UnsupportedError
+from kvcore.model import Entry, Mutation, Version, version_at
+from kvcore.node.admin import Administration
+from kvcore.node.clock import HybridClock
+from kvcore.node.metrics import Metrics
+from kvcore.node.tier import BreakerState, Tier
+from kvcore.wire.admin import MAX_DEAD_LETTERS
+from tests.support.fake_cluster import FakeCluster
+from tests.support.fakes import FakeQueue, FakeStore, loop_ms
+
+
+class InspectableAdministration(Administration):
+    """An administration that shows its tiers and metrics."""
+
+    def __init__(self, cluster: FakeCluster, **backends: Any) -> None:
+        by_kind = {"cache": cluster.cache, "queue": cluster.queue, "store": cluster.store} | backends
+        clock = asyncio.get_running_loop().time
+        self.tiers: dict[Any, Tier[Any]] = {
+            kind: Tier(kind, backend, getattr(cluster.settings, kind), clock=clock)  # type: ignore[arg-type]  # the keys are kinds
+            for kind, backend in by_kind.items()
+            if backend is not None
+        }
+        self.metrics = Metrics()
+        hybrid_clock = HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
+        super().__init__(cluster.settings, clock=hybrid_clock, tiers=self.tiers, metrics=self.metrics)
+
+
+class PurgingStore(FakeStore):
+    """Has a number of tombstones."""
+
+    tombstones = 2500
+
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        assert before == version_at(loop_ms() - 7 * 86_400_000)
+        removed = min(self.tombstones, limit)
+        self.tombstones -= removed
+        return PurgeResult(removed, more=self.tombstones > 0)
+
+
+class DeadLetterQueue(FakeQueue):
+    """Has a number of dead letters."""
+
+    capabilities = FakeQueue.capabilities | {Capability.DEAD_LETTERS}
+
+    def __init__(self, count: int) -> None:
+        super().__init__()
+        mutation = Mutation("key", Entry(Version("1" * 24), b"value"))
+        self.letters = {str(n): DeadLetter(str(n), mutation, "refused") for n in range(count)}
+
+    async def stats(self) -> QueueStats:
+        return await self.faults.call("stats", lambda: QueueStats(waiting={}, consumers={}))
+
+    async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
+        return await self.faults.call("dead-letters", lambda: list(self.letters.values())[:limit])
+
+    async def replay(self, ids: Sequence[str]) -> int:
+        return await self.discard(ids)
+
+    async def discard(self, ids: Sequence[str]) -> int:
+        return await self.faults.call(
+            "discard", lambda: sum(self.letters.pop(letter_id, None) is not None for letter_id in ids)
+        )
+
+
+async def test_a_cleared_cache_is_empty() -> None:
+    """Clearing may take long, and a slow one does not open the circuit breaker."""
+    cluster = FakeCluster(with_queue=False)
+    admin = InspectableAdministration(cluster)
+    await cluster.service.put("key", b"value")
+    assert (await cluster.service.get("key")).cache == "hit"
+    await admin.clear_cache()
+    assert (await cluster.service.get("key")).cache == "miss"
+    cluster.fail(cache="hang")
+    tier = admin.tiers["cache"]
+    started_at = asyncio.get_running_loop().time()
+    with pytest.raises(UnavailableError) as exc_info:
+        await admin.clear_cache()
+    assert exc_info.value.outcome == "unknown"
+    assert asyncio.get_running_loop().time() - started_at > 100 * tier.settings.deadline_s  # of virtual time
+    assert tier.breaker.state is BreakerState.CLOSED
+
+
+async def test_a_purge_removes_limited_batches() -> None:
+    """Each call says whether more is left; tombstones within the retention time are kept."""
+    admin = InspectableAdministration(FakeCluster(), store=PurgingStore())
+    results = [await admin.purge() for _ in range(3)]
+    assert results == [PurgeResult(1000, more=True), PurgeResult(1000, more=True), PurgeResult(500, more=False)]
+    assert admin.metrics.registry.get_sample_value("kvcore_purged_total") == 2500
+
+
+@pytest.mark.parametrize("is_used", [False, True])
+async def test_the_lag_probe_changes_nothing(is_used: bool) -> None:
+    """Store, cache, dead letters and the count of mutations stay as they were, even if a client uses the probe's key."""
+    cluster = FakeCluster()
+    metrics = Metrics()
+    async with cluster.run_worker():
+        if is_used:
+            await cluster.service.put("kvcore.probe", b"of a client", ack="stored")
+            await cluster.service.get("kvcore.probe")
+    before = dict(cluster.store.entries), dict(cluster.cache.slots)
+    async with cluster.run_worker(metrics=metrics):
+        assert await InspectableAdministration(cluster).lag_s() > 0
+        await cluster.wait_until_drained()
+    assert (cluster.store.entries, cluster.cache.slots) == before
+    assert not cluster.queue.rejected
+    counts = (family for family in metrics.registry.collect() if family.name == "kvcore_mutations")
+    assert not any(sample.value for family in counts for sample in family.samples)
+    assert metrics.registry.get_sample_value("kvcore_lag_seconds_count") == 1
+
+
+async def test_the_lag_probe_gives_up_after_five_seconds() -> None:
+    """Missing workers do not open the circuit breaker of the queue."""
+    cluster = FakeCluster()
+    admin = InspectableAdministration(cluster)
+    for _ in range(cluster.settings.queue.failures + 1):
+        started_at = asyncio.get_running_loop().time()
+        with pytest.raises(UnavailableError) as exc_info:
+            await admin.lag_s()
+        assert exc_info.value.outcome == "not-applied"
+        assert 4.9 < asyncio.get_running_loop().time() - started_at < 5.1  # of virtual time
+    assert admin.tiers["queue"].breaker.state is BreakerState.CLOSED
+
+
+async def test_callers_share_a_lag_probe() -> None:
+    """A hundred callers cost one message; those who come later share the next one."""
+    cluster = FakeCluster()
+    admin = InspectableAdministration(cluster)
+    first = [asyncio.ensure_future(admin.lag_s()) for _ in range(100)]
+    while not cluster.queue.waiting["writes"]:
+        await asyncio.sleep(0)
+    second = [asyncio.ensure_future(admin.lag_s()) for _ in range(100)]
+    await asyncio.sleep(1)  # of virtual time
+    assert len(cluster.queue.waiting["writes"]) == 1
+    async with cluster.run_worker():
+        await asyncio.gather(*first, *second)
+    assert cluster.queue.faults.calls["publish writes"] == 2
+
+
+async def test_unsupported_operations_are_refused() -> None:
+    """A node may have no queue, and a queue may keep no dead letters."""
+    without_queue, without_letters = (
+        InspectableAdministration(FakeCluster(), queue=None),
+        InspectableAdministration(FakeCluster()),
+    )
+    for admin in (without_queue, without_letters):
+        for call in (admin.dead_letters(1), admin.dead_letter("1"), admin.replay([]), admin.discard([])):
+            with pytest.raises(UnsupportedError):
+                await call
+    for query in (without_queue.queue_stats(), without_queue.lag_s()):
+        with pytest.raises(UnsupportedError):
+            await query
+    assert (await without_letters.queue_stats()).dead_letters is None
+
+
+async def test_a_dead_letter_is_found_among_the_first_thousand() -> None:
+    """Later ones are found when earlier ones are gone; callers who list at the same time share one call."""
+    queue = DeadLetterQueue(MAX_DEAD_LETTERS + 1)
+    admin = InspectableAdministration(FakeCluster(), queue=queue)
+    last = await admin.dead_letter(str(MAX_DEAD_LETTERS - 1))
+    assert last is queue.letters[str(MAX_DEAD_LETTERS - 1)]
+    assert await admin.dead_letter(str(MAX_DEAD_LETTERS)) is None
+    assert await admin.discard(["0", "no such"]) == 1
+    assert await admin.dead_letter(str(MAX_DEAD_LETTERS)) is not None
+    queue.faults.calls.clear()
+    listings = await asyncio.gather(*(admin.dead_letters(2) for _ in range(50)))
+    assert {len(listing) for listing in listings} == {2}
+    assert queue.faults.calls["dead-letters"] == 1
+
+
+@pytest.mark.parametrize(
+    ("operation", "arguments", "outcome"),
+    [
+        ("queue_stats", (), "not-applied"),
+        ("lag_s", (), "not-applied"),
+        ("dead_letters", (1,), "not-applied"),
+        ("replay", (["0"],), "unknown"),
+        ("discard", (["0"],), "unknown"),
+    ],
+)
+async def test_a_lost_connection_is_reported(operation: str, arguments: tuple[Any, ...], outcome: str) -> None:
+    """The outcome is unknown only for operations that change something."""
+    queue = DeadLetterQueue(1)
+    queue.faults.always = "after"
+    with pytest.raises(UnavailableError) as exc_info:
+        await getattr(InspectableAdministration(FakeCluster(), queue=queue), operation)(*arguments)
+    assert exc_info.value.outcome == outcome

@@ -1,0 +1,674 @@
+"""The conformance suites find broken backends: each backend here breaks one promise, and the named tests fail."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, ClassVar, TypeVar
+
+import pytest
+from msgspec.structs import replace
+
+from kvcore.backends import (
+    BackendFactory,
+    CachePage,
+    Capability,
+    ChangeRecord,
+    ChangeRecordHeader,
+    Channel,
+    InstallRequest,
+    PoolStats,
+    PurgeResult,
+    RefreshRequest,
+    ReserveRequest,
+    ScanPage,
+    build_change_record,
+)
+from kvcore.model import (
+    NEVER,
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Mutation,
+    Version,
+    is_final,
+    version_base,
+    version_ms,
+)
+from kvcore.slots import Reservation
+from kvcore_cache_memory import FACTORY as CACHE
+from kvcore_cache_memory import MemoryCache
+from kvcore_queue_memory import FACTORY as QUEUE
+from kvcore_queue_memory import MemoryQueue
+from kvcore_queue_memory.channel import Consumer
+from kvcore_store_memory import FACTORY as STORE
+from kvcore_store_memory import MemoryStore
+
+pytest_plugins = ("pytester",)
+
+T = TypeVar("T", bound=type[Any])
+BROKEN: dict[type[Any], tuple[str, ...]] = {}
+"""Each broken backend, and the tests of its suite that must fail."""
+
+
+def breaks(*tests: str) -> Callable[[T], T]:
+    """Say which tests must fail for a backend."""
+
+    def register(backend: T) -> T:
+        BROKEN[backend] = tests
+        return backend
+
+    return register
+
+
+# --- caches -----------------------------------------------------------------------------------------------------------
+
+
+@breaks("test_slot_transitions_match_the_model", "test_agrees_with_the_pure_functions_on_any_history")
+class _InstallsIntoAbsentSlots(MemoryCache):
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        await self.reserve([ReserveRequest(request.key, request.token, True, request.ttl_ms) for request in installs])
+        return await super().install(installs)
+
+
+@breaks("test_slot_transitions_match_the_model", "test_agrees_with_the_pure_functions_on_any_history")
+class _RefreshLeavesLeases(MemoryCache):
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        entries = await self.read([request.key for request in refreshes])
+        return [
+            entry is not None and (await MemoryCache.refresh(self, [refresh]))[0]
+            for refresh, entry in zip(refreshes, entries, strict=True)
+        ]
+
+
+@breaks("test_slot_transitions_match_the_model")
+class _ConfirmsEveryInstall(MemoryCache):
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        return [True for _ in await super().install(installs)]
+
+
+@breaks("test_compares_conditional_versions_in_all_their_digits")
+class _ShortensVersions(MemoryCache):
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        return await super().refresh([replace(refresh, version=Version(refresh.version[:47])) for refresh in refreshes])
+
+
+@breaks("test_scans_a_prefix_literally")
+class _ScansPatterns(MemoryCache):
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        return await super().scan(prefix.rstrip("*"), cursor)
+
+
+@breaks("test_scans_entries_but_not_leases")
+class _ScansNoTombstones(MemoryCache):
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        keys = list((await super().scan(prefix, cursor)).versions)
+        entries = zip(keys, await self.read(keys), strict=True)
+        return CachePage({key: entry.version for key, entry in entries if entry and entry.value}, None)
+
+
+@breaks("test_a_scan_misses_no_entry_while_others_change")
+class _ScansByPosition(MemoryCache):
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        versions = list((await super().scan(prefix, None)).versions.items())
+        return CachePage(dict(versions[1000:]), None) if cursor else CachePage(dict(versions[:1000]), "rest")
+
+
+@breaks("test_replaces_only_the_expected_checkpoint")
+class _OverwritesTheCheckpoint(MemoryCache):
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        return await super().save_checkpoint(self._checkpoint, checkpoint)
+
+
+@breaks("test_clear_keeps_the_checkpoint")
+class _ClearsTheCheckpoint(MemoryCache):
+    async def clear(self) -> None:
+        await super().clear()
+        self._checkpoint = ""
+
+
+@breaks("test_forgets_a_lease_after_its_ttl")
+class _LeasesLiveForEver(MemoryCache):
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        return await super().reserve(
+            [ReserveRequest(request.key, request.token, request.reader, 1_000_000) for request in requests]
+        )
+
+
+@breaks("test_grants_a_lease_to_one_of_many_readers")
+class _ReadersTakeLeasesOver(MemoryCache):
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        return await super().reserve(
+            [ReserveRequest(request.key, request.token, False, request.ttl_ms) for request in requests]
+        )
+
+
+@breaks("test_keeps_keys_of_every_kind_apart")
+class _FoldsCase(MemoryCache):
+    async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        return await super().read([key.lower() for key in keys])
+
+    async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
+        return await super().install(
+            [InstallRequest(request.key.lower(), request.entry, request.token, request.ttl_ms) for request in installs]
+        )
+
+    async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
+        return await super().reserve(
+            [ReserveRequest(request.key.lower(), request.token, request.reader, request.ttl_ms) for request in requests]
+        )
+
+
+@breaks("test_shares_slots_between_nodes_if_declared", "test_shares_the_checkpoint_if_declared")
+class _DeclaresSharing(MemoryCache):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED})
+
+
+@breaks("test_a_newer_entry_brings_its_own_expiry")
+class _KeepsExpiries(MemoryCache):
+    async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
+        current = await self.read([request.key for request in refreshes])
+        return await super().refresh(
+            [
+                replace(
+                    request,
+                    entry=request.entry
+                    and replace(request.entry, expires_at_ms=_inherit_expiry(request.entry, before)),
+                )
+                for request, before in zip(refreshes, current, strict=True)
+            ]
+        )
+
+
+def _inherit_expiry(entry: Entry, before: Entry | None) -> int | None:
+    return before.expires_at_ms if before is not None and entry.expires_at_ms is None else entry.expires_at_ms
+
+
+# --- queues -----------------------------------------------------------------------------------------------------------
+
+
+@breaks("test_unacked_messages_are_redelivered_on_leaving")
+class _LosesUnackedMessages(MemoryQueue):
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
+        async with super().consume(channel, limit) as consumer:
+            yield consumer
+            if isinstance(consumer, Consumer):
+                consumer.unacked.clear()
+
+
+@breaks("test_a_probe_waits_until_it_is_settled", "test_a_probe_waits_for_the_next_worker")
+class _ProbeReturnsBeforeItIsSettled(MemoryQueue):
+    async def probe(self, mutation: Mutation) -> None:
+        await self.publish("writes", [mutation])
+
+
+@breaks("test_keeps_the_channels_apart")
+class _MixesChannels(MemoryQueue):
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        await super().publish("writes", mutations)
+
+
+@breaks("test_deliveries_keep_the_limit")
+class _IgnoresTheLimit(MemoryQueue):
+    @asynccontextmanager
+    async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
+        async with super().consume(channel, 1000) as consumer:
+            yield consumer
+
+
+@breaks("test_delivers_a_message_as_often_as_it_was_published")
+class _DropsDuplicates(MemoryQueue):
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        await super().publish(channel, list({mutation.key: mutation for mutation in mutations}.values()))
+
+
+@breaks("test_delivers_mutations_as_they_were_published")
+class _DropsIdempotencyDigests(MemoryQueue):
+    async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
+        await super().publish(channel, [replace(mutation, idempotency_digest=b"") for mutation in mutations])
+
+
+@breaks("test_replays_dead_letters_if_declared")
+class _KeepsReplayedLetters(MemoryQueue):
+    async def replay(self, ids: Sequence[str]) -> int:
+        letters = dict(self._dead_letters)
+        count = await super().replay(ids)
+        self._dead_letters = letters
+        return count
+
+
+@breaks("test_survives_reopening_if_declared")
+class _DeclaresDurability(MemoryQueue):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.DEAD_LETTERS, Capability.DURABLE})
+
+
+# --- stores -----------------------------------------------------------------------------------------------------------
+
+
+@breaks("test_decides_as_the_pure_function_does", "test_agrees_with_the_pure_function_on_any_history")
+class _AppliesUnguarded(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        for mutation in mutations:
+            self._entries.pop(mutation.key, None)
+        return await super().apply(mutations)
+
+
+@breaks("test_rejects_what_is_too_large_and_applies_the_rest")
+class _RejectsAWholeCall(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        if any(len(mutation.entry.value or b"") > self.limits.max_value_bytes for mutation in mutations):
+            return [ApplyResult(ApplyStatus.REJECTED, reason="one of them is too large")] * len(mutations)
+        return await super().apply(mutations)
+
+
+@breaks("test_purges_only_old_tombstones")
+class _PurgesAllTombstones(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        return await super().purge(Version("f" * 24), limit)
+
+
+@breaks("test_returns_any_bytes_unchanged")
+class _LosesEmptyValues(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        return await super().apply(
+            [
+                Mutation(
+                    mutation.key,
+                    Entry(mutation.version, mutation.entry.value or None, mutation.entry.media_type),
+                    mutation.expected,
+                )
+                for mutation in mutations
+            ]
+        )
+
+
+@breaks("test_a_write_replaces_the_expiry_of_the_one_before", "test_an_expired_key_that_is_written_again_lives_on")
+class _KeepsOldExpiries(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        current = await self.get([mutation.key for mutation in mutations])
+        return await super().apply(
+            [
+                replace(mutation, entry=replace(mutation.entry, expires_at_ms=_inherit_expiry(mutation.entry, before)))
+                for mutation, before in zip(mutations, current, strict=True)
+            ]
+        )
+
+
+@breaks(
+    "test_conditions_see_an_entry_until_it_expires",
+    "test_lists_an_entry_until_it_expires",
+    "test_lists_live_keys_with_their_metadata",
+)
+class _HasAStoppedClock(MemoryStore):
+    def __init__(self) -> None:
+        super().__init__(now_ms=lambda: 0)
+
+
+@breaks(
+    "test_survives_reopening_if_declared",
+    "test_expiries_survive_reopening_if_durable",
+    "test_results_survive_reopening_if_durable",
+    "test_fences_survive_reopening_if_durable",
+    "test_nodes_share_results_if_declared",
+)
+class _DeclaresAllCapabilities(MemoryStore):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(Capability) - {
+        Capability.DEAD_LETTERS,
+        Capability.POOL,
+    }
+
+
+@breaks("test_reports_pool_stats_if_declared")
+class _LosesCountOfItsConnections(MemoryStore):
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.POOL}
+
+    def pool(self) -> PoolStats:
+        return PoolStats(open=1, in_use=2, limit=8, retries=0)
+
+
+@breaks("test_sorts_a_conditional_write_directly_after_its_base", "test_a_purge_removes_results_by_age")
+class _CutsVersions(MemoryStore):
+    def _apply(self, mutation: Mutation, now_ms: int) -> ApplyResult:
+        entry = replace(mutation.entry, version=version_base(mutation.version))
+        return super()._apply(replace(mutation, entry=entry), now_ms)
+
+
+@breaks("test_purges_only_old_tombstones", "test_a_purge_turns_an_expired_entry_into_a_tombstone")
+class _DatesTombstonesByTheirBase(MemoryStore):
+    def _set_entry(self, key: str, entry: Entry, current: Entry | None) -> None:
+        super()._set_entry(key, entry, current)
+        if entry.value is None:
+            self._tombstones.set(key, version_ms(version_base(entry.version)))
+
+
+@breaks("test_a_purge_turns_an_expired_entry_into_a_tombstone", "test_a_purge_frees_expired_values_up_to_a_limit")
+class _KeepsExpiredValuesForTheRetention(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        self._now_ms = lambda: version_ms(before)
+        return await super().purge(before, limit)
+
+
+@breaks("test_a_purge_spares_a_key_that_was_written_again")
+class _PurgesByAnOldExpiry(MemoryStore):
+    def _set_entry(self, key: str, entry: Entry, current: Entry | None) -> None:
+        super()._set_entry(key, entry, current)
+        if current is not None and entry.value is not None:
+            self._expiring.set(key, current.expires_at_ms)
+
+
+@breaks("test_a_repeated_request_gets_its_original_result")
+class _WaitsForTheVersionNever(MemoryStore):
+    def _apply(self, mutation: Mutation, now_ms: int) -> ApplyResult:
+        result = super()._apply(mutation, now_ms)
+        if mutation.expected == NEVER and result.version == ZERO:
+            self._results.pop(mutation.idempotency_digest, None)
+        return result
+
+
+# --- stores with fences -----------------------------------------------------------------------------------------------
+
+
+@breaks("test_passes_fences_to_the_pure_function", "test_a_purge_removes_fences_by_age")
+class _KeepsOneFence(MemoryStore):
+    async def fence(self, prefix: str, version: Version) -> None:
+        self._fences = [(version, prefix)]
+
+
+@breaks("test_a_fence_covers_its_prefix_and_nothing_else")
+class _FencesAllKeys(MemoryStore):
+    async def fence(self, prefix: str, version: Version) -> None:
+        await super().fence("", version)
+
+
+@breaks("test_no_write_commits_behind_a_fence")
+class _ReadsFencesBeforeTheTransaction(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        unfenced = [replace(mutation, restored=not any(self._later_fences(mutation))) for mutation in mutations]
+        await asyncio.sleep(0)
+        return await super().apply(unfenced)
+
+
+# --- stores that list -------------------------------------------------------------------------------------------------
+
+
+@breaks("test_lists_keys_of_every_kind_in_order", "test_lists_as_a_dictionary_would_after_any_history")
+class _ListsInTheOrderOfUtf16(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        page = await super().scan(prefix, after, limit)
+        return replace(page, items=sorted(page.items, key=lambda item: item.key.encode("utf-16-be")))
+
+
+@breaks("test_lists_a_thousand_keys_in_one_call", "test_begins_after_any_text")
+class _RepeatsTheLastKeyOfAPage(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        return await super().scan(prefix, None if after is None else after[:-1], limit)
+
+
+@breaks("test_skips_many_deleted_keys")
+class _EndsAtAnEmptyPage(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        page = await super().scan(prefix, after, limit)
+        return page if page.items else ScanPage([], None)
+
+
+@breaks("test_skips_many_deleted_keys")
+class _StopsAtDeletedKeys(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        page = await super().scan(prefix, after, limit)
+        return page if page.after is None else replace(page, after=page.items[-1].key if page.items else after)
+
+
+@breaks("test_lists_each_stable_key_once")
+class _ListsByPosition(MemoryStore):
+    _offset = 0
+
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        items = (await super().scan(prefix, None, 1_000_000)).items
+        start = 0 if after is None else self._offset
+        self._offset = start + limit
+        page = items[start : self._offset]
+        return ScanPage(page, page[-1].key if len(items) > self._offset else None)
+
+
+@breaks("test_a_prefix_means_its_characters_and_nothing_else")
+class _TakesPrefixesForLikePatterns(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        items = (await super().scan("", after, 1_000_000)).items
+        pattern = re.compile(re.escape(prefix).replace("_", "."), re.DOTALL)
+        return ScanPage([item for item in items if pattern.match(item.key)][:limit], None)
+
+
+@breaks("test_continues_after_a_deleted_key")
+class _ListsNothingAfterADeletedKey(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        gone = after is not None and after not in self._entries
+        return ScanPage([], None) if gone else await super().scan(prefix, after, limit)
+
+
+@breaks("test_lists_a_thousand_keys_in_one_call")
+class _HasSmallPages(MemoryStore):
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        return await super().scan(prefix, after, min(limit, 100))
+
+
+# --- idempotent stores ------------------------------------------------------------------------------------------------
+
+
+@breaks(
+    "test_a_repeated_request_gets_its_original_result",
+    "test_handles_repeated_requests_in_a_mixed_batch",
+    "test_agrees_with_the_idempotency_model_on_any_history",
+)
+class _ForgetsRequests(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        return await super().apply([replace(mutation, idempotency_digest=b"") for mutation in mutations])
+
+
+@breaks("test_a_repeated_request_gets_its_original_result")
+class _ForgetsConflicts(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        results = await super().apply(mutations)
+        for mutation, result in zip(mutations, results, strict=True):
+            if result.status is ApplyStatus.CONFLICT:
+                self._results.pop(mutation.idempotency_digest, None)
+        return results
+
+
+@breaks(
+    "test_records_no_result_while_the_expected_version_is_on_its_way", "test_records_no_result_for_a_superseded_attempt"
+)
+class _RemembersPreliminaryResults(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        results = await super().apply(mutations)
+        for mutation, result in zip(mutations, results, strict=True):
+            if mutation.idempotency_digest:
+                self._results[mutation.idempotency_digest] = result
+        return results
+
+
+@breaks("test_applies_one_of_many_overlapping_copies", "test_one_result_for_copies_in_overlapping_batches")
+class _RemembersOutsideTheTransaction(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        known = dict(self._results)
+        await asyncio.sleep(0)
+        new = [
+            replace(mutation, idempotency_digest=b"")
+            for mutation in mutations
+            if mutation.idempotency_digest not in known
+        ]
+        applied = dict(zip((mutation.key for mutation in new), await super().apply(new), strict=True))
+        for mutation in mutations:
+            if mutation.idempotency_digest and mutation.key in applied and is_final(mutation, applied[mutation.key]):
+                self._results[mutation.idempotency_digest] = applied[mutation.key]
+        return [
+            applied[mutation.key] if mutation.key in applied else known[mutation.idempotency_digest]
+            for mutation in mutations
+        ]
+
+
+@breaks("test_compares_idempotency_digests_in_all_their_bytes")
+class _ShortensIdempotencyDigests(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        return await super().apply(
+            [replace(mutation, idempotency_digest=mutation.idempotency_digest[:31]) for mutation in mutations]
+        )
+
+
+@breaks("test_a_purge_removes_results_by_age")
+class _NeverForgetsResults(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        results = dict(self._results)
+        purged = await super().purge(before, limit)
+        self._results = results
+        return purged
+
+
+@breaks("test_a_purge_removes_results_by_age", "test_a_purge_removes_results_up_to_a_limit")
+class _ForgetsAllResults(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        for idempotency_digest in self._result_times.take(2**48, 1000):
+            del self._results[idempotency_digest]
+        return await super().purge(before, limit)
+
+
+# --- stores that lose changes -----------------------------------------------------------------------------------------
+
+
+@breaks("test_a_reader_misses_no_concurrent_write")
+class _NumbersRecordsWithASequence(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        self._sequence: int = getattr(self, "_sequence", 0) + 1
+        number = self._sequence
+        for _ in mutations:
+            await asyncio.sleep(0)  # a large batch commits later
+        self._log[number] = ChangeRecordHeader(0, 0), build_change_record(mutations)
+        self._high_watermark = max(self._log)
+        return [self._apply(mutation, 0) for mutation in mutations]
+
+
+@breaks("test_logs_a_cancelled_write_that_was_applied")
+class _LogsAfterTheCommit(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        new = [mutation for mutation in mutations if mutation.key not in self._entries]
+        results = [self._apply(mutation, 0) for mutation in mutations]
+        await asyncio.sleep(0)
+        self._append(build_change_record(new))
+        return results
+
+
+@breaks("test_a_reader_misses_no_concurrent_write", "test_does_not_log_what_changes_nothing")
+class _LogsBeforeTheCommit(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        self._append(build_change_record(mutations))
+        await asyncio.sleep(0)
+        return [self._apply(mutation, 0) for mutation in mutations]
+
+
+@breaks("test_logs_every_kind_of_write", "test_logs_every_key_of_a_batch", "test_logs_the_purge_of_an_expired_key")
+class _LogsNoDeletions(MemoryStore):
+    def _append(self, record: ChangeRecord) -> None:
+        super()._append({key: record[key] for key in record if self._entries[key].value is not None})
+
+
+@breaks("test_logs_every_kind_of_write")
+class _LogsHalfAVersion(MemoryStore):
+    def _append(self, record: ChangeRecord) -> None:
+        super()._append({key: version_base(version) for key, version in record.items()})
+
+
+@breaks("test_the_log_survives_reopening_or_gets_a_new_epoch")
+class _KeepsItsEpoch(MemoryStore):
+    def __init__(self) -> None:
+        super().__init__()
+        self._epoch = 0
+
+
+# --- backends without optional capabilities --------------------------------------------------------------------------------
+
+
+class _WithoutListing(MemoryStore):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
+
+    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+        raise AssertionError("it must not be asked")
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        assert not any(mutation.idempotency_digest for mutation in mutations)
+        return await super().apply(mutations)
+
+
+class _WithoutDeadLetters(MemoryQueue):
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
+
+    def _dead_letter(self, mutation: Mutation, reason: str) -> None:
+        pass
+
+
+# --- the tests ----------------------------------------------------------------------------------------------------------
+
+SUITE = """
+class Test{name}({kind}Conformance):
+    factory = sys.modules[{module!r}].build_factory({name!r})
+    timeout_s = 0.3
+"""
+
+
+def build_factory(name: str) -> BackendFactory[Any]:
+    """Return the factory of one of the classes above."""
+    backend = globals()[name]
+    make: Callable[[Any], Any] = (lambda settings: backend()) if issubclass(backend, MemoryStore) else backend
+    base_factories: dict[type[Any], BackendFactory[Any]] = {MemoryCache: CACHE, MemoryQueue: QUEUE, MemoryStore: STORE}
+
+    @asynccontextmanager
+    async def open_backend(settings: Any) -> AsyncIterator[Any]:
+        instance = make(settings)
+        yield instance
+        if isinstance(instance, MemoryQueue):
+            instance.close()
+
+    return BackendFactory(
+        name=name, backend=backend, settings=base_factories[backend.__mro__[1]].settings, open=open_backend
+    )
+
+
+def run_suites(pytester: pytest.Pytester, backends: Iterable[type[Any]], *options: str) -> pytest.RunResult:
+    """Run the conformance suites of backends in one session, without this repository's configuration."""
+    suites = [
+        SUITE.format(name=backend.__name__, kind=backend.__mro__[1].__name__.removeprefix("Memory"), module=__name__)
+        for backend in backends
+    ]
+    pytester.makepyfile(test_suites="import sys\nfrom kvcore.testing import *\n" + "".join(suites))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.delenv("CI", raising=False)  # with it, pytest computes a full diff for each expected failure
+        # Schemathesis is loaded on each run otherwise, which takes a second.
+        return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-p", "no:schemathesis", *options)
+
+
+@pytest.mark.parametrize(
+    "random_histories", [False, pytest.param(True, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])]
+)
+def test_each_broken_backend_fails_the_tests_about_its_promise(
+    pytester: pytest.Pytester, random_histories: bool
+) -> None:
+    """Tests with random histories find some of them too."""
+    expected = {
+        f"test_suites.py::Test{backend.__name__}::{test}"
+        for backend, tests in BROKEN.items()
+        for test in tests
+        if test.endswith("_any_history") is random_histories
+    }
+    result = run_suites(pytester, BROKEN, "--tb=no", "-rf", *expected)
+    failed = {line.split()[1].partition("[")[0] for line in result.outlines if line.startswith("FAILED")}
+    assert failed == expected
+    assert "errors" not in result.parseoutcomes()
+
+
+@pytest.mark.slow
+def test_backends_without_optional_capabilities_pass(pytester: pytest.Pytester) -> None:
+    """The suites need no pytest configuration, and skip no test that they could run."""
+    results = run_suites(pytester, [_WithoutListing, _WithoutDeadLetters], "-W", "error").parseoutcomes()
+    assert set(results) == {"passed"}
