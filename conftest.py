@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gc
+import os
 import signal
+import sysconfig
 
 import hypothesis
 import pytest
 
 from kvcore import secret
 
-pytest_plugins = ["tests.support.fixtures"]
+pytest_plugins = ["tests.support.fixtures", "tests.support.short_suite"]
 
 # No test depends on the speed of the machine.
 hypothesis.settings.register_profile("kvcore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -17,9 +20,23 @@ hypothesis.settings.load_profile("kvcore")
 
 
 def pytest_configure() -> None:
-    """Restore SIGINT, which a shell ignores in background jobs. Tests stop processes with it."""
+    """Prepare what the processes that tests start inherit."""
+    os.environ["PATH"] = sysconfig.get_path("scripts") + os.pathsep + os.environ["PATH"]  # as if activated
+    os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # each node would compile its modules again
+    # A shell ignores SIGINT in background jobs, but tests stop processes with it.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from scanning all modules and collected tests again and again."""
+    gc.freeze()
+
+
+def pytest_keyboard_interrupt() -> None:
+    """Ignore the second SIGINT that tox sends after Ctrl-C. It would interrupt stopping the servers."""
+    if "TOX_ENV_NAME" in os.environ:
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
 
 
 @pytest.fixture(scope="session")

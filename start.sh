@@ -23,7 +23,7 @@ fi
 venv=$here/.venv
 stamp=$venv/installed
 # What was installed, and where from; the code itself is read from this folder and needs no new installation.
-fingerprint=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml plugins/*/pyproject.toml)
+fingerprint=$(cd "$here" && echo "$here" && cksum constraints.txt pyproject.toml)
 
 if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -P -c 'import kvcore' 2>/dev/null; then
     python=$(find_python) || exit 1
@@ -31,8 +31,7 @@ if [ "$(cat "$stamp" 2>/dev/null)" != "$fingerprint" ] || ! "$venv/bin/python" -
     rm -f "$stamp" 2>/dev/null || fail "cannot write to $here"
     ensure_venv "$venv" "$python"
     (cd "$here" && "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt \
-        -e '.[embedded,memory]' -e plugins/cache_memory -e plugins/queue_memory -e plugins/store_memory \
-        -e plugins/store_sqlite >&2) || fail "the installation failed, see above"
+        -e '.[embedded,deploy]' >&2) || fail "the installation failed, see above"
     echo "$fingerprint" >"$stamp"
 fi
 
@@ -41,10 +40,9 @@ settings="$* $(env | grep '^KVCORE_' || true) $(grep -v '^#' "${KVCORE_CONFIG:-k
 case $settings in
 *://* | *--config* | *production* | *postgres* | *cockroach* | *redis* | *rabbitmq*)
     if [ "$(cat "$stamp-servers" 2>/dev/null)" != "$fingerprint" ]; then
-        echo "start.sh: installing the plugins for PostgreSQL, Redis and RabbitMQ" >&2
+        echo "start.sh: installing the drivers for PostgreSQL, Redis and RabbitMQ" >&2
         (cd "$here" && "$venv/bin/python" -m pip install --quiet --disable-pip-version-check -c constraints.txt \
-            -e plugins/cache_redis -e plugins/queue_rabbitmq -e plugins/store_cockroach >&2) ||
-            fail "the installation failed, see above"
+            -e '.[production]' >&2) || fail "the installation failed, see above"
         echo "$fingerprint" >"$stamp-servers"
     fi
     ;;

@@ -25,12 +25,32 @@ case "$*" in
 esac
 prepare_environment "$needed"
 
+case "$*" in
+all | *py314* | *matrix*) install_python 3.14 ;;
+esac
+
+# The parts install nothing, and use the tools of .venv-test.
+export TOX_OVERRIDE=testenv.deps=
+export TOX_PARALLEL_NO_SPINNER=1
+cores=$(getconf _NPROCESSORS_ONLN)
+parallel=$((cores > 2 ? cores : 2))
+exec </dev/null
+
 case "${1:-} ${2:-}" in
-" ") exec python scripts/test.py ;;
-"all ") exec tox run </dev/null ;;
-"-e lint" | "-e types" | "-e unit" | "-e api" | "-e servers" | "-e browser" | "-e deployment" | "-e install")
-    shift
-    exec python scripts/test.py --slow "$@"
+" ") exec tox run-parallel --parallel "$parallel" ;;
+"all ")
+    trap 'exit 130' INT
+    failed=
+    tox run-parallel --parallel "$parallel" -- --slow || failed="$failed parts"
+    tox run-parallel --parallel "$parallel" -m matrix || failed="$failed matrix"
+    for name in speed newest-servers; do # these need the machine to themselves
+        tox run -e "$name" || failed="$failed $name"
+    done
+    [ -z "$failed" ] || fail "failed:$failed"
     ;;
-*) exec tox run "$@" </dev/null ;;
+"-e all") exec tox run-parallel --parallel "$parallel" -- --slow ;;
+"-e unit" | "-e api" | "-e servers" | "-e browser" | "-e deployment" | "-e install")
+    exec env TEST_OPTIONS=--slow tox run "$@"
+    ;;
+*) exec tox run "$@" ;;
 esac

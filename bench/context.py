@@ -16,7 +16,7 @@ import psycopg
 
 from deploy.servers import PostgresServer, RabbitCluster, RedisServers
 from deploy.servers.reaper import Reaper
-from deploy.servers.resp import redis_command
+from deploy.servers.redis import redis_command
 
 
 def progress(message: str) -> None:

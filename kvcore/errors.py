@@ -28,13 +28,15 @@
         └── ClockSkewError          the clock of the node is wrong
 
 A backend raises `UnavailableError` and, while it opens, `SettingsError`. It never raises an exception of its driver.
+
+Several requests can share one error, so never change an error. `with_outcome` and `with_message` return a copy.
 """
 
 from __future__ import annotations
 
-import copy
-from types import TracebackType
-from typing import ClassVar, Literal, Self
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import ClassVar, Literal, Self, TypeVar
 
 __all__ = (
     "AccessError",
@@ -52,7 +54,6 @@ __all__ = (
     "PluginError",
     "RateLimitedError",
     "ReadOnlyError",
-    "Reading",
     "RejectedError",
     "RequestError",
     "ResponseTooLargeError",
@@ -62,13 +63,22 @@ __all__ = (
     "UnsupportedError",
     "ValueTooLargeError",
     "VersionNotReachedError",
+    "copy_error",
+    "read_only_call",
+    "unwrap",
 )
 
+T = TypeVar("T")
+E = TypeVar("E", bound=Exception)
 FailureOutcome = Literal["not-applied", "unknown"]
 
 
 class KvcoreError(Exception):
     """The base class of all errors that kvcore raises on purpose."""
+
+    def with_message(self, message: str) -> Self:
+        """Return a copy of this error with another message."""
+        return copy_error(self, args=(message,))
 
 
 class SettingsError(KvcoreError):
@@ -154,19 +164,24 @@ class UnavailableError(KvcoreError):
 
     def __init__(self, message: str, *, outcome: FailureOutcome | None = None, retry_after_s: float = 1.0) -> None:
         super().__init__(message)
-        self.outcome: FailureOutcome = outcome or self.default_outcome
+        self._outcome: FailureOutcome = outcome or self.default_outcome
         self.retry_after_s = retry_after_s
+
+    @property
+    def outcome(self) -> FailureOutcome:
+        """Whether the request may have changed something: "not-applied" or "unknown"."""
+        return self._outcome
+
+    def with_outcome(self, outcome: FailureOutcome) -> Self:
+        """Return a copy of this error with another outcome."""
+        return copy_error(self, _outcome=outcome)
 
     def after(self, *, may_have_applied: bool) -> Self:
         """Return the error of a whole request, given whether another attempt or part of it may have been applied.
 
         "not-applied" is final, so it must hold for every attempt and every part. Otherwise the outcome is "unknown".
         """
-        if not may_have_applied or self.outcome == "unknown":
-            return self
-        error = copy.copy(self)
-        error.outcome = "unknown"
-        return error
+        return self.with_outcome("unknown") if may_have_applied and self.outcome != "unknown" else self
 
 
 class OverloadedError(UnavailableError):
@@ -213,16 +228,25 @@ class ClockSkewError(UnavailableError):
     default_outcome = "not-applied"
 
 
-class Reading:
-    """A context for calls that only read: an `UnavailableError` in it has the outcome "not-applied"."""
+@contextmanager
+def read_only_call() -> Iterator[None]:
+    """Mark calls that only read: an `UnavailableError` from them has the outcome "not-applied"."""
+    try:
+        yield
+    except UnavailableError as error:
+        raise error.with_outcome("not-applied") from error.__cause__
 
-    __slots__ = ()
 
-    def __enter__(self) -> None:
-        pass
+def copy_error(error: E, **attributes: object) -> E:
+    """Return a copy of an error with other attributes. It keeps the class, the cause and the traceback."""
+    copy = type(error).__new__(type(error))  # a subclass can have any constructor
+    for name, value in {"args": error.args, "__cause__": error.__cause__, **vars(error), **attributes}.items():
+        setattr(copy, name, value)
+    return copy.with_traceback(error.__traceback__)
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if isinstance(error, UnavailableError):
-            error.outcome = "not-applied"
+
+def unwrap(result: T | KvcoreError) -> T:
+    """Return a result, or raise it if it is an error."""
+    if isinstance(result, KvcoreError):
+        raise result
+    return result

@@ -1,8 +1,10 @@
 """The hooks of plugins.
 
 A plugin is a module that an entry point in the group `kvcore.plugins` names. Its functions with `@hookimpl` are called when
-a process starts. They must return at once, and are never `async`. They can return None or an empty list. If one raises, the
-process does not start, and the message names the plugin.
+a process starts. They must return at once, and are never `async`. They can return None or an empty list. They can omit
+arguments. If one fails, kvcore reports the plugin and continues without that result.
+
+The argument `settings` is a `kvcore.config.settings.Settings`: the checked settings of the node or worker.
 """
 
 from __future__ import annotations
@@ -54,8 +56,10 @@ def kvcore_tracers() -> Iterable[TracerFactory]:  # type: ignore[empty-body]  # 
 
 
 @hookspec
-def kvcore_routes() -> Iterable[Any]:  # type: ignore[empty-body]  # a specification has no body
-    """Return Litestar route handlers.
+def kvcore_routes(settings: Any) -> Iterable[Any]:  # type: ignore[empty-body]  # a specification has no body
+    """Return Litestar route handlers, controllers and routers.
+
+    They can inject `service` and `grant`, and declare the token that they need in `opt["access"]`.
 
     Their errors become problem documents. A node does not start if kvcore has the same path. Paths of more than 1,024
     characters get 404. The headers of a response are sent with the first part of its body.
@@ -68,7 +72,7 @@ def kvcore_commands() -> Iterable[typer.Typer]:  # type: ignore[empty-body]  # a
 
 
 @hookspec
-def kvcore_applied() -> Callable[[Sequence[Mutation]], None] | None:
+def kvcore_applied(settings: Any) -> Callable[[Sequence[Mutation]], None] | None:
     """Return a function that is called with the mutations that this process has applied to the store, in order.
 
     It gets each mutation at least once. It runs in the event loop, so it must return at once. Its exceptions are logged.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
+from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Final, Literal, NewType
 
@@ -31,6 +32,8 @@ __all__ = (
     "is_final",
     "is_version",
     "successor",
+    "to_datetime",
+    "to_unix_ms",
     "version_at",
     "version_base",
     "version_ms",
@@ -245,3 +248,16 @@ def is_final(mutation: Mutation, result: ApplyResult) -> bool:
         expected = mutation.expected
         return expected is None or expected in (ZERO, PRESENT, NEVER) or result.version >= expected
     return result.status is ApplyStatus.APPLIED
+
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+
+
+def to_datetime(unix_ms: int | None) -> datetime | None:
+    """Return the time that a number of milliseconds since 1970 stands for."""
+    return None if unix_ms is None else _EPOCH + timedelta(milliseconds=unix_ms)
+
+
+def to_unix_ms(timestamp: datetime | None) -> int | None:
+    """Return a time as milliseconds since 1970."""
+    return None if timestamp is None else (timestamp - _EPOCH) // timedelta(milliseconds=1)

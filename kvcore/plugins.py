@@ -1,210 +1,313 @@
-"""Finds and loads plugins. A broken plugin is reported, and only matters to those who need it."""
+"""Loads plugins and calls their hooks. A broken plugin is reported, and stops only the nodes that need it."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import inspect
+import logging
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from importlib.metadata import EntryPoint, entry_points
-from typing import Any, TypeVar, get_args
+from pkgutil import resolve_name
+from typing import Any, Literal, get_args, overload
 
 import pluggy
 
 from kvcore import hookspecs
 from kvcore.access import AuthenticatorFactory
-from kvcore.backends import BackendFactory, Kind, LazyImport
+from kvcore.backends import BackendFactory, Capability, Kind, LazyImport
 from kvcore.errors import PluginError
+from kvcore.secret import redact
 from kvcore.tracing import TracerFactory
 from kvcore.wire.admin import Backend, BrokenPlugin, Plugin
 
-__all__ = ("GROUP", "PluginRegistry", "load_plugins")
+__all__ = ("GROUP", "KINDS", "PluginRegistry", "load_plugins")
+
+logger = logging.getLogger(__name__)
 
 GROUP = "kvcore.plugins"
 KINDS: tuple[Kind, ...] = get_args(Kind)
-_FOLDERS = {
-    "cache_rediss": "cache_redis",
-    "cache_unix": "cache_redis",
-    "cache_redis": "cache_redis",
-    "queue_amqp": "queue_rabbitmq",
-    "queue_amqps": "queue_rabbitmq",
-    "store_cockroachdb": "store_cockroach",
-    "store_postgres": "store_cockroach",
-    "store_postgresql": "store_cockroach",
+
+Section = Kind | Literal["auth", "tracing"]
+"""A table of the settings that chooses a factory by name."""
+
+_FACTORY_HOOKS: dict[Section, str] = {
+    "cache": "kvcore_caches",
+    "queue": "kvcore_queues",
+    "store": "kvcore_stores",
+    "auth": "kvcore_authenticate",
+    "tracing": "kvcore_tracers",
 }
-"""The folders of the plugins that come with kvcore, by kind and URL scheme. Only for the hint how to install them."""
-
-Chosen = TypeVar("Chosen", BackendFactory[Any], AuthenticatorFactory, TracerFactory)
-
-
-class PluginRegistry:
-    """The loaded and the broken plugins. `factories` are by kind and name, `authentications` and `tracings` by name."""
-
-    def __init__(
-        self, manager: pluggy.PluginManager, loaded: dict[str, str], broken: Iterable[BrokenPlugin] = ()
-    ) -> None:
-        self.hook = manager.hook
-        self.loaded = loaded  # name of the entry point -> distribution and version
-        self.broken = tuple(broken)
-        self.factories: dict[Kind, dict[str, BackendFactory[Any]]] = {
-            "cache": _by_name("cache backend", manager.hook.kvcore_caches),
-            "queue": _by_name("queue backend", manager.hook.kvcore_queues),
-            "store": _by_name("store backend", manager.hook.kvcore_stores),
-        }
-        self.authentications: dict[str, AuthenticatorFactory] = _by_name(
-            "way to authenticate", manager.hook.kvcore_authenticate
-        )
-        self.tracings: dict[str, TracerFactory] = _by_name("way to export spans", manager.hook.kvcore_tracers)
-
-    def choose(self, kind: Kind, name: str) -> BackendFactory[Any]:
-        """Return the factory of a backend.
-
-        Raises:
-            PluginError: no plugin has it. The message lists the installed ones.
-        """
-        try:
-            return _loaded(self.factories[kind][name])
-        except KeyError:
-            there = ", ".join(sorted(self.factories[kind])) or "none"
-            message = f"the {kind} backend {name!r} is not installed; installed: {there};"
-            raise PluginError(message + self._what_to_do(f"{kind}_{name}")) from None
-
-    def by_scheme(self, kind: Kind, scheme: str) -> BackendFactory[Any]:
-        """Return the factory of the backend for a URL scheme.
-
-        Raises:
-            PluginError: no plugin has it. The message lists the installed ones.
-        """
-        known = {name: factory for factory in self.factories[kind].values() for name in factory.schemes}
-        if scheme in known:
-            return known[scheme]
-        there = ", ".join(sorted(known)) or "none"
-        message = f"no installed {kind} backend has the URL scheme {scheme!r}; installed: {there}"
-        name = f"{kind}_{scheme}"
-        raise PluginError(f"{message};{self._what_to_do(name)}" if name in _FOLDERS else message)
-
-    def authentication(self, name: str) -> AuthenticatorFactory:
-        """Return a way to authenticate.
-
-        Raises:
-            PluginError: no plugin has it. The message lists the installed ones.
-        """
-        try:
-            return _loaded(self.authentications[name])
-        except KeyError:
-            there = ", ".join(("none", "tokens", *sorted(self.authentications)))
-            message = f"auth.mode = {name!r} is not installed; installed: {there};"
-            raise PluginError(message + self._what_to_do(f"auth_{name}")) from None
-
-    def tracing(self, name: str) -> TracerFactory:
-        """Return a way to export spans.
-
-        Raises:
-            PluginError: no plugin has it. The message lists the installed ones.
-        """
-        try:
-            return _loaded(self.tracings[name])
-        except KeyError:
-            there = ", ".join(sorted(self.tracings)) or "none"
-            message = f"tracing.exporter = {name!r} is not installed; installed: {there};"
-            raise PluginError(message + self._what_to_do(f"tracing_{name}")) from None
-
-    def _what_to_do(self, folder: str) -> str:
-        """Return how to install a plugin, and which plugins are broken. `folder` is its folder if it comes with kvcore."""
-        broken = "".join(
-            f". The plugin {broken.name!r} ({broken.distribution}) could not be loaded: {broken.reason}"
-            for broken in self.broken
-        )
-        return (
-            " choose one of these, or install the plugin. If it comes with kvcore, run in its repository:"
-            f" `pip install -e plugins/{_FOLDERS.get(folder, folder)}`{broken}"
-        )
-
-    def listing(self) -> list[Plugin]:
-        """Return the loaded plugins with their backends and hooks."""
-        hooks = {name: caller for name, caller in vars(self.hook).items() if name.startswith("kvcore_")}
-        implementers = {
-            name: {implementation.plugin_name: implementation for implementation in caller.get_hookimpls()}
-            for name, caller in hooks.items()
-        }
-        return [
-            Plugin(
-                plugin,
-                distribution,
-                [
-                    Backend(kind, factory.name, sorted(factory.capabilities))
-                    for kind in KINDS
-                    if plugin in implementers[f"kvcore_{kind}s"]
-                    for factory in implementers[f"kvcore_{kind}s"][plugin].function()
-                ],
-                sorted(name for name, given in implementers.items() if plugin in given),
-            )
-            for plugin, distribution in sorted(self.loaded.items())
-        ]
-
-    def given(self, hook: str) -> list[Any]:
-        """Call a hook, and return the results that are not None.
-
-        Raises:
-            PluginError: a plugin failed. The message names it.
-        """
-        answers = map(_given, getattr(self.hook, hook).get_hookimpls())
-        return [answer for answer in answers if answer is not None]
+# By name, so that Litestar and Typer are imported only for a plugin that uses them.
+_ITEM_TYPES = {
+    "kvcore_caches": ["kvcore.backends:BackendFactory"],
+    "kvcore_queues": ["kvcore.backends:BackendFactory"],
+    "kvcore_stores": ["kvcore.backends:BackendFactory"],
+    "kvcore_authenticate": ["kvcore.access:AuthenticatorFactory"],
+    "kvcore_tracers": ["kvcore.tracing:TracerFactory"],
+    "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
+    "kvcore_commands": ["typer:Typer"],
+}
 
 
 def load_plugins(
     points: Iterable[EntryPoint] | None = None, *, extra: Iterable[tuple[str, object]] = ()
 ) -> PluginRegistry:
-    """Load the installed plugins, and `extra` ones as pairs of name and object.
+    """Load entry points (default: the installed ones), and `extra` plugins as pairs of name and object."""
+    return PluginRegistry(entry_points(group=GROUP) if points is None else points, extra)
 
-    Raises:
-        PluginError: a plugin has an unknown hook, or two plugins use the same name.
+
+class PluginRegistry:
+    """The plugins of a process.
+
+    Attributes:
+        factories: What the settings can choose, by section and name. Use `choose` to get one that you will open.
+        broken: Each failure so far. A plugin that cannot be loaded provides nothing. A hook that fails loses its result.
     """
+
+    def __init__(self, points: Iterable[EntryPoint], extra: Iterable[tuple[str, object]]) -> None:
+        self.broken: list[BrokenPlugin] = []
+        self._manager = _create_manager()
+        self._distributions: dict[str, str] = {}
+        self._providers: list[tuple[object, str]] = []  # each factory or command group, and its plugin
+        self._conflicts: dict[tuple[Section, str], str] = {}
+        self._auth_wrappers: set[str] = set()
+        self._is_logging = False
+        for point in sorted(points, key=lambda point: point.name):
+            self._register(point.name, f"{point.dist.name} {point.dist.version}" if point.dist else point.value, point)
+        for name, plugin in extra:
+            self._register(name, "passed by the caller", plugin)
+        self.factories = {section: self._collect_factories(section) for section in _FACTORY_HOOKS}
+
+    def results(self, hook: str, **arguments: object) -> list[Any]:
+        """Call a hook. Return the result of each implementation in pluggy's order, without None and failed ones."""
+        return list(getattr(self._manager.hook, hook)(**arguments))
+
+    @overload
+    def choose(self, section: Kind, name: str) -> BackendFactory[Any]: ...
+    @overload
+    def choose(self, section: Literal["auth"], name: str) -> AuthenticatorFactory: ...
+    @overload
+    def choose(self, section: Literal["tracing"], name: str) -> TracerFactory: ...
+    def choose(self, section: Section, name: str) -> Any:
+        """Return a factory, and import its driver.
+
+        Raises:
+            PluginError: no plugin provides the name, several do, or the driver is missing.
+        """
+        label = {"auth": "auth.mode =", "tracing": "tracing.exporter ="}.get(section, f"the {section} backend")
+        if conflict := self._conflicts.get((section, name)):
+            raise PluginError(conflict)
+        if section == "auth" and any(broken.name in self._auth_wrappers for broken in self.broken):
+            # Without its wrapper, an authenticator could allow more than the operator intends.
+            raise PluginError(f"{label} {name!r} is wrapped by a broken plugin{self._describe_broken()}")
+        factory = self.factories[section].get(name)
+        if factory is None:
+            built_in = ["none", "tokens"] if section == "auth" else []
+            installed = ", ".join(built_in + sorted(self.factories[section])) or "none"
+            raise PluginError(
+                f"{label} {name!r} is not installed; installed: {installed};"
+                f" choose one of these, or install its plugin{self._describe_broken()}"
+            )
+        if isinstance(factory.open, LazyImport):
+            factory.open.load()
+        return factory
+
+    def by_scheme(self, kind: Kind, scheme: str) -> BackendFactory[Any]:
+        """Return the factory of the backend for a URL scheme.
+
+        Raises:
+            PluginError: no backend has the scheme, or several do.
+        """
+        factories: Iterable[BackendFactory[Any]] = self.factories[kind].values()
+        matches = [factory for factory in factories if scheme in factory.schemes]
+        if len(matches) > 1:
+            names = " and ".join(sorted(factory.name for factory in matches))
+            raise PluginError(f"{names} have the same URL scheme {scheme!r}: choose one with {kind}.backend")
+        if not matches:
+            installed = ", ".join(sorted(name for factory in factories for name in factory.schemes)) or "none"
+            raise PluginError(
+                f"no installed {kind} backend has the URL scheme {scheme!r}; installed: {installed}{self._describe_broken()}"
+            )
+        return matches[0]
+
+    def listing(self) -> list[Plugin]:
+        """Return the loaded plugins with their backends and hooks."""
+        return [
+            Plugin(
+                name,
+                self._distributions[name],
+                [
+                    Backend(kind, factory.name, sorted(factory.capabilities))
+                    for kind in KINDS
+                    for factory in self.factories[kind].values()
+                    if self._get_provider(factory) == name
+                ],
+                sorted({hook.name for hook in self._manager.get_hookcallers(plugin) or () if hook.has_spec()}),
+            )
+            for name, plugin in sorted(self._manager.list_name_plugin())
+        ]
+
+    def report(self, item: object, reason: str) -> None:
+        """List the plugin that provided a factory or a command group as broken."""
+        self._add_broken(self._get_provider(item), reason)
+
+    def start_logging(self) -> None:
+        """Log the failures so far, and later ones as they happen. Plugins are loaded before logging is configured."""
+        self._is_logging = True
+        for broken in self.broken:
+            logger.warning("%s", broken)
+
+    def _register(self, name: str, distribution: str, source: object) -> None:
+        while name in self._distributions:  # two distributions can use the same name for an entry point
+            name = f"{name} ({distribution})"
+        self._distributions[name] = distribution
+        with self._catch_failure(name):
+            plugin = source.load() if isinstance(source, EntryPoint) else source
+            # Try it alone first, so that an invalid plugin leaves none of its hooks behind.
+            trial = _create_manager()
+            trial.register(plugin, name)
+            if any(impl.wrapper or impl.hookwrapper for impl in trial.hook.kvcore_authenticate.get_hookimpls()):
+                self._auth_wrappers.add(name)
+            trial.check_pending()
+            for hook, impl in _get_implementations(trial, plugin):
+                if _is_async(impl.function):
+                    raise TypeError(f"{hook} must not be async")
+            self._manager.register(plugin, name)
+            # pluggy ends a call at the first exception, and does not say whose result is whose. The guards add both.
+            for hook, impl in _get_implementations(self._manager, plugin):
+                guard = self._guard_wrapper if impl.wrapper or impl.hookwrapper else self._guard
+                impl.function = partial(guard, name, hook, impl.function)  # type: ignore[misc]  # declared Final
+
+    def _guard(self, plugin: str, hook: str, function: Callable[..., Any], *args: object, **kwargs: object) -> Any:
+        """Run an implementation. If it fails, its result is None."""
+        with self._catch_failure(plugin, hook):
+            return self._accept(plugin, hook, function(*args, **kwargs))
+        return None  # type: ignore[unreachable,unused-ignore]  # after a failure
+
+    def _guard_wrapper(
+        self, plugin: str, hook: str, function: Callable[..., Any], *args: object, **kwargs: object
+    ) -> Generator[None, Any, list[Any]]:
+        """Run a wrapper of either style. If it fails, the results pass through unchanged."""
+        wrapper = None
+        with self._catch_failure(plugin, hook):
+            wrapper = _start_wrapper(function(*args, **kwargs))
+        outcome = yield
+        is_old_style = isinstance(outcome, pluggy.Result)
+        results: list[Any] = outcome.get_result() if is_old_style else outcome
+        if wrapper is not None:
+            with self._catch_failure(plugin, hook):
+                # A wrapper may edit the lists in place before it fails.
+                copies = [list(result) if isinstance(result, list) else result for result in results]
+                if is_old_style:
+                    outcome.force_result(copies)
+                    _finish_wrapper(wrapper, outcome)
+                    returned = outcome.get_result()
+                else:
+                    returned = _finish_wrapper(wrapper, copies)
+                results = [self._accept(plugin, hook, result) for result in _to_list(returned) if result is not None]
+        if is_old_style:
+            outcome.force_result(results)
+        return results
+
+    def _accept(self, plugin: str, hook: str, result: object) -> object:
+        """Check a result, run it if it is a generator, and remember who provided its items."""
+        if result is None:
+            return None
+        if hook == "kvcore_applied":
+            if not callable(result) or _is_async(result):
+                raise TypeError(f"expected a function that is not async, got {type(result).__name__}")
+            return result
+        items = _to_list(result)
+        for item in items:
+            _check_item(hook, item)
+        if hook != "kvcore_routes":  # routes belong to a node, which the registry may outlive
+            self._providers += [(item, plugin) for item in items]
+        return items
+
+    def _get_provider(self, item: object) -> str:
+        return next(plugin for candidate, plugin in self._providers if candidate is item)
+
+    def _collect_factories(self, section: Section) -> dict[str, Any]:
+        factories: dict[str, Any] = {}
+        for result in self.results(_FACTORY_HOOKS[section]):
+            for factory in result:
+                first = factories.setdefault(factory.name, factory)
+                if first is not factory:
+                    plugins = " and ".join(sorted(repr(self._get_provider(item)) for item in (first, factory)))
+                    reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
+                    self._conflicts[section, factory.name] = reason
+                    self.report(first, reason)
+                    self.report(factory, reason)
+        return factories
+
+    @contextmanager
+    def _catch_failure(self, plugin: str, hook: str = "") -> Iterator[None]:
+        try:
+            yield
+        except KeyboardInterrupt:
+            raise
+        except BaseException as error:  # noqa: BLE001 - a plugin can raise anything, even SystemExit
+            self._add_broken(plugin, ": ".join(filter(None, (hook, type(error).__name__, str(error)))))
+
+    def _add_broken(self, plugin: str, reason: str) -> None:
+        broken = BrokenPlugin(plugin, self._distributions[plugin], " ".join(redact(reason).split()))
+        if broken not in self.broken:
+            self.broken.append(broken)
+            if self._is_logging:
+                logger.warning("%s", broken)
+
+    def _describe_broken(self) -> str:
+        return "".join(f"; {broken}" for broken in self.broken)
+
+
+def _create_manager() -> pluggy.PluginManager:
     manager = pluggy.PluginManager(hookspecs.PROJECT)
     manager.add_hookspecs(hookspecs)
-    loaded: dict[str, str] = {}
-    broken: list[BrokenPlugin] = []
-    for point in sorted(entry_points(group=GROUP) if points is None else points, key=lambda point: point.name):
-        where = f"{point.dist.name} {point.dist.version}" if point.dist else point.value
-        try:
-            manager.register(point.load(), name=point.name)
-        except Exception as error:  # noqa: BLE001 - a module can raise anything while it is imported
-            broken.append(BrokenPlugin(point.name, where, f"{type(error).__name__}: {error}"))
-        else:
-            loaded[point.name] = where
-    for name, plugin in extra:
-        manager.register(plugin, name=name)
-        loaded[name] = "given by the caller"
+    return manager
+
+
+def _get_implementations(manager: pluggy.PluginManager, plugin: object) -> list[tuple[str, pluggy.HookImpl]]:
+    hooks = dict.fromkeys(hook for hook in manager.get_hookcallers(plugin) or () if hook.has_spec())
+    return [(hook.name, impl) for hook in hooks for impl in hook.get_hookimpls() if impl.plugin is plugin]
+
+
+def _start_wrapper(wrapper: Generator[None, object, object]) -> Generator[None, object, object]:
     try:
-        manager.check_pending()
-    except pluggy.PluginValidationError as error:
-        raise PluginError(f"a plugin has an unknown hook: {error}") from error
-    return PluginRegistry(manager, loaded, broken)
+        next(wrapper)
+    except StopIteration:
+        raise RuntimeError("the wrapper did not yield") from None
+    return wrapper
 
 
-def _loaded(chosen: Chosen) -> Chosen:
-    """Import the driver of what the settings have chosen, so that checking the settings finds a missing one."""
-    if isinstance(chosen.open, LazyImport):
-        chosen.open.load()
-    return chosen
-
-
-def _by_name(what: str, hook: Any) -> dict[str, Any]:
-    found: dict[str, Any] = {}
-    plugins: dict[str, str] = {}
-    for implementation in hook.get_hookimpls():
-        plugin = implementation.plugin_name
-        for given in _given(implementation) or ():
-            if given.name in found:
-                rivals = f"{plugins[given.name]!r} and {plugin!r}"
-                raise PluginError(f"two plugins have the {what} {given.name!r}: {rivals}; remove one of them")
-            found[given.name], plugins[given.name] = given, plugin
-    return found
-
-
-def _given(implementation: pluggy.HookImpl) -> Any:
+def _finish_wrapper(wrapper: Generator[None, object, object], outcome: object) -> object:
     try:
-        given: Any = implementation.function()
-        # A generator fails only when it is run, so it is run here.
-        return given if given is None or callable(given) else list(given)
-    except Exception as error:
-        raise PluginError(
-            f"the plugin {implementation.plugin_name!r} failed: {type(error).__name__}: {error}"
-        ) from error
+        wrapper.send(outcome)
+    except StopIteration as stop:
+        return stop.value
+    wrapper.close()
+    raise RuntimeError("the wrapper yielded twice")
+
+
+def _is_async(function: object) -> bool:
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _to_list(result: object) -> list[Any]:
+    if not isinstance(result, Iterable):
+        raise TypeError(f"expected a list, got {type(result).__name__}")
+    return list(result)
+
+
+def _check_item(hook: str, item: Any) -> None:
+    if hook == "kvcore_routes" and isinstance(item, type) and issubclass(item, resolve_name("litestar:Controller")):
+        return
+    types = tuple(map(resolve_name, _ITEM_TYPES[hook]))
+    if not isinstance(item, types):
+        raise TypeError(f"expected a list of {types[0].__name__}, got an item of type {type(item).__name__}")
+    if hook != "kvcore_routes":
+        name = item.info.name if hook == "kvcore_commands" else item.name
+        if not name or not isinstance(name, str):
+            raise TypeError(f"each {type(item).__name__} needs a name")
+    if isinstance(item, BackendFactory) and (unknown := set(item.capabilities) - set(Capability)):
+        raise ValueError(f"unknown capabilities: {unknown}")

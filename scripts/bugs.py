@@ -19,8 +19,9 @@ from pathlib import Path
 from typing import Any, Final
 
 ROOT: Final = Path(__file__).parents[1]
+BUGS: Final = tomllib.loads((ROOT / "tests" / "bugs.toml").read_text())["bugs"]
 CODE: Final = ("kvcore/**/*", "plugins/**/*", "deploy/**/*")
-TYPES: Final = {".py", ".sql", ".lua", ".js", ".conf"}
+TYPES: Final = {".py", ".sql", ".lua", ".js", ".conf", ".j2", ".jinja"}
 
 
 def main() -> int:
@@ -29,7 +30,7 @@ def main() -> int:
     parser.add_argument("words", nargs="*", metavar="WORD")
     parser.add_argument("--slow", action="store_true", help="run the slow tests as well")
     arguments = parser.parse_args()
-    bugs = tomllib.loads((ROOT / "tests" / "bugs.toml").read_text())["bugs"]
+    bugs = BUGS
     if arguments.words:
         bugs = [bug for bug in bugs if any(word.lower() in bug["name"].lower() for word in arguments.words)]
     if not bugs:
@@ -47,7 +48,7 @@ def main() -> int:
 
 def _inject_and_test(bug: dict[str, Any], *, slow: bool) -> str:
     """Return the test that finds a bug, or ""."""
-    file, text = _find_source(bug["old"])
+    file, text = find_source(bug["old"], read_sources())
     patched_text = text.replace(bug["old"], bug["new"])
     file.write_text(patched_text)
     try:
@@ -61,10 +62,14 @@ def _inject_and_test(bug: dict[str, Any], *, slow: bool) -> str:
     return failed_test
 
 
-def _find_source(old: str) -> tuple[Path, str]:
+def read_sources() -> dict[Path, str]:
+    """Return the content of each file that a bug can be in."""
+    return {path: path.read_text() for pattern in CODE for path in ROOT.glob(pattern) if path.suffix in TYPES}
+
+
+def find_source(old: str, sources: dict[Path, str]) -> tuple[Path, str]:
     """Return the file that contains a string, and its content."""
-    files = [path for pattern in CODE for path in ROOT.glob(pattern) if path.suffix in TYPES]
-    matches = [(file, text) for file in files if old in (text := file.read_text())]
+    matches = [(file, text) for file, text in sources.items() if old in text]
     if len(matches) != 1 or matches[0][1].count(old) != 1:
         raise SystemExit(f"not exactly once in the code: {old!r}")
     return matches[0]
@@ -72,7 +77,7 @@ def _find_source(old: str) -> tuple[Path, str]:
 
 def _failing_test(tests: list[str], *, slow: bool) -> str:
     command = [sys.executable, "-m", "pytest", *tests, "-x", "-q", "--no-header", "--tb=no"]
-    command += [] if slow else ["-m", "not slow"]
+    command += ["--slow"] if slow else []
     environment = os.environ | {"CI": "1"}  # a missing server is an error, not a reason to skip
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=False)
     if result.returncode == 0:

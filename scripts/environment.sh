@@ -12,6 +12,9 @@ servers=$here/.test/servers
 PATH=$PATH:/usr/sbin:$servers/bin
 export PATH
 
+# Python compiles each module once, on first use. Compiling all packages in advance takes much longer.
+unset PYTHONDONTWRITEBYTECODE
+
 # Print the packages of the executables that are missing. Debian keeps PostgreSQL out of PATH.
 missing_packages() {
     for pair in "$@"; do
@@ -49,6 +52,16 @@ install_wheels() {
         "$servers"/postgresql-*/bin/psql "$servers/bin"
 }
 
+# Put Python $1 on PATH, if it is missing and micromamba can install it. Otherwise tox skips it.
+install_python() {
+    prefix=$here/.test/python$1
+    PATH=$PATH:$prefix/bin
+    if ! "python$1" -V >/dev/null 2>&1 && command -v micromamba >/dev/null; then
+        micromamba create --yes --quiet --prefix "$prefix" --channel conda-forge "python=$1" ||
+            echo "${0##*/}: could not install Python $1" >&2
+    fi
+}
+
 # Install the programs in $1, a list of EXECUTABLE:DEBIAN_PACKAGE. Create .venv-test and put it on PATH.
 prepare_environment() {
     # shellcheck disable=SC2086 # lists of words
@@ -60,15 +73,15 @@ prepare_environment() {
         fi
     fi
 
-    python=$(find_python) || exit 1
     # The environments are rebuilt when a list of packages, an entry point or the folder has changed.
-    fingerprint=$(echo "$here" && cksum constraints.txt requirements-dev.txt pyproject.toml plugins/*/pyproject.toml)
+    fingerprint=$(echo "$here" && cksum constraints.txt requirements-dev.txt pyproject.toml)
     if [ "$(cat .venv-test/installed 2>/dev/null)" != "$fingerprint" ] || ! .venv-test/bin/python -c 'import kvcore' 2>/dev/null; then
         echo "${0##*/}: installing the test environment, which takes about a minute" >&2
         rm -rf .venv-test .tox
+        python=$(find_python) || exit 1 # only now, because the old environment may be on PATH
         ensure_venv .venv-test "$python"
         .venv-test/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt uv >&2 &&
-            .venv-test/bin/uv pip install --quiet --compile-bytecode --python .venv-test/bin/python -c constraints.txt -r requirements-dev.txt >&2 ||
+            .venv-test/bin/uv pip install --quiet --python .venv-test/bin/python -c constraints.txt -r requirements-dev.txt >&2 ||
             fail "could not install the test environment, see above"
         echo "$fingerprint" >.venv-test/installed
     fi

@@ -18,4 +18,4 @@ fi
 
 python=$(command -v python)
 export NEWEST_SERVERS PATH="$NEWEST_SERVERS/bin:$PATH"
-"$python" -m pytest tests/servers/cache_redis tests/servers/queue_rabbitmq tests/servers/store_cockroach "$@"
+"$python" -m pytest --slow tests/servers/cache_redis tests/servers/queue_rabbitmq tests/servers/store_cockroach "$@"

@@ -11,8 +11,7 @@ COPY . .
 # hadolint ignore=DL3013
 RUN python -m venv --without-pip /opt/kvcore \
     && pip --python /opt/kvcore/bin/python install --compile --only-binary=:all: \
-        ".[embedded,production,jwt,otel]" ./plugins/auth_jwt ./plugins/cache_memory ./plugins/cache_redis \
-        ./plugins/queue_rabbitmq ./plugins/store_cockroach ./plugins/store_sqlite ./plugins/tracing_otel
+        ".[deploy,embedded,jwt,otel,production]"
 
 FROM ${PYTHON_IMAGE}
 ARG VERSION=0.1.0

@@ -6,7 +6,7 @@ x-store: &store
     KVCORE_STORE__COCKROACH__HOSTS: '["cockroach-1:26257", "cockroach-2:26257", "cockroach-3:26257"]'
     KVCORE_STORE__COCKROACH__PASSWORD_FILE: /run/secrets/database_password
     KVCORE_STORE__COCKROACH__TLS: verify-full
-    KVCORE_STORE__COCKROACH__CA_FILE: /run/secrets/ca.crt
+    KVCORE_STORE__COCKROACH__TLS_CA_FILE: /run/secrets/ca.crt
 
 x-cockroach: &cockroach
   image: cockroachdb/cockroach:v25.4.11 # a release with long-term support

@@ -30,7 +30,7 @@ no_docker() {
 Without Docker, the same servers can run as processes (docs/deployment/local.md). On Debian:
     apt install redis-server rabbitmq-server postgresql nginx-light
     ./start.sh --help    # creates .venv
-    .venv/bin/pip install -e plugins/cache_redis -e plugins/queue_rabbitmq -e plugins/store_cockroach
+    .venv/bin/pip install -e '.[production,deploy]'
     .venv/bin/python -m deploy.local up"
 }
 

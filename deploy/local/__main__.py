@@ -12,12 +12,9 @@ import typer
 from typer.core import TyperGroup
 
 from deploy.local.control import Command, CommandError, NotRunningError, Request, send_command
-from deploy.local.detaching import daemonize
-from deploy.local.following import POLL_INTERVAL_S, LogFollower
-from deploy.local.naming import UnknownNameError, resolve_names
-from deploy.local.progress import note, timed_step
-from deploy.local.status import Status
-from deploy.local.supervisor import DEFAULT_LOG_KINDS, supervise, supports_colour
+from deploy.local.output import POLL_INTERVAL_S, LogFollower, Status, note, timed_step
+from deploy.local.processes import UnknownNameError, resolve_names
+from deploy.local.supervisor import DEFAULT_LOG_KINDS, daemonize, supervise, supports_colour
 from deploy.local.workdir import WorkdirError, claim_workdir, default_folder, is_in_use
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process import wait_until

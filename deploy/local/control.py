@@ -17,7 +17,7 @@ from typing import Any, Final, Literal
 
 import msgspec
 
-from deploy.local.progress import ProgressCallback
+from deploy.local.processes import ProgressCallback
 from deploy.local.workdir import PID_FILE, open_workdir
 
 __all__ = ("Command", "CommandError", "NotRunningError", "Request", "send_command", "serve_commands")

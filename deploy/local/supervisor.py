@@ -15,14 +15,12 @@ from typing import Any, Final
 import typer
 
 from deploy.local.control import Request, serve_commands
-from deploy.local.following import POLL_INTERVAL_S, LogFollower, prefix_line
-from deploy.local.progress import ProgressCallback, note, timed_step
-from deploy.local.roster import ProcessManager
-from deploy.local.status import Status
+from deploy.local.output import POLL_INTERVAL_S, LogFollower, Status, note, prefix_line, timed_step
+from deploy.local.processes import ProcessManager, ProgressCallback
 from deploy.local.topology import Topology
 from deploy.local.workdir import claim_workdir
 
-__all__ = ("DEFAULT_LOG_KINDS", "supervise", "supports_colour")
+__all__ = ("DEFAULT_LOG_KINDS", "daemonize", "supervise", "supports_colour")
 
 DEFAULT_LOG_KINDS: Final = ("nodes", "workers", "nginx")
 """The kinds whose logs are shown by default: kvcore and its proxy."""
@@ -150,3 +148,40 @@ def _interruptible() -> Iterator[Callable[[], Any]]:
             signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
 
     yield unblock_signals
+
+
+def daemonize() -> Callable[[Path], None]:
+    """Continue in a child process that does not receive the terminal's Ctrl-C. Call this before starting threads.
+
+    The parent forwards termination signals. It exits when the child exits or calls the returned function. That call also redirects the
+    child's output from the terminal to the given file.
+    """
+    read_fd, write_fd = os.pipe()
+    child = os.fork()
+    if child:
+        os.close(write_fd)
+        sys.exit(_wait_for_child(child, read_fd))
+    os.close(read_fd)
+    os.setsid()
+
+    def finish_detach(log: Path) -> None:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        with log.open("ab") as log_file, Path(os.devnull).open("rb") as devnull:
+            for number, file in enumerate((devnull, log_file, log_file)):
+                os.dup2(file.fileno(), number)
+        os.write(write_fd, b"\n")
+        os.close(write_fd)
+
+    return finish_detach
+
+
+def _wait_for_child(child: int, read_fd: int) -> int:
+    """Return 0 if the child has detached, otherwise its exit code."""
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, lambda *_: os.kill(child, signal.SIGTERM))
+    with os.fdopen(read_fd, "rb") as pipe:
+        if pipe.read(1):
+            return 0
+    code = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    return code if code >= 0 else 128 - code

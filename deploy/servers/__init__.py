@@ -9,7 +9,7 @@ Each group runs real servers on free ports of 127.0.0.1, uses its own folder, an
         ...  # the sentinels make a replica the master
         servers.restore()
 
-Tests share the servers through `tests.support.fixtures`. Linux only, because child processes are found through /proc.
+Tests share the servers through `tests.support.fixtures`. Linux only, because leftover processes are found through /proc.
 """
 
 import shutil
@@ -18,18 +18,20 @@ from deploy.servers.cockroachdb import CockroachCluster
 from deploy.servers.database import Database
 from deploy.servers.group import MissingServerError, ServerGroup
 from deploy.servers.nginx import NginxProxy
+from deploy.servers.nodes import NodeProcess
 from deploy.servers.pgbouncer import PgBouncer
 from deploy.servers.postgresql import PostgresServer
 from deploy.servers.process import ServerError, ServerProcess
 from deploy.servers.rabbitmq import RabbitCluster
 from deploy.servers.redis import RedisServers
-from deploy.servers.service import Service, ServiceProcess
+from deploy.servers.service import Service
 
 __all__ = (
     "CockroachCluster",
     "Database",
     "MissingServerError",
     "NginxProxy",
+    "NodeProcess",
     "PgBouncer",
     "PostgresServer",
     "RabbitCluster",
@@ -38,7 +40,6 @@ __all__ = (
     "ServerGroup",
     "ServerProcess",
     "Service",
-    "ServiceProcess",
     "database_class",
 )
 

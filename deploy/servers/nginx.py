@@ -10,10 +10,12 @@ import subprocess
 from pathlib import Path
 from typing import Final
 
+import psutil
+
 from deploy.servers.group import ServerGroup, find_executable
 from deploy.servers.ports import HOST
 from deploy.servers.process import ServerProcess, clean_environment, run_tool, wait_until
-from deploy.servers.process_tree import ProcessId, is_alive, list_process_tree
+from deploy.servers.process_tree import is_alive, list_process_tree
 
 __all__ = ("NginxProxy",)
 
@@ -42,7 +44,6 @@ http {{
     include kvcore.conf;
 }}
 """
-_TCP_LISTEN: Final = "0A"
 _RELOAD_TIMEOUT_S: Final = 30.0
 
 
@@ -129,12 +130,11 @@ class NginxProxy(ServerGroup):
         with socket.create_connection((HOST, self.port), timeout=1):
             return True
 
-    def _workers(self) -> list[ProcessId]:
+    def _workers(self) -> list[psutil.Process]:
         return list_process_tree(self.process.pid)[1:]
 
-    def _is_replaced(self, old: list[ProcessId]) -> bool:
-        sockets = _listening_sockets(self.port)
-        is_old_serving = any(is_alive(worker) and _has_socket(worker, sockets) for worker in old)
+    def _is_replaced(self, old: list[psutil.Process]) -> bool:
+        is_old_serving = any(is_alive(worker) and _listens_on(worker, self.port) for worker in old)
         new = [worker for worker in self._workers() if worker not in old]
         return not is_old_serving and len(new) == _WORKERS
 
@@ -144,14 +144,11 @@ def _user_directive() -> str:
     return f"user {pwd.getpwuid(0).pw_name};\n" if os.geteuid() == 0 else ""
 
 
-def _listening_sockets(port: int) -> set[str]:
-    """Return the link targets in /proc/<pid>/fd for the sockets that listen on a port."""
-    lines = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
-    return {f"socket:[{line[9]}]" for line in lines if line[3] == _TCP_LISTEN and line[1].endswith(f":{port:04X}")}
-
-
-def _has_socket(process: ProcessId, sockets: set[str]) -> bool:
+def _listens_on(process: psutil.Process, port: int) -> bool:
     try:
-        return any(str(link.readlink()) in sockets for link in Path(f"/proc/{process.pid}/fd").iterdir())
-    except FileNotFoundError:  # the process exited or closed a file: retry
+        connections = process.net_connections("tcp4")
+    except psutil.NoSuchProcess:
+        return False
+    except psutil.AccessDenied:  # the process is exiting: retry
         return is_alive(process)
+    return any(connection.status == psutil.CONN_LISTEN and port in connection.laddr for connection in connections)

@@ -1,137 +1,138 @@
-"""Runs nodes and workers as subprocesses for end-to-end tests."""
+"""Runs a node or a worker as a subprocess."""
 
 from __future__ import annotations
 
+import http.client
 import os
 import re
-import signal
-import subprocess
 import sys
 import tempfile
-import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
+from http import HTTPStatus
 from pathlib import Path
-from typing import ClassVar
+from signal import Signals
+from typing import Final
 
+from deploy.servers.ports import HOST
+from deploy.servers.process import ServerError, ServerProcess
 from deploy.servers.reaper import Reaper
 
-__all__ = ("NodeProcess", "WorkerProcess", "running_node", "running_worker")
+__all__ = ("NodeProcess", "running_node", "running_worker")
 
-_READY = " is ready, process "
-_HEALTH = re.compile(r"\bhealth +(http\S+)/health\b")
-"""Matches the readiness message in both text and JSON logs."""
+_SOCKET_TIMEOUT_S: Final = 2.0
+_HEALTH_URL: Final = re.compile(r"\bhealth +http\S+:(\d+)/health\b")
+"""Matches the startup message in both text and JSON logs."""
 
 
-class NodeProcess:
-    """Runs `kvctl serve` in an empty folder, on a free port of 127.0.0.1. Never outlives its parent.
+class NodeProcess(ServerProcess):
+    """`kvctl serve` or `kvctl worker`. On SIGTERM, it drains and exits.
 
-    `url` is set once the node is ready. `lines` holds its standard error output.
+    Args:
+        name: See `ServerProcess`.
+        arguments: The arguments of `kvctl`, starting with the command.
+        folder: See `ServerProcess`.
+        port: The port to listen on. The process is then ready when /health/ready succeeds. By default, the settings choose the port,
+            and the startup message tells the port and readiness. No request then appears in the metrics.
+        environment: See `ServerProcess`.
     """
 
-    _command: ClassVar = "serve"
-    _listen_settings: ClassVar = {"http.port": "0", "http.host": "127.0.0.1"}
+    _max_poll_delay_s = 0.02  # the readiness checks are cheap
 
-    def __init__(self, settings: Mapping[str, str], *, wait_s: float = 60.0) -> None:
-        flags = self._listen_settings | dict(settings)
-        command = [sys.executable, "-m", "kvcore.cli", self._command]
-        for path, value in flags.items():
-            command += ["--set", f"{path}={value}"]
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCORE_")}
-        self.lines: list[str] = []
-        self.url = ""
-        self._ready = threading.Event()
-        folder = Path(tempfile.mkdtemp(prefix="kvcore-node-")).resolve()
-        self._reaper = Reaper(folder)
-        self._process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True, env=environment, cwd=folder
-        )
-        self._reader = threading.Thread(target=self._read, daemon=True)
-        self._reader.start()
-        try:
-            ready = self._ready.wait(wait_s)
-        except BaseException:  # clean up after Ctrl-C too
-            self.kill()
-            raise
-        if not ready or not self.url:
-            self.kill()
-            raise RuntimeError(f"kvctl {self._command} did not become ready: {''.join(self.lines)}")
+    def __init__(
+        self,
+        name: str,
+        arguments: Sequence[str],
+        *,
+        folder: Path,
+        port: int = 0,
+        environment: Mapping[str, str] | None = None,
+    ) -> None:
+        # -P keeps the working folder out of the module search path.
+        command = [sys.executable, "-P", "-m", "kvcore.cli", *arguments]
+        if port:
+            command.append(f"--port={port}")
+        is_ready = self._probe_readiness if port else self._read_startup_message
+        super().__init__(name, command, folder=folder, port=port, is_ready=is_ready, environment=environment)
 
     @property
-    def name(self) -> str:
-        """The command, such as "kvctl serve"."""
-        return f"kvctl {self._command}"
+    def url(self) -> str:
+        """The base URL, such as http://127.0.0.1:8000."""
+        return f"http://{self.address}"
 
     @property
-    def pid(self) -> int:
-        """The process id."""
-        return self._process.pid
+    def lines(self) -> list[str]:
+        """The lines of the log so far. Read them before the folder is removed."""
+        with self.log.open(encoding="utf-8", errors="replace") as log:
+            return log.readlines()
 
-    @property
-    def port(self) -> int:
-        """The port that it listens on."""
-        return int(self.url.rpartition(":")[2])
-
-    def signal(self, number: signal.Signals) -> None:
-        """Send a signal if the process is still running."""
-        if self._process.poll() is None:
+    def signal(self, number: Signals) -> None:
+        """Send a signal if the process is running."""
+        if self._process is not None:
             self._process.send_signal(number)
 
     def wait(self, timeout_s: float = 30.0) -> int:
-        """Wait for the process and return its exit code. A negative code is the signal that killed it."""
-        code = self._process.wait(timeout_s)
-        self._reader.join(timeout_s)
-        self._reaper.close()
-        return code
+        """Wait for the started process to exit, and return its exit code (negative for a signal).
 
-    def stop(self) -> int:
-        """Stop the process gracefully and return its exit code."""
-        self.signal(signal.SIGTERM)
-        return self.wait()
+        Raises:
+            subprocess.TimeoutExpired: it is still running.
+        """
+        assert self._process is not None
+        return self._process.wait(timeout_s)
 
-    def kill(self) -> None:
-        """Kill the process to simulate a crash."""
-        self.signal(signal.SIGKILL)
-        self.wait()
+    def get(self, path: str) -> tuple[int, str]:
+        """Send a GET request, and return the status and body of the response.
 
-    def log_tail(self) -> str:
-        """Return the last 30 lines of its log."""
-        return "".join(self.lines[-30:])
+        Raises:
+            OSError: the process does not respond.
+            ServerError: the response is not valid HTTP.
+        """
+        with closing(http.client.HTTPConnection(self.host, self.port, timeout=_SOCKET_TIMEOUT_S)) as connection:
+            try:
+                connection.request("GET", path)
+                response = connection.getresponse()
+                return response.status, response.read().decode()
+            except http.client.HTTPException as error:
+                raise ServerError(f"{path}: {error!r}") from error
 
-    def _read(self) -> None:
-        assert self._process.stderr is not None
-        with self._process.stderr as stream:
-            for line in stream:
-                self.lines.append(line)
-                if match := _HEALTH.search(line):
-                    self.url = match[1]
-                if _READY in line:
-                    self._ready.set()
-        self._ready.set()
+    def _probe_readiness(self) -> bool:
+        status, _ = self.get("/health/ready")
+        return status == HTTPStatus.OK
+
+    def _read_startup_message(self) -> bool:
+        """Return True if the process has logged that it is ready, and set `port`."""
+        log = "".join(self.lines)
+        if f" is ready, process {self.pid}" not in log:
+            return False
+        self.port = int(_HEALTH_URL.findall(log)[-1])
+        return True
 
 
-class WorkerProcess(NodeProcess):
-    """Runs `kvctl worker`. It serves health checks and metrics at `url`."""
+def running_node(settings: Mapping[str, str]) -> AbstractContextManager[NodeProcess]:
+    """Run a node in a temporary folder, on a free port. Kill it on exit, or when this process dies.
 
-    _command = "worker"
-    _listen_settings: ClassVar = {"worker.port": "0", "worker.host": "127.0.0.1"}
+    `settings` has values by path, such as {"store.sqlite.path": …}.
+
+    Raises:
+        ServerError: the node did not become ready.
+    """
+    return _running("node", "serve", {"http.host": HOST, "http.port": "0", **settings})
+
+
+def running_worker(settings: Mapping[str, str]) -> AbstractContextManager[NodeProcess]:
+    """Run a worker, which serves health checks and metrics at `url`. See `running_node`."""
+    return _running("worker", "worker", {"worker.host": HOST, "worker.port": "0", **settings})
 
 
 @contextmanager
-def running_node(settings: Mapping[str, str], *, wait_s: float = 60.0) -> Iterator[NodeProcess]:
-    """Start a node with settings given by path, such as {"store.sqlite.path": …}, and stop it on exit."""
-    node = NodeProcess(settings, wait_s=wait_s)
-    try:
-        yield node
-    finally:
-        node.kill()
-
-
-@contextmanager
-def running_worker(settings: Mapping[str, str], *, wait_s: float = 60.0) -> Iterator[WorkerProcess]:
-    """Start a worker and stop it on exit. See `running_node`."""
-    worker = WorkerProcess(settings, wait_s=wait_s)
-    try:
-        yield worker
-    finally:
-        worker.kill()
+def _running(name: str, command: str, settings: Mapping[str, str]) -> Iterator[NodeProcess]:
+    arguments = [command, *(f"--set={path}={value}" for path, value in settings.items())]
+    environment = {variable: value for variable, value in os.environ.items() if not variable.startswith("KVCORE_")}
+    folder = Path(tempfile.mkdtemp(prefix=f"kvcore-{name}-")).resolve()
+    process = NodeProcess(name, arguments, folder=folder, environment=environment)
+    with closing(Reaper(folder)):
+        try:
+            process.start()
+            yield process
+        finally:
+            process.kill()

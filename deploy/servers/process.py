@@ -10,12 +10,15 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
+import psutil
+
 from deploy.servers.ports import HOST
-from deploy.servers.process_tree import ProcessId, freeze, is_alive, kill_frozen, list_process_tree, thaw
+from deploy.servers.process_tree import freeze, is_alive, kill_frozen, list_process_tree, thaw
 
 __all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "run_tool", "wait_until")
 
 _LOG_TAIL_LINES = 30
+_MAX_POLL_DELAY_S = 0.3
 _TOOL_TIMEOUT_S = 60.0
 _ORPHAN_TIMEOUT_S = 1.0
 
@@ -24,7 +27,9 @@ class ServerError(Exception):
     """A server operation failed. The message includes the end of the server's log."""
 
 
-def wait_until(condition: Callable[[], bool], *, timeout_s: float, what: str) -> None:
+def wait_until(
+    condition: Callable[[], bool], *, timeout_s: float, what: str, max_delay_s: float = _MAX_POLL_DELAY_S
+) -> None:
     """Poll until a condition is true. OSError and ServerError count as false.
 
     Raises:
@@ -42,7 +47,7 @@ def wait_until(condition: Callable[[], bool], *, timeout_s: float, what: str) ->
         if time.monotonic() > deadline_at:
             raise ServerError(f"{what}: not within {timeout_s:g} s" + (f" ({reason})" if reason else ""))
         time.sleep(delay_s)  # some conditions are expensive: they start a program
-        delay_s = min(2 * delay_s, 0.3)
+        delay_s = min(2 * delay_s, max_delay_s)
 
 
 def clean_environment(folder: Path) -> dict[str, str]:
@@ -104,6 +109,7 @@ class ServerProcess:
     """
 
     host = HOST
+    _max_poll_delay_s = _MAX_POLL_DELAY_S
 
     def __init__(
         self,
@@ -131,7 +137,7 @@ class ServerProcess:
         self._start_timeout_s = start_timeout_s
         self._stop_timeout_s = stop_timeout_s
         self._process: subprocess.Popen[bytes] | None = None
-        self._frozen: list[ProcessId] = []
+        self._frozen: list[psutil.Process] = []
 
     def __repr__(self) -> str:
         return f"<{self.name} on {self.address}>"
@@ -208,7 +214,12 @@ class ServerProcess:
             ServerError: the server exited, or timed out and was killed.
         """
         try:
-            wait_until(self._is_ready_or_exited, timeout_s=self._start_timeout_s, what=f"{self.name} is ready")
+            wait_until(
+                self._is_ready_or_exited,
+                timeout_s=self._start_timeout_s,
+                what=f"{self.name} is ready",
+                max_delay_s=self._max_poll_delay_s,
+            )
             if not self.is_running:
                 raise ServerError(f"{self.name} exited during startup")
         except ServerError as error:
@@ -218,19 +229,20 @@ class ServerProcess:
             self.kill()
             raise
 
-    def stop(self) -> None:
-        """Stop the server gracefully, even if it is paused. Kill it after a timeout. Does nothing if it is not running."""
-        if self._process is None:
-            return
+    def stop(self) -> int | None:
+        """Stop the server gracefully, even if it is paused, and return `exit_code`. Kill it after a timeout."""
+        if self._process is None or not self.is_running:
+            self.resume()  # it may have been killed while paused
+            return self.exit_code
         tree = list_process_tree(self._process.pid)
-        if self.is_running:
-            self._process.send_signal(self._stop_signal)
+        self._process.send_signal(self._stop_signal)
         self.resume()
         try:
             self._process.wait(self._stop_timeout_s)
         except subprocess.TimeoutExpired:
             self.kill()
         self._reap_descendants(tree)
+        return self.exit_code
 
     def kill(self) -> None:
         """Kill the server and its descendants. Does nothing if it is not running."""
@@ -270,7 +282,7 @@ class ServerProcess:
     def _is_ready_or_exited(self) -> bool:
         return not self.is_running or self._is_ready()
 
-    def _reap_descendants(self, tree: Sequence[ProcessId]) -> None:
+    def _reap_descendants(self, tree: Sequence[psutil.Process]) -> None:
         """Wait for the server's descendants to exit. Kill them after a timeout."""
         deadline_at = time.monotonic() + _ORPHAN_TIMEOUT_S
         while alive := [member for member in tree if is_alive(member)]:

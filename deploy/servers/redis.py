@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import secrets
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
-from deploy.servers.group import ServerGroup, find_executable, start_together
+from deploy.servers.group import MissingServerError, ServerGroup, find_executable, start_together
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, wait_until
-from deploy.servers.resp import RedisReplyError, Reply, redis_command
 
-__all__ = ("RedisServers",)
+__all__ = ("RedisServers", "redis_command")
+
+Reply = str | int | list["Reply"] | None
 
 _HEALTHY_TIMEOUT_S = 60.0
+_SOCKET_TIMEOUT_S = 1.0
 _REPLICAS = 2
 _SENTINELS = 3
 
@@ -42,6 +46,34 @@ sentinel down-after-milliseconds {master_name} 1500
 sentinel failover-timeout {master_name} 5000
 sentinel parallel-syncs {master_name} 2
 """
+
+
+def redis_command(port: int, *command: str, password: str | None = None) -> Reply:
+    """Send one command to the Redis or sentinel on that port of 127.0.0.1, and return its raw reply.
+
+    Raises:
+        ServerError: it replies with an error, or does not reply within a second.
+    """
+    import redis  # noqa: PLC0415 - the other servers work without the `production` extra
+
+    # Unlike `redis.Redis`, a connection neither retries commands nor converts replies.
+    connection: Any = redis.Connection(  # type: ignore[no-untyped-call]
+        host=HOST,
+        port=port,
+        password=password,
+        protocol=2,
+        decode_responses=True,
+        socket_timeout=_SOCKET_TIMEOUT_S,
+        socket_connect_timeout=_SOCKET_TIMEOUT_S,
+    )
+    try:
+        connection.send_command(*command)
+        reply: Reply = connection.read_response()
+    except redis.RedisError as error:
+        raise ServerError(f"Redis on port {port}: {error}") from error
+    finally:
+        connection.disconnect()
+    return reply
 
 
 class RedisServers(ServerGroup):
@@ -87,7 +119,7 @@ class RedisServers(ServerGroup):
         for sentinel in self.sentinels:
             try:
                 reply = redis_command(sentinel.port, "SENTINEL", "GET-MASTER-ADDR-BY-NAME", self.master_name)
-            except (OSError, RedisReplyError):
+            except ServerError:
                 continue
             if isinstance(reply, list) and len(reply) == 2:
                 return next(server for server in (self.master, *self.replicas) if str(server.port) == reply[1])
@@ -126,6 +158,8 @@ class RedisServers(ServerGroup):
 
     def _find_executables(self) -> None:
         self._server = find_executable("redis-server", package="redis-server")
+        if find_spec("redis") is None:
+            raise MissingServerError("redis-py is not installed (pip install '.[production]')")
 
     def _start_processes(self) -> None:
         servers = (self.master, *self.replicas)

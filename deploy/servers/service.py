@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import http.client
 import json
-import sys
 from collections.abc import Callable, Mapping, Sequence
-from http import HTTPStatus
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 from deploy.servers.group import ServerGroup
+from deploy.servers.nodes import NodeProcess
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.process import ServerError, ServerProcess, wait_until
+from deploy.servers.process import ServerError, wait_until
 from kvcore import __version__
 
-__all__ = ("Flags", "Service", "ServiceProcess", "SettingValue")
+__all__ = ("Flags", "Service", "SettingValue")
 
 SettingValue = str | bool | int | float | Sequence[str]
 """A TOML setting value. Strings are never parsed as other types."""
@@ -23,33 +21,7 @@ SettingValue = str | bool | int | float | Sequence[str]
 Flags = Callable[[str], Sequence[str]]
 """Returns more command-line arguments for the process with a given name."""
 
-_SOCKET_TIMEOUT_S: Final = 2.0
 _HEALTHY_TIMEOUT_S: Final = 30.0
-_COMMANDS: Final = {"node": "serve", "worker": "worker"}
-
-
-class ServiceProcess(ServerProcess):
-    """A node or a worker: `kvctl serve` or `kvctl worker`, with settings from a file.
-
-    The process is ready when /health/ready succeeds. On SIGTERM, it drains and exits.
-    """
-
-    def __init__(self, kind: Literal["node", "worker"], number: int, *, config: Path, flags: Flags) -> None:
-        name, port = f"{kind}-{number}", free_port()
-        # -P keeps the working folder out of the module search path.
-        command = [sys.executable, "-P", "-m", "kvcore.cli", _COMMANDS[kind], f"--config={config}", f"--port={port}"]
-        super().__init__(
-            name,
-            [*command, *flags(name)],
-            folder=config.parent / name,
-            port=port,
-            is_ready=lambda: _get(port, "/health/ready").status == HTTPStatus.OK,
-        )
-
-    @property
-    def url(self) -> str:
-        """The base URL, such as http://127.0.0.1:8000."""
-        return f"http://{self.address}"
 
 
 class Service(ServerGroup):
@@ -86,12 +58,13 @@ class Service(ServerGroup):
         self.config = self.folder / "kvcore.toml"
         self.config.touch(mode=0o600)
         self.config.write_text(_toml({"http.host": HOST, "worker.host": HOST, **settings}), encoding="utf-8")
-        self.nodes = tuple(
-            ServiceProcess("node", number, config=self.config, flags=flags) for number in range(1, nodes + 1)
-        )
-        self.workers = tuple(
-            ServiceProcess("worker", number, config=self.config, flags=flags) for number in range(1, workers + 1)
-        )
+
+        def create_process(name: str, command: str) -> NodeProcess:
+            arguments = [command, f"--config={self.config}", *flags(name)]
+            return NodeProcess(name, arguments, folder=self.folder / name, port=free_port())
+
+        self.nodes = tuple(create_process(f"node-{number}", "serve") for number in range(1, nodes + 1))
+        self.workers = tuple(create_process(f"worker-{number}", "worker") for number in range(1, workers + 1))
         self.processes = (*self.workers, *self.nodes)
 
     @property
@@ -112,34 +85,10 @@ class Service(ServerGroup):
 
     def _is_healthy(self) -> bool:
         for node in self.nodes:
-            health = _get(node.port, "/health").text
+            _, health = node.get("/health")
             if json.loads(health)["status"] != "healthy":
                 raise ServerError(f"{node.name}: {health}")
         return True
-
-
-class _Response:
-    def __init__(self, status: int, text: str) -> None:
-        self.status = status
-        self.text = text
-
-
-def _get(port: int, path: str) -> _Response:
-    """Send a GET request to a node or worker.
-
-    Raises:
-        OSError: it does not respond.
-        ServerError: the response is not valid HTTP.
-    """
-    connection = http.client.HTTPConnection(HOST, port, timeout=_SOCKET_TIMEOUT_S)
-    try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return _Response(response.status, response.read().decode())
-    except http.client.HTTPException as error:
-        raise ServerError(f"{path}: {error!r}") from error
-    finally:
-        connection.close()
 
 
 def _toml(settings: Mapping[str, SettingValue]) -> str:

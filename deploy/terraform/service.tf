@@ -22,11 +22,11 @@ locals {
     KVCORE_QUEUE__RABBITMQ__USERNAME = "kvcore"
     KVCORE_QUEUE__RABBITMQ__TLS      = "true"
 
-    KVCORE_STORE__BACKEND            = "postgres"
-    KVCORE_STORE__POSTGRES__HOSTS    = jsonencode([aws_db_instance.this.endpoint])
-    KVCORE_STORE__POSTGRES__USERNAME = "kvcore"
-    KVCORE_STORE__POSTGRES__TLS      = "verify-full"
-    KVCORE_STORE__POSTGRES__CA_FILE  = "/etc/kvcore/rds.pem" # from the Dockerfile in this folder
+    KVCORE_STORE__BACKEND               = "postgres"
+    KVCORE_STORE__POSTGRES__HOSTS       = jsonencode([aws_db_instance.this.endpoint])
+    KVCORE_STORE__POSTGRES__USERNAME    = "kvcore"
+    KVCORE_STORE__POSTGRES__TLS         = "verify-full"
+    KVCORE_STORE__POSTGRES__TLS_CA_FILE = "/etc/kvcore/rds.pem" # from the Dockerfile in this folder
   }
 
   passwords = {

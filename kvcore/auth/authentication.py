@@ -32,7 +32,7 @@ async def open_authenticator(
     if resolved.authentication is None or mode is None:
         yield build_token_authenticator(resolved, on_error=on_error)
         return
-    async with plugins.authentication(mode).open(resolved.authentication, on_error) as authenticator:
+    async with plugins.choose("auth", mode).open(resolved.authentication, on_error) as authenticator:
         yield authenticator
 
 

@@ -18,6 +18,7 @@ from kvcore.backends.store import (
     Store,
 )
 from kvcore.errors import PluginError, UnsupportedError
+from kvcore.extras import install_hint
 
 Kind = Literal["cache", "queue", "store"]
 
@@ -79,17 +80,20 @@ class LazyImport(msgspec.Struct, frozen=True):
     """A function that is imported when it is needed. `name` is "module:function".
 
     Every process loads every installed plugin. With this, only processes that use a backend import its driver.
+    A built-in plugin sets `extra` to the extra of kvcore that installs the driver.
     """
 
     name: str
+    extra: str | None = None
 
     def load(self) -> Any:
         """Return the function. Raise `PluginError` if it cannot be imported."""
         try:
             return resolve_name(self.name)
-        except Exception as error:  # a module can raise anything while it is imported
+        except (Exception, SystemExit) as error:  # a module can raise anything while it is imported
             reason = f"{type(error).__name__}: {error}"
-            raise PluginError(f"cannot import {self.name} ({reason}): reinstall its plugin") from error
+            remedy = install_hint(self.extra) if self.extra else "reinstall its plugin"
+            raise PluginError(f"cannot import {self.name} ({reason}): {remedy}") from error
 
     def __call__(self, *arguments: Any) -> Any:
         """Call the function."""

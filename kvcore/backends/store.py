@@ -54,7 +54,8 @@ class PurgeResult(msgspec.Struct, frozen=True, gc=False):
 class Store(Protocol):
     """The entry of each key with the highest version, including tombstones.
 
-    The core enforces the lower of `limits` and the configured limits.
+    The core enforces the lower of `limits` and the configured limits. A store without the capability SHARED refuses a second
+    `open` of the same data, with `SettingsError` or `UnavailableError`.
     """
 
     capabilities: ClassVar[frozenset[Capability]]

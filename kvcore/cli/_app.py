@@ -12,14 +12,13 @@ from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
-from typer.main import get_group
 
 from kvcore import __version__
 from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _node, _token, _top, _transfer, _watch
 from kvcore.cli._arguments import FreeTextCommand
 from kvcore.cli._output import AsJson, ExitCode, print_message, show
 from kvcore.environment import get_kvcore_variables
-from kvcore.errors import ConditionFailedError, KvcoreError, PluginError
+from kvcore.errors import ConditionFailedError, KvcoreError, copy_error
 from kvcore.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
@@ -32,9 +31,10 @@ def _redact_usage_errors(ctx: Any) -> Iterator[None]:
         yield
     except Exception as error:
         if hasattr(error, "format_message") and hasattr(error, "message"):
-            error.message = redact(error.message)
-            if ctx.meta.get("kvcore.may_have_password") and "unexpected extra argument" in error.message:
-                error.message = "Got unexpected extra arguments. They may have a password, so they are not shown."
+            message = redact(error.message)
+            if ctx.meta.get("kvcore.may_have_password") and "unexpected extra argument" in message:
+                message = "Got unexpected extra arguments. They may have a password, so they are not shown."
+            raise copy_error(error, message=message) from None
         raise
 
 
@@ -86,21 +86,10 @@ class RootGroup(TyperGroup):
     def _plugin_commands(self) -> dict[str, TyperGroup]:
         from kvcore.plugins import load_plugins
 
-        commands: dict[str, TyperGroup] = {}
-        implementations: list[Any] = load_plugins().hook.kvcore_commands.get_hookimpls()
-        for implementation in implementations:
-            plugin = implementation.plugin_name
-            try:
-                groups = {str(group.info.name): get_group(group) for group in implementation.function() or ()}
-            except Exception as error:  # a plugin can raise anything
-                raise PluginError(
-                    f"the commands of the plugin {plugin!r} fail: {error}. Update or remove it"
-                ) from error
-            if duplicates := groups.keys() & {*self.commands, *commands}:
-                raise PluginError(
-                    f"the plugin {plugin!r} has a command that exists already: {duplicates.pop()}. Remove it"
-                )
-            commands |= groups
+        registry = load_plugins()
+        commands = _config.build_plugin_commands(registry, self.commands)
+        for broken in registry.broken:
+            print_message(str(broken))
         return commands
 
 

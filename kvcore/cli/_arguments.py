@@ -8,8 +8,8 @@ from typing import Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand
-from typer.exceptions import TyperException
 
+from kvcore.errors import copy_error
 from kvcore.secret import redact
 
 __all__ = ("FreeTextCommand", "Yes", "confirm", "parse_duration")
@@ -28,7 +28,7 @@ def parse_duration(text: str) -> int | None:
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """ClientCall a question before something is deleted, unless --yes was given.
+    """Ask a question before something is deleted, unless --yes was given.
 
     Raises:
         typer.Abort: the user declines.
@@ -76,7 +76,7 @@ class FreeTextCommand(TyperCommand):
                 positionals.append(arg)
         try:
             return super().parse_args(ctx, [*options, "--", *positionals])
-        except TyperException as error:
-            if error.message.startswith("No such option"):
-                error.message += " If it is text, put -- before it."
+        except Exception as error:  # the class is Click's or Typer's, depending on the version of Typer
+            if hasattr(error, "message") and error.message.startswith("No such option"):
+                raise copy_error(error, message=f"{error.message} If it is text, put -- before it.") from None
             raise

@@ -6,15 +6,18 @@ import asyncio
 import json
 import os
 import textwrap
+from collections.abc import Container
 from itertools import groupby
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Any, Final, cast
 
 import typer
+from typer.core import TyperGroup
+from typer.main import get_group
 
 from kvcore.cli._output import AsJson, format_table, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.errors import SettingsError
+from kvcore.errors import KvcoreError, SettingsError
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings, Setting
@@ -159,13 +162,38 @@ def format_toml(value: Any) -> str:
     return json.dumps(value, ensure_ascii=False).replace("\x7f", "\\u007f")
 
 
-def plugins(as_json: AsJson = False) -> None:
+def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) -> dict[str, TyperGroup]:
+    """Return the command groups of plugins by name. Invalid ones are reported to the registry and left out."""
+    commands: dict[str, TyperGroup] = {}
+    for groups in registry.results("kvcore_commands"):
+        for group in groups:
+            name = group.info.name
+            if name in reserved or name in commands:
+                registry.report(group, f"the command {name!r} exists already")
+                continue
+            try:
+                commands[name] = get_group(group)
+            except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
+                registry.report(group, f"the command {name!r} is invalid: {error}")
+    return commands
+
+
+def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     """List the installed plugins, and what their backends support. Plugins that cannot be loaded are listed with the reason."""
     import msgspec
 
+    from kvcore.config import resolve
     from kvcore.plugins import load_plugins
 
     registry = load_plugins()
+    build_plugin_commands(registry, cast("TyperGroup", ctx.find_root().command).commands)
+    try:
+        settings = resolve(registry).settings
+    except KvcoreError as error:
+        print_message(f"the hooks that take settings were not checked: {error}")
+    else:
+        for hook in ("kvcore_applied", "kvcore_routes"):
+            registry.results(hook, settings=settings)
     installed = registry.listing()
     rows = [("PLUGIN", "DISTRIBUTION", "PROVIDES", "CAPABILITIES")]
     for plugin in installed:
@@ -175,7 +203,7 @@ def plugins(as_json: AsJson = False) -> None:
             for hook in plugin.hooks
             if hook not in ("kvcore_caches", "kvcore_queues", "kvcore_stores")
         ]
-        rows += [(plugin.name, plugin.distribution, *item) for item in features]
+        rows += [(plugin.name, plugin.distribution, *item) for item in features or [("-", "-")]]
     show(msgspec.to_builtins({"plugins": installed, "broken": registry.broken}), format_table(rows), as_json=as_json)
     for broken in registry.broken:
-        print_message(f"the plugin {broken.name!r} ({broken.distribution}) cannot be loaded: {broken.reason}")
+        print_message(str(broken))

@@ -56,8 +56,7 @@ def open_client(
             text = format_error(error, unknown_outcome_hint=unknown_outcome_hint)
             if isinstance(error, UnauthenticatedError) and token is not None:
                 text = f"the node does not accept the token from {token_file or TOKEN_VARIABLE}: it is wrong, expired or revoked"
-            error.args = (text,)
-            raise
+            raise error.with_message(text) from error.__cause__
 
 
 def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) -> str:

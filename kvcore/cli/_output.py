@@ -171,13 +171,16 @@ def progress_bar(label: str, total_bytes: int | None = None, *, hidden: bool = F
 
     Yields a function that takes how many keys are done and, for a file of `total_bytes`, how many bytes were read.
     """
+    if hidden or not sys.stderr.isatty():
+        yield lambda keys, done_bytes=0: None  # older versions of Rich print an empty line for a disabled bar
+        return
+
     from rich.console import Console
     from rich.progress import BarColumn, Progress, ProgressColumn, TextColumn, TimeRemainingColumn
 
     columns: list[ProgressColumn] = [TextColumn("{task.fields[keys]:,} {task.description}")]
     if total_bytes is not None:
         columns += [BarColumn(), TimeRemainingColumn()]
-    hidden = hidden or not sys.stderr.isatty()
-    with Progress(*columns, console=Console(stderr=True), transient=True, disable=hidden) as bar:
+    with Progress(*columns, console=Console(stderr=True), transient=True) as bar:
         task = bar.add_task(label, total=total_bytes, keys=0)
         yield lambda keys, done_bytes=0: bar.update(task, keys=keys, completed=done_bytes)

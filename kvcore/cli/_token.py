@@ -57,11 +57,12 @@ def create(
     TOKEN=$(kvctl token create reports --scope read --prefix reports/ --expires 90d --file tokens.toml)
     kvctl token create backup --scope read --scope write --scope admin
     """
+    path, configured = _token_file(file, profile, config, overrides)  # before the imports, which need the server
+
     import tomlkit
 
     from kvcore.auth.tokens import check_unique, hash_token, new_token
 
-    path, configured = _token_file(file, profile, config, overrides)
     text = new_token()
     entry: dict[str, Any] = {"name": name, "sha256": hash_token(text).hex(), "scopes": scopes}
     entry["prefixes"] = prefixes or [""]
@@ -138,10 +139,12 @@ def _token_file(
     file: Path | None, profile: str | None, config: Path | None, overrides: list[str] | None
 ) -> tuple[Path | None, tuple[Token, ...]]:
     """Return the token file, and the tokens in the configuration. With --file, the configuration is not read."""
-    if file is not None:
-        return file, ()
     from kvcore.config.settings import AUTH_TOKENS
+    from kvcore.extras import require_server
 
+    if file is not None:
+        require_server()
+        return file, ()
     auth = load_settings(profile, config, overrides)[0].settings.auth
     if auth.mode not in (None, AUTH_TOKENS):
         print_message(f"nodes with this configuration do not use these tokens, because auth.mode is {auth.mode!r}")

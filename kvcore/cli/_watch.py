@@ -136,16 +136,16 @@ def _run(command: str, change: Change, position: _Position) -> None:
     """Run the command of --exec, and move past the change if it succeeds."""
     # Not KVCORE_…, because a kvctl in the command would read these as settings.
     variables = {
-        b"KV_KEY": change.key.encode(),
-        b"KV_VERSION": change.version.encode(),
-        b"KV_DELETED": b"true" if change.deleted else b"false",
+        "KV_KEY": os.fsdecode(change.key.encode()),  # the command gets UTF-8 in any locale
+        "KV_VERSION": change.version,
+        "KV_DELETED": "true" if change.deleted else "false",
     }
     with _defer_signals():
         code = subprocess.run(  # noqa: S602 - the user's own command; keys and values are never part of it
             command,
             shell=True,
             input=f"{format_json_line(change)}\n".encode(),
-            env=os.environb | variables,
+            env=os.environ | variables,
             check=False,
         ).returncode
         position.save(position.cursor if code else change.cursor)
@@ -158,7 +158,7 @@ def _run(command: str, change: Change, position: _Position) -> None:
 
 def _exit_when_stdout_closes() -> None:
     """Stop when the reader of a pipe, such as `head`, exits. The next write could be hours away."""
-    with suppress(AttributeError, OSError, ValueError):  # stdout is not a file
+    with suppress(AttributeError, OSError, ValueError):  # stdout is not a file, or this is Windows, which has no poll()
         poll = select.poll()
         poll.register(sys.stdout, 0)
         if poll.poll()[0][1] & (select.POLLERR | select.POLLHUP):

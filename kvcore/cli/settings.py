@@ -60,14 +60,18 @@ def load_settings(
     Raises:
         SettingsError: a setting is not valid; the message says where it was set.
         PluginError: a backend in the settings is not installed.
+        KvcoreError: the server is not installed.
     """
     from kvcore.config import resolve
+    from kvcore.extras import require_server
     from kvcore.plugins import load_plugins
 
     flags = dict(map(_parse_override, overrides or ()))
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
     plugins = load_plugins()
-    return resolve(plugins, file=config, flags=flags), plugins
+    resolved = resolve(plugins, file=config, flags=flags)  # first, because a missing driver names the exact extra
+    require_server(resolved.settings.profile)
+    return resolved, plugins
 
 
 def _parse_override(text: str) -> tuple[str, str]:

@@ -48,7 +48,7 @@ class _BaseClient(Generic[Http]):
     ) -> None:
         self._endpoint = Endpoint(url, token)
         self._retries = retries or Retries()
-        self._retrier = Retrier(self._retries, clock)
+        self._retrier = Retrier(self._retries, clock, self._endpoint.build_url_check())
         self._operations = Operations(self._retrier, SeenVersions(0))
         self._http: Http = http or self._make_http(**self._endpoint.client_kwargs())
         self._owns_http = http is None

@@ -117,6 +117,7 @@ class Operations:
         attempts = self._retrier.begin(call)
         metadata = None
         try:
+            yield from self._retrier.check_url(attempts)
             metadata = call.parse((yield Attempt(call, attempts.timeout_s())))
         except UnavailableError as error:
             delay_s = attempts.next_delay_s(error)

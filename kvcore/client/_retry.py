@@ -97,7 +97,7 @@ class RetryState:
             UnavailableError: there must not be another attempt. `outcome` covers all attempts.
         """
         if not self._call.is_write:
-            error.outcome = "not-applied"
+            error = error.with_outcome("not-applied")
         error = error.after(may_have_applied=self.may_have_applied)
         self.may_have_applied = error.outcome == "unknown"
         self._failures += 1
@@ -121,9 +121,10 @@ def backoff_s(retries: Retries, failures: int, retry_after_s: float) -> float:
 
 
 class Retrier:
-    """Makes calls, and retries them when this is safe and useful."""
+    """Makes calls, and retries them when this is safe and useful. `url_check` must succeed once before any call."""
 
-    def __init__(self, retries: Retries, clock: Callable[[], float]) -> None:
+    def __init__(self, retries: Retries, clock: Callable[[], float], url_check: Call[None] | None) -> None:
+        self._url_check = url_check
         self._retries = retries
         self._clock = clock
 
@@ -140,6 +141,7 @@ class Retrier:
         attempts = attempts or self.begin(call)
         while True:
             try:
+                yield from self.check_url(attempts)
                 return call.parse((yield Attempt(call, attempts.timeout_s())))
             except UnavailableError as error:
                 delay_s = attempts.next_delay_s(error)
@@ -156,6 +158,15 @@ class Retrier:
             return (yield from self.run(call))
         except UnavailableError as error:
             raise error.after(may_have_applied=may_have_applied) from None
+
+    def check_url(self, attempts: RetryState) -> Steps[None]:
+        """Raise RequestError if the URL is that of the keys, or UnavailableError if that cannot be checked now."""
+        if (check := self._url_check) is not None:
+            try:
+                check.parse((yield Attempt(check, attempts.timeout_s())))
+            except UnavailableError as error:
+                raise error.with_outcome("not-applied") from None
+            self._url_check = None
 
 
 def sync_method(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:

@@ -14,7 +14,8 @@ from urllib.request import getproxies_environment
 
 import httpx
 
-from kvcore.client._retry import Attempt
+from kvcore.client._responses import raise_for_status
+from kvcore.client._retry import Attempt, Call
 from kvcore.environment import is_loopback
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.secret import Secret, has_password
@@ -37,6 +38,19 @@ class Endpoint:
         self._token = Secret(token) if isinstance(token, str) else token
         if self._token is not None and not _TOKEN.fullmatch(self._token.reveal()):
             raise RequestError("the token must be visible ASCII without spaces and line breaks")
+
+    def build_url_check(self) -> Call[None] | None:
+        """Return a call that fails if the URL is that of the keys, where `a` would become `kv/a`. None if it cannot be."""
+        if not self._base.path.rstrip("/").endswith("/kv"):
+            return None
+
+        def parse(response: httpx.Response) -> None:
+            # A node serves this path to everyone. A key is refused, is missing, or has a version.
+            if response.status_code in (401, 403, 404) or "etag" in response.headers:
+                raise RequestError(f"no node is mounted at {self.url}: if this is the URL of the keys, remove /kv")
+            raise_for_status(response)
+
+        return Call(method="GET", target="/health/live", parse=parse)
 
     def client_kwargs(self) -> dict[str, Any]:
         """Return the arguments for an httpx client that follows the environment variables.
@@ -112,8 +126,6 @@ def _parse_url(url: str) -> httpx.URL:
     if parsed.scheme not in ("http", "https") or not parsed.host or parsed.query or parsed.fragment:
         safe_url = "a string with a password" if has_password(url) else repr(url)
         raise RequestError(f"{safe_url} is not the URL of a node, such as http://127.0.0.1:8000")
-    if parsed.path.rstrip("/").endswith("/kv"):  # the key `a` would become `kv/a`
-        raise RequestError(f"{url!r} is the URL of the keys, not of the node: remove /kv")
     return parsed
 
 

@@ -59,11 +59,10 @@ class Watch:
                 response = yield Attempt(replace(call, headers=headers), self._retries.try_timeout_s + wait_s)
                 page = self._parse(call, response)
             except UnavailableError as error:
-                error.outcome = "not-applied"
                 self._caught_up = False
                 headers = {"Connection": "close"}  # a new connection can lead to another node
                 if self._on_retry:
-                    self._on_retry(error)
+                    self._on_retry(error.with_outcome("not-applied"))
                 yield backoff_s(self._retries, next(failures), error.retry_after_s)
             else:
                 self._after, self._caught_up, self._started = page.cursor, not page.more, True

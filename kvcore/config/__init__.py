@@ -14,16 +14,17 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
-from kvcore.config._layers import read_layers
+from kvcore.config._layers import Value, build_layers, read_layers
 from kvcore.config._resolved import ResolvedSettings, build
-from kvcore.config._schema import Setting, build_schema, describe
+from kvcore.config._schema import Setting, SettingPath, build_schema, describe
 from kvcore.config._tiers import merge_layers
 from kvcore.config._validation import check_conflicts, check_trusted_proxies
-from kvcore.config._values import convert_values
+from kvcore.config._values import convert_values, drop_unknown_plugin_tables
 from kvcore.plugins import PluginRegistry
 
-__all__ = ("ResolvedSettings", "Setting", "describe", "resolve")
+__all__ = ("ResolvedSettings", "Setting", "describe", "resolve", "resolve_mapping")
 
 
 def resolve(
@@ -45,8 +46,24 @@ def resolve(
         SettingsError: a setting is wrong.
         PluginError: the chosen backend is not installed.
     """
+    return _resolve_layers(plugins, read_layers(file, os.environ if environment is None else environment, flags or {}))
+
+
+def resolve_mapping(plugins: PluginRegistry, settings: Mapping[str, Any]) -> ResolvedSettings:
+    """Check settings that have the tables of a TOML file. Read no configuration file and no environment variable.
+
+    Raises:
+        SettingsError: a setting is wrong.
+        PluginError: the chosen backend is not installed.
+    """
+    return _resolve_layers(plugins, build_layers(settings))
+
+
+def _resolve_layers(plugins: PluginRegistry, layers: list[dict[SettingPath, Value]]) -> ResolvedSettings:
     schema = build_schema(plugins)
-    values = merge_layers(plugins, read_layers(file, os.environ if environment is None else environment, flags or {}))
+    values = merge_layers(plugins, layers)
+    if plugins.broken:
+        values = drop_unknown_plugin_tables(schema, values, plugins.factories)
     tree, sources = convert_values(schema, values)
     resolved = build(plugins, tree, sources)
     check_trusted_proxies(resolved)

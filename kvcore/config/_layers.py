@@ -16,7 +16,7 @@ from kvcore.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, de
 from kvcore.errors import SettingsError
 from kvcore.secret import register_secrets
 
-__all__ = ("Value", "leaves", "read_layers")
+__all__ = ("Value", "build_layers", "leaves", "read_layers")
 
 DEFAULT_FILE: Final = "kvcore.toml"
 
@@ -38,7 +38,19 @@ def read_layers(
         SettingsError: the file cannot be read or is not TOML, or the profile does not exist.
     """
     variables = get_kvcore_variables(environment)
-    layers = [_file_values(file, variables), _variable_values(variables), _flag_values(flags)]
+    return _add_profile([_file_values(file, variables), _variable_values(variables), _flag_values(flags)])
+
+
+def build_layers(settings: Mapping[str, Any]) -> list[dict[SettingPath, Value]]:
+    """Return the values of the profile and of `settings`, which has the tables of a TOML file.
+
+    Raises:
+        SettingsError: the profile does not exist.
+    """
+    return _add_profile([{path: Value(raw, "the application") for path, raw in leaves((), settings)}])
+
+
+def _add_profile(layers: list[dict[SettingPath, Value]]) -> list[dict[SettingPath, Value]]:
     register_secrets([(path, value.raw) for layer in layers for path, value in layer.items()])
     profile = next((layer[("profile",)] for layer in reversed(layers) if ("profile",) in layer), None)
     return [_profile_values(profile), *layers]

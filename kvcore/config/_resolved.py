@@ -94,7 +94,7 @@ def _authentication(plugins: PluginRegistry, tree: Tree, auth: AuthSettings) -> 
         return None
     if auth.tokens or auth.file:
         raise SettingsError(f"auth.mode = {auth.mode!r} does not use auth.tokens and auth.file: remove them")
-    struct = plugins.authentication(auth.mode).settings
+    struct = plugins.choose("auth", auth.mode).settings
     return _convert_plugin_settings(tree, "auth", auth.mode, struct, "auth.mode requires it")
 
 
@@ -103,7 +103,7 @@ def _tracing(plugins: PluginRegistry, tree: Tree, exporter: str | None) -> msgsp
     if exporter is None:
         return None
     return _convert_plugin_settings(
-        tree, "tracing", exporter, plugins.tracing(exporter).settings, "tracing.exporter requires it"
+        tree, "tracing", exporter, plugins.choose("tracing", exporter).settings, "tracing.exporter requires it"
     )
 
 

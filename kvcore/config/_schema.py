@@ -8,9 +8,8 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin
 import msgspec
 from msgspec import Meta
 
-from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, Settings
-from kvcore.errors import PluginError
-from kvcore.plugins import KINDS, PluginRegistry
+from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, Settings
+from kvcore.plugins import PluginRegistry
 from kvcore.secret import Secret
 
 __all__ = ("Setting", "SettingPath", "allows_type", "build_schema", "describe", "get_secret_path")
@@ -45,27 +44,18 @@ def describe(plugins: PluginRegistry) -> list[Setting]:
 
 
 def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
-    """Return the tree.
-
-    Raises:
-        PluginError: a plugin uses the name of a setting.
-    """
+    """Return the tree. A factory whose settings cannot be added is reported, and removed from `plugins`."""
     tree = _table(Settings)
-    for kind in KINDS:
-        for name, factory in sorted(plugins.factories[kind].items()):
-            tree[kind][name] = _table(factory.settings)
-    for name, authentication in sorted(plugins.authentications.items()):
-        if name in tree["auth"] or name in (AUTH_NONE, AUTH_TOKENS):
-            raise PluginError(
-                f"a plugin authenticates with the name {name!r}, which is a setting in auth: remove the plugin"
-            )
-        tree["auth"][name] = _table(authentication.settings)
-    for name, tracing in sorted(plugins.tracings.items()):
-        if name in tree["tracing"]:
-            raise PluginError(
-                f"a plugin exports spans with the name {name!r}, which is a setting in tracing: remove it"
-            )
-        tree["tracing"][name] = _table(tracing.settings)
+    built_in = {("cache", NO_CACHE), ("queue", NO_QUEUE), ("auth", AUTH_NONE), ("auth", AUTH_TOKENS)}
+    for section, factories in plugins.factories.items():
+        for name, factory in sorted(factories.items()):
+            if name in tree[section] or (section, name) in built_in:
+                plugins.report(factories.pop(name), f"the name {name!r} is reserved in [{section}]")
+                continue
+            try:
+                tree[section][name] = _table(factory.settings)
+            except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
+                plugins.report(factories.pop(name), f"the settings class of {name!r} is invalid: {error}")
     return tree
 
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from kvcore.backends import Capability, Kind
 from kvcore.config._layers import Value
 from kvcore.config._schema import SettingPath
-from kvcore.config.settings import NO_CACHE, NO_QUEUE
+from kvcore.config.settings import AUTH_TOKENS, NO_CACHE, NO_QUEUE
 from kvcore.errors import SettingsError
 from kvcore.plugins import KINDS, PluginRegistry
 
@@ -42,10 +42,23 @@ def merge_layers(plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, 
             values["cache", "backend"] = Value(NO_CACHE, "default with a shared store")
     for kind in KINDS:
         name = values[kind, "backend"].raw
-        if any(path[:2] == (kind, name) for path in values):
+        if _has_table(values, kind, name):
             plugins.choose(kind, name)  # says how to install a missing plugin, whose settings would only be "unknown"
         _check_ignored_settings(plugins, kind, str(name).strip(), values)
+    _check_auth_and_tracing(plugins, values)
     return values
+
+
+def _check_auth_and_tracing(plugins: PluginRegistry, values: Mapping[SettingPath, Value]) -> None:
+    """Say why a chosen plugin is missing, before its settings are refused as unknown."""
+    if (mode := values.get(("auth", "mode"))) and _has_table(values, "auth", mode.raw) and mode.raw != AUTH_TOKENS:
+        plugins.choose("auth", mode.raw)
+    if (exporter := values.get(("tracing", "exporter"))) and _has_table(values, "tracing", exporter.raw):
+        plugins.choose("tracing", exporter.raw)
+
+
+def _has_table(values: Mapping[SettingPath, Value], section: str, name: object) -> bool:
+    return any(path[:2] == (section, name) for path in values)
 
 
 def _check_ignored_settings(
@@ -74,7 +87,8 @@ def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: Value) -> dict
         return {(kind, "backend"): Value(text, value.source)}
     scheme, separator, rest = text.partition("://")
     if not separator:
-        raise SettingsError(f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})")
+        message = f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})"
+        raise SettingsError("; ".join([message, *map(str, plugins.broken)]))
     name = plugins.by_scheme(kind, scheme.lower()).name
     url = f"{scheme.lower()}://{rest}"
     return {(kind, "backend"): Value(name, value.source), (kind, name, "url"): Value(url, value.source)}

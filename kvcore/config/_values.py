@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import difflib
+import logging
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any, get_args
 
@@ -14,9 +15,27 @@ from kvcore.config._layers import Value, leaves
 from kvcore.config._schema import SettingPath, allows_type, get_secret_path
 from kvcore.environment import decode_text, get_variable_name
 from kvcore.errors import SettingsError
-from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, register_secrets
+from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
 
-__all__ = ("convert_values",)
+__all__ = ("convert_values", "drop_unknown_plugin_tables")
+
+logger = logging.getLogger(__name__)
+
+
+def drop_unknown_plugin_tables(
+    schema: dict[str, Any], values: Mapping[SettingPath, Value], sections: Container[str]
+) -> dict[SettingPath, Value]:
+    """Return the values without the tables that may belong to a broken plugin, which cannot tell its names."""
+    tables = {path[:2] for path, value in values.items() if len(path) > 2 or (len(path) == 2 and value.raw == {})}
+    ignored = set()
+    for section, name in sorted(tables):
+        # A misspelled name stays an error: ignoring it could open the wrong database.
+        if section in sections and not difflib.get_close_matches(name, schema[section], cutoff=0.8):
+            logger.warning(
+                "ignoring the unknown table [%s.%s]: it may belong to a broken plugin", section, redact(name)
+            )
+            ignored.add((section, name))
+    return {path: value for path, value in values.items() if path[:2] not in ignored}
 
 
 def convert_values(

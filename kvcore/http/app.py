@@ -3,85 +3,124 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+from functools import cache
+from typing import Final, get_args
 
-from litestar import Litestar, Request
-from litestar.exceptions import HTTPException, MethodNotAllowedException
+from litestar import Controller, Litestar
 from litestar.openapi.config import OpenAPIConfig
 from litestar.types import ControllerRouterHandler
 
-from kvcore.errors import KvcoreError, PluginError
-from kvcore.http.auth import build_authorizer, get_request_key
-from kvcore.http.middleware import Middleware, internal_error, method_not_allowed
+from kvcore.errors import PluginError
+from kvcore.http.auth import AccessRule, build_authorizer
+from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers
+from kvcore.http.exceptions import handle_exception
+from kvcore.http.large_bodies import BodyParser, LargeResponseThrottle
+from kvcore.http.middleware import Middleware
 from kvcore.http.openapi import openapi_config
-from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
-from kvcore.http.responses import CLOSE, Response
-from kvcore.http.routes.admin import admin_handlers
-from kvcore.http.routes.batch import batch_handlers
-from kvcore.http.routes.changes import change_handlers
-from kvcore.http.routes.documentation import page_handlers
-from kvcore.http.routes.health import health_handlers, stats_handlers
-from kvcore.http.routes.keys import listing_handlers
-from kvcore.http.routes.kv import kv_handlers
-from kvcore.node.runtime import Node, WorkerInstance
+from kvcore.http.requests import RAW_PREFIX
+from kvcore.http.routes.admin import DeadLetterController, MaintenanceController, NodeController, QueueController
+from kvcore.http.routes.batch import BatchController
+from kvcore.http.routes.changes import ChangesController
+from kvcore.http.routes.health import CacheStatsController, HealthController, MetricsPage
+from kvcore.http.routes.keys import KeysController
+from kvcore.http.routes.kv import JsonValueController, RawValueController
+from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, page_handlers
+from kvcore.http.routing import RouteTable
+from kvcore.node.runtime import Instance, Node, WorkerInstance
 from kvcore.plugins import PluginRegistry
 
 __all__ = ("build_app", "build_worker_app")
+
+_CONTROLLERS: Final[Sequence[type[Controller]]] = (
+    JsonValueController,
+    RawValueController,
+    ChangesController,
+    KeysController,
+    BatchController,
+    HealthController,
+    CacheStatsController,
+    NodeController,
+    MaintenanceController,
+    QueueController,
+    DeadLetterController,
+)
 
 
 def build_app(node: Node, plugins: PluginRegistry) -> Middleware:
     """Return the application of a node: kvcore's own handlers and those of the plugins.
 
     Raises:
-        PluginError: the path of a plugin's handler is taken.
+        PluginError: the route of a plugin is invalid, or its path is taken.
     """
-    limits = node.settings.limits
-    authorizer, limiter = build_authorizer(node), Limiter(node.settings, node.metrics)
-    direct_handlers = [*kv_handlers(node.service), *change_handlers(node, authorizer, limiter)]
-    core_handlers = [
-        *direct_handlers,
-        *listing_handlers(node.service, limits),
-        *batch_handlers(node.service, limits, node.metrics.http.batch_operations),
-        *health_handlers(node),
-        *stats_handlers(node.administration, node.metrics),
-        *admin_handlers(node, plugins),
-        *page_handlers(),
+    plugin_handlers = [
+        handler for handlers in plugins.results("kvcore_routes", settings=node.settings) for handler in handlers
     ]
-    plugin_handlers = [handler for handlers in plugins.given("kvcore_routes") for handler in handlers]
-    try:
-        app = _build_litestar([*core_handlers, *plugin_handlers], openapi_config(core_handlers))
-    except Exception as error:
-        if plugin_handlers:
-            raise PluginError(f"the routes of plugins conflict with kvcore's: {error}") from error
-        raise
-    return Middleware(app, node, authorizer, limiter, direct_handlers)
+    app = _get_core_litestar()
+    if plugin_handlers:
+        try:
+            app = _build_node_litestar(plugin_handlers)
+        except Exception as error:
+            raise PluginError(f"the routes of plugins are invalid, or conflict with kvcore's: {error}") from error
+        _check_plugin_routes(app)
+    dependencies = {
+        "node": node,
+        "service": node.service,
+        "administration": node.administration,
+        "plugins": plugins,
+        "limits": node.settings.limits,
+        "metrics": node.metrics,
+        "parser": BodyParser(),
+        "throttle": LargeResponseThrottle(),
+    }
+    return _add_middleware(app, node, dependencies)
 
 
 def build_worker_app(worker: WorkerInstance) -> Middleware:
     """Return the application of a worker: its health and its metrics."""
-    app = _build_litestar(health_handlers(worker), None)
-    return Middleware(app, worker, build_authorizer(worker), Limiter(worker.settings, worker.metrics))
+    return _add_middleware(_build_litestar([HealthController], None), worker, {})
+
+
+def _add_middleware(app: Litestar, instance: Instance, dependencies: dict[str, object]) -> Middleware:
+    routes = RouteTable(app)
+    authorizer, limiter = build_authorizer(instance, routes), Limiter(instance.settings, instance.metrics)
+    dependencies = dependencies | {
+        "instance": instance,
+        "authorizer": authorizer,
+        "limiter": limiter,
+        "metrics_page": MetricsPage(instance.metrics.registry),
+    }
+    return Middleware(app, instance, authorizer, limiter, routes=routes, dependencies=dependencies)
+
+
+@cache
+def _get_core_litestar() -> Litestar:
+    """Return the application without plugins. It is slow to build and holds no node, so all nodes of a process share it."""
+    return _build_node_litestar(())
+
+
+def _build_node_litestar(plugin_handlers: Sequence[ControllerRouterHandler]) -> Litestar:
+    openapi = openapi_config(_CONTROLLERS, [SwaggerUi(), OpenApiJson()])
+    return _build_litestar([*_CONTROLLERS, *page_handlers(), *plugin_handlers], openapi)
 
 
 def _build_litestar(handlers: Sequence[ControllerRouterHandler], openapi: OpenAPIConfig | None) -> Litestar:
-    # Litestar types the results as its own Response, but needs only `to_asgi_response`.
-    exception_handlers: dict[int | type[Exception], Any] = {
-        KvcoreError: lambda _, error: problem_response(error),
-        HTTPException: _handle_http_exception,
-        Exception: lambda request, error: internal_error(get_request_key(request.scope), error),
-    }
-    return Litestar(handlers, openapi_config=openapi, exception_handlers=exception_handlers, logging_config=None)
+    return Litestar(
+        handlers,
+        dependencies=build_providers(PUBLIC_DEPENDENCIES),
+        exception_handlers={Exception: handle_exception},
+        openapi_config=openapi,
+        logging_config=None,
+    )
 
 
-def _handle_http_exception(request: Request[Any, Any, Any], error: HTTPException) -> Response:
-    """Return the response to an error of Litestar."""
-    if isinstance(error, MethodNotAllowedException):
-        return method_not_allowed(request.method, (error.headers or {}).get("allow", "").split(", "))
-    if error.status_code == 404:
-        return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
-    if error.status_code == 413:
-        return problem("body-too-large", "the body is larger than a request may be", CLOSE)
-    if error.status_code < 500:
-        return problem("invalid-request", error.detail)
-    return internal_error(get_request_key(request.scope), error)
+def _check_plugin_routes(app: Litestar) -> None:
+    """Raise PluginError for a route on a path of kvcore, or with an unknown access rule."""
+    core_routes, rules = _get_core_litestar().route_handler_method_map, get_args(AccessRule)
+    for path, handlers in app.route_handler_method_map.items():
+        is_reserved = path in core_routes or path.startswith(RAW_PREFIX)
+        if is_reserved and handlers.keys() != core_routes.get(path, {}).keys():
+            raise PluginError(f"the routes of plugins conflict with kvcore's: {path} is taken")
+        for handler in handlers.values():
+            if (rule := handler.opt.get("access", "all-keys")) not in rules:
+                raise PluginError(f"the route {handler} has the access rule {rule!r}: use one of {', '.join(rules)}")

@@ -10,6 +10,7 @@ from functools import lru_cache
 from ipaddress import ip_address
 from typing import Any, Final, Literal
 
+from litestar.handlers import BaseRouteHandler
 from litestar.types import HTTPScope
 from litestar.utils.path import normalize_path
 
@@ -17,16 +18,27 @@ from kvcore.access import ANONYMOUS, UNRESTRICTED, Authenticator, Grant, Scope
 from kvcore.auth.authentication import is_open_by_default
 from kvcore.config.settings import AuthSettings
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
-from kvcore.http.problems import InvalidRequestError
+from kvcore.http.routing import RouteTable
 from kvcore.node.runtime import Instance, Node
+from kvcore.validation.errors import InvalidRequestError
 
-__all__ = ("RequestAuthorizer", "authorize_key", "build_authorizer", "get_grant", "get_request_key")
+__all__ = (
+    "AccessRule",
+    "OpenSetting",
+    "RequestAuthorizer",
+    "authorize_key",
+    "build_authorizer",
+    "get_grant",
+    "get_request_key",
+)
 
 logger = logging.getLogger(__name__)
 
 AccessRule = Literal["open", "token", "admin", "all-keys"]
-"""What a path needs: no token; any valid token, since the handler checks each key; a token with the scope admin for all keys;
+"""`opt["access"]` of a route: no token; any valid token, since the handler checks each key; a token with the scope admin for all keys;
 a token for all keys."""
+OpenSetting = Literal["open_console", "open_docs", "open_health", "open_metrics"]
+"""`opt["open_if"]` of a route: the setting in `[auth]` that opens it."""
 
 _GRANT: Final = "kvcore.grant"
 _KEY: Final = "kvcore.key"
@@ -35,7 +47,7 @@ _COOKIE: Final = re.compile(rb"(?:^|; ?)kvcore_token=([^;]*)")
 _MAX_TOKEN_CHARS: Final = 8192
 _MAX_HOST_BYTES: Final = 300
 _PORT: Final = re.compile(r":[0-9]*$")
-_READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS", "*"))
+_READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 
 
 class RequestAuthorizer:
@@ -47,10 +59,15 @@ class RequestAuthorizer:
     """
 
     def __init__(
-        self, auth: AuthSettings, authenticator: Authenticator | None, allowed_hosts: Iterable[str] | None = None
+        self,
+        routes: RouteTable,
+        auth: AuthSettings,
+        authenticator: Authenticator | None,
+        allowed_hosts: Iterable[str] | None = None,
     ) -> None:
         self._authenticator = authenticator
-        self._rules = _build_rules(auth)
+        self._routes = routes
+        self._auth = auth
         self._allowed_hosts = (
             None if allowed_hosts is None else {"localhost", *(name.lower() for name in allowed_hosts)}
         )
@@ -82,9 +99,7 @@ class RequestAuthorizer:
         return grant
 
     async def _authenticate(self, authenticator: Authenticator, scope: HTTPScope) -> Grant:
-        path = scope["path"]
-        # Litestar takes any number of slashes for one.
-        rule = self._find_rule(path) or self._find_rule(normalize_path(path)) or "all-keys"
+        rule = self._find_rule(scope["method"], scope["path"])
         if rule == "open":
             return ANONYMOUS
         try:
@@ -103,19 +118,30 @@ class RequestAuthorizer:
             grant.check("read" if scope["method"] in _READ_METHODS else "write", "")
         return grant
 
-    def _find_rule(self, path: str) -> AccessRule | None:
-        return self._rules.get(path) or self._rules.get(path[: path.find("/", 1) + 1])
+    def _find_rule(self, method: str, path: str) -> AccessRule:
+        """Return the rule of the handler that serves a request. Other methods get the rule that all its handlers share."""
+        handlers = self._routes.find(path)
+        if method in handlers:
+            rule = self._get_declared_rule(handlers[method])
+        else:
+            rules = set(map(self._get_declared_rule, handlers.values()))
+            rule = rules.pop() if len(rules) == 1 else None
+        return rule or ("admin" if f"{normalize_path(path)}/".startswith("/admin/") else "all-keys")
+
+    def _get_declared_rule(self, handler: BaseRouteHandler) -> AccessRule | None:
+        setting = handler.opt.get("open_if")
+        return "open" if setting and getattr(self._auth, setting) else handler.opt.get("access")
 
     def _is_allowed_host(self, host: bytes) -> bool:
         name = _PORT.sub("", host.decode("latin-1").lower())
         return name in (self._allowed_hosts or ()) or _is_address(name)
 
 
-def build_authorizer(instance: Instance) -> RequestAuthorizer:
+def build_authorizer(instance: Instance, routes: RouteTable) -> RequestAuthorizer:
     """Return the authorizer of a node or worker. A worker has nothing that a web page could want."""
     checks_host = isinstance(instance, Node) and is_open_by_default(instance.resolved)
     return RequestAuthorizer(
-        instance.settings.auth, instance.authenticator, instance.settings.http.hosts if checks_host else None
+        routes, instance.settings.auth, instance.authenticator, instance.settings.http.hosts if checks_host else None
     )
 
 
@@ -141,32 +167,6 @@ def get_request_key(scope: Any) -> str:
     """Return the key of a request, or "" if it has none, has many, or was refused before."""
     key: str = scope.get(_KEY, "")
     return key
-
-
-def _build_rules(auth: AuthSettings) -> dict[str, AccessRule]:
-    """Return what paths need. A path that ends with a slash includes everything below it."""
-
-    def open_if(is_open: bool) -> AccessRule:
-        return "open" if is_open else "token"
-
-    return {
-        "/": open_if(auth.open_console),
-        "/console/": open_if(auth.open_console),
-        "/health": open_if(auth.open_health),
-        "/health/live": "open",
-        "/health/ready": "open",
-        "/metrics": open_if(auth.open_metrics),
-        "/docs": open_if(auth.open_docs),
-        "/docs/": open_if(auth.open_docs),
-        "/kv": "token",
-        "/kv/": "token",
-        "/keys": "token",
-        "/changes": "token",
-        "/batch": "token",
-        "/cache/stats": "token",
-        "/admin": "admin",
-        "/admin/": "admin",
-    }
 
 
 def _is_address(name: str) -> bool:

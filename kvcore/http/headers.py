@@ -10,8 +10,8 @@ from wsgiref.handlers import format_date_time
 
 import msgspec
 
-from kvcore.http.problems import InvalidRequestError
 from kvcore.model import JSON, PRESENT, VERSION_PATTERN, ZERO, Version, is_version
+from kvcore.validation.errors import InvalidRequestError
 
 __all__ = (
     "OPTION_HEADERS",
@@ -22,7 +22,6 @@ __all__ = (
     "check_json_headers",
     "http_date",
     "is_idempotency_key",
-    "parse_media_type",
     "parse_read_headers",
     "parse_write_headers",
 )
@@ -194,31 +193,5 @@ def http_date(unix_s: int) -> bytes:
     return format_date_time(unix_s).encode()
 
 
-_TOKEN: Final = rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+"
-# As in RFC 9110. Possessive quantifiers (`*+`) keep the time linear.
-_MEDIA_TYPE: Final = re.compile(
-    rb"TOKEN/TOKEN(?:[ \t]*+;[ \t]*+(?:TOKEN=(?:TOKEN|\"(?:[ !#-\[\]-~]|\\[ -~])*+\"))?)*+".replace(b"TOKEN", _TOKEN)
-)
-_MAX_MEDIA_TYPE_BYTES: Final = 255
-_JSON_TYPE: Final = re.compile(
-    rb"(?:application|text)/json[ \t]*+(?:;(?!.*charset=[\"']?+(?!utf-?8|us-ascii|iso-8859-1)).*)?", re.IGNORECASE
-)
-"""The media types that clients send with JSON in UTF-8. Many name a charset that they do not use."""
 _ANY_JSON_TYPE: Final = re.compile(rb"(?:application|text)/json[ \t]*+(?:;.*)?", re.IGNORECASE)
 """JSON with any parameters, which have no meaning (RFC 8259, section 11)."""
-
-
-@lru_cache(maxsize=256)
-def parse_media_type(content_type: bytes) -> str:
-    """Return the media type of a value, unchanged. All spellings of JSON become one.
-
-    Raises:
-        InvalidRequestError: it is invalid or too long.
-    """
-    if not content_type:
-        return "application/octet-stream"
-    if len(content_type) > _MAX_MEDIA_TYPE_BYTES or not _MEDIA_TYPE.fullmatch(content_type):
-        raise InvalidRequestError(
-            f"Content-Type must be a media type, such as text/plain, of at most {_MAX_MEDIA_TYPE_BYTES} bytes"
-        )
-    return JSON if _JSON_TYPE.fullmatch(content_type) else content_type.decode()

@@ -3,30 +3,31 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar, TypeVarTuple
 
 __all__ = ("LARGE_BODY_BYTES", "LARGE_RESPONSE_BYTES", "BodyParser", "LargeResponseThrottle")
 
 Result = TypeVar("Result")
+Args = TypeVarTuple("Args")
 
 LARGE_BODY_BYTES: Final = 32 * 1024
 """Parsing a longer body may take several milliseconds."""
 
 
-class BodyParser(Generic[Result]):
-    """Parses bodies: short ones at once, long ones in a thread, one at a time."""
+class BodyParser:
+    """Parses bodies: short ones at once, long ones in a thread, one at a time for each function."""
 
-    def __init__(self, parse: Callable[[bytes], Result]) -> None:
-        self._parse = parse
-        self._lock = asyncio.Lock()
+    def __init__(self) -> None:
+        self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
 
-    async def __call__(self, body: bytes) -> Result:
-        """Parse a body; what `parse` raises is raised."""
+    async def __call__(self, parse: Callable[[bytes, *Args], Result], body: bytes, *args: *Args) -> Result:
+        """Return `parse(body, *args)`. `parse` must be a function of a module, because its lock is kept."""
         if len(body) < LARGE_BODY_BYTES:
-            return self._parse(body)
-        async with self._lock:
-            return await asyncio.to_thread(self._parse, body)
+            return parse(body, *args)
+        async with self._locks[parse]:
+            return await asyncio.to_thread(lambda: parse(body, *args))
 
 
 LARGE_RESPONSE_BYTES: Final = 64 * 1024

@@ -8,21 +8,21 @@ import logging
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Iterable, Mapping
 from functools import cache
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from litestar import Request
-from litestar.handlers import HTTPRouteHandler
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Send
 
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.http.auth import RequestAuthorizer, get_request_key
+from kvcore.http.dependencies import DEPENDENCIES
 from kvcore.http.headers import http_date
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
-from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response, asgi_headers
+from kvcore.http.routing import ANY_METHOD, DIRECT, MAX_PATH_CHARS, RouteTable
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.logs import log_fields
 from kvcore.node.runtime import Instance
@@ -36,7 +36,6 @@ __all__ = (
     "Middleware",
     "build_common_headers",
     "internal_error",
-    "method_not_allowed",
     "shutdown_response",
 )
 
@@ -47,21 +46,13 @@ SEND_RESPONSE: Final = "kvcore.send_response"
 LONG_LIVED: Final = "kvcore.long_lived"
 """In the scope: True if a `LongLivedResponse` may take long. The server may then close its connection."""
 ORIGINAL_METHOD: Final = "kvcore.original_method"
-"""In the scope of a HEAD or OPTIONS request, whose `method` is replaced."""
+"""In the scope of a HEAD request that the handler of GET serves. The server leaves out the body."""
 _CLIENT_CLOSED: Final = 499
 """For logs and metrics, as in NGINX: the client disconnected before the response."""
 _OPERATION: Final = "kvcore.operation"
-_MAX_PATH_CHARS: Final = 1024
-"""The maximum length of a path that is not a key. Litestar remembers the last thousand paths."""
 _REQUEST_ID: Final = re.compile(rb"[!-~]{1,128}")
 _SECURITY_HEADERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-content-type-options: nosniff\r\n"
 """No page of another site can load a response, which may contain a value, and a browser does not guess its type."""
-_ANY_METHOD: Final = "*"
-_METHOD_ALIASES: Final = {"HEAD": "GET", "OPTIONS": _ANY_METHOD}
-"""The server leaves out the body of a response to HEAD. Litestar's own OPTIONS knows only one handler of a path, but its refusal
-of an unknown method names the methods of all: see `method_not_allowed`."""
-
-Handler = Callable[[Request[Any, Any, Any]], Awaitable[ASGIApp]]
 
 
 class LongLivedResponse(ABC):
@@ -88,8 +79,8 @@ class LongLivedResponse(ABC):
 class Middleware:
     """The outermost application. `kvcore.http.server.fast_path` shares its authorizer, limits, ids, metrics and log.
 
-    It calls the handlers `direct_handlers` itself, because Litestar takes as long to find and call a handler as these need to
-    respond, and would take apart the keys in paths behind `RAW_PREFIX`. Litestar has them too, for the documentation.
+    It calls direct handlers itself. Litestar takes as long to call a handler as these need to respond, and would take
+    apart the keys in paths.
     """
 
     def __init__(
@@ -98,29 +89,39 @@ class Middleware:
         instance: Instance,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
-        direct_handlers: Iterable[HTTPRouteHandler] = (),
+        *,
+        routes: RouteTable,
+        dependencies: Mapping[str, object],
     ) -> None:
         self._app = app
         self.authorizer = authorizer
         self.limiter = limiter
-        self._direct_routes: dict[tuple[str, str], tuple[Handler, str]] = {
-            (method, RAW_PREFIX if path.startswith(RAW_PREFIX) else path): (handler.fn, _get_operation_id(handler))
-            for handler in direct_handlers
-            for path in handler.paths
-            for method in handler.http_methods
-        }
-        self._raw_methods = [method for method, path in self._direct_routes if path == RAW_PREFIX]
+        self._routes = routes
+        self._dependencies = dependencies
         self._ids = map((instance.tag.encode() + b"-%x").__mod__, itertools.count(1))
         self.durations = cache(lambda operation, status: instance.metrics.http.requests.labels(operation, str(status)))
-        self.in_progress = self._pending_uploads = 0
+        self._in_progress = self._pending_uploads = 0
         instance.metrics.http.in_progress.set_function(lambda: self.in_progress)
         self._tracer = instance.tracer
         self.logs_requests = instance.settings.log.requests
 
+    def begin_requests(self, count: int) -> None:
+        """Count requests as in progress, until `end_requests`."""
+        self._in_progress += count
+
+    def end_requests(self, count: int) -> None:
+        """Stop counting requests as in progress."""
+        self._in_progress -= count
+
+    @property
+    def in_progress(self) -> int:
+        """The number of requests in progress."""
+        return self._in_progress
+
     @property
     def active_requests(self) -> int:
         """The number of requests in progress, without those that wait for their bodies."""
-        return self.in_progress - self._pending_uploads
+        return self._in_progress - self._pending_uploads
 
     def request_id(self, header: bytes | None) -> bytes:
         """Return the id that the client has sent if it is valid, or else a new one."""
@@ -143,14 +144,13 @@ class Middleware:
             nonlocal status
             if message["type"] == "http.response.start":
                 status = message["status"]
-                message["headers"] = [*message["headers"], *asgi_headers(build_common_headers() % request_id)]
+                message["headers"] = [*message.get("headers", ()), *asgi_headers(build_common_headers() % request_id)]
             await send(message)
 
-        scope = (
-            scope | {"method": _METHOD_ALIASES[method], ORIGINAL_METHOD: method} if method in _METHOD_ALIASES else scope
-        )
+        scope = self._route_head(scope) if method == "HEAD" else scope
+        scope[DEPENDENCIES] = self._dependencies
         tracked_receive = self._track_receive(receive, scope["path"])
-        self.in_progress += 1
+        self.begin_requests(1)
         try:
             response = await self._dispatch(scope, tracked_receive)
             if isinstance(response, Response) and SEND_RESPONSE in scope:
@@ -165,7 +165,7 @@ class Middleware:
             if not status:
                 await shutdown_response()(scope, receive, send_with_id)
         finally:
-            self.in_progress -= 1
+            self.end_requests(1)
             status = status or 500
             operation = scope.get(_OPERATION) or _get_operation_id(scope.get("route_handler"))
             seconds = time.perf_counter() - started_at
@@ -176,14 +176,20 @@ class Middleware:
                 failure = str(status) if status >= 500 else ""
                 span.end({"http.response.status_code": status, "kvcore.operation": operation}, failure)
 
+    def _route_head(self, scope: Any) -> Any:
+        """Return the scope of a HEAD request as that of a GET, unless its path has a handler for HEAD."""
+        handlers = self._routes.find(scope["path"])
+        uses_get = "GET" in handlers and "HEAD" not in handlers
+        return scope | {"method": "GET", ORIGINAL_METHOD: "HEAD"} if uses_get else scope
+
     async def _await_long_lived(self, response: Awaitable[None]) -> float:
         """Await a response without counting it as in progress. Return how long it took."""
         started_at = time.perf_counter()
-        self.in_progress -= 1
+        self.end_requests(1)
         try:
             await response
         finally:
-            self.in_progress += 1
+            self.begin_requests(1)
         return time.perf_counter() - started_at
 
     def _get_request_ids(self, scope: HTTPScope) -> tuple[bytes, str]:
@@ -202,14 +208,14 @@ class Middleware:
             self.limiter.check_concurrency(path, self.active_requests)
             self.limiter.check_address(scope)
             self.limiter.check_token(await self.authorizer.authorize(scope))
-            is_raw = bool(self._raw_methods) and path.startswith(RAW_PREFIX)
-            if len(path) > _MAX_PATH_CHARS and not is_raw:
-                return problem("no-such-resource", f"no path here has more than {_MAX_PATH_CHARS} characters")
-            route = self._direct_routes.get((scope["method"], RAW_PREFIX if is_raw else path))
-            if route is None:
-                return method_not_allowed(scope["method"], self._raw_methods) if is_raw else self._app
-            handler, scope[_OPERATION] = route  # type: ignore[typeddict-unknown-key]  # applications may add keys
-            return await handler(Request(scope, receive))
+            handlers = self._routes.find(path)
+            handler = handlers.get(scope["method"]) or handlers.get(ANY_METHOD)
+            if handler is None:
+                return _method_not_allowed(scope["method"], handlers) if handlers else _not_found(path)
+            if not handler.opt.get(DIRECT):
+                return self._app
+            scope[_OPERATION] = _get_operation_id(handler)  # type: ignore[typeddict-unknown-key]  # applications may add keys
+            return cast("ASGIApp", await handler.fn(Request(scope, receive)))
         except KvcoreError as error:
             return adapt_for_event_source(scope, problem_response(error))
         except Exception as error:  # noqa: BLE001 - it is logged
@@ -261,12 +267,18 @@ def _get_operation_id(handler: Any) -> str:
     return operation if isinstance(operation, str) else "none"
 
 
-def method_not_allowed(method: str, supported: Iterable[str]) -> Response:
+def _not_found(path: str) -> Response:
+    if len(path) > MAX_PATH_CHARS:
+        return problem("no-such-resource", f"no path here has more than {MAX_PATH_CHARS} characters")
+    return problem("no-such-resource", "there is nothing at this path; /docs of a node lists all paths")
+
+
+def _method_not_allowed(method: str, supported: Iterable[str]) -> Response:
     """Return the response to a method that a path does not support, given those that it has handlers for; also to OPTIONS."""
     methods = {*supported, "OPTIONS"} | ({"HEAD"} if "GET" in supported else set())
     allow = ", ".join(sorted(methods))
     headers = b"allow: %s\r\n" % allow.encode()
-    if method == _ANY_METHOD:
+    if method == "OPTIONS":
         return Response(204, headers)
     return problem("method-not-allowed", f"this path supports {allow}", headers)
 

@@ -7,27 +7,30 @@ and less strictly than `kvcore.http.requests`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from http import HTTPStatus
 from typing import Any, ClassVar, Final, get_args, get_origin
 
 import msgspec
+from litestar import Controller
 from litestar.handlers import HTTPRouteHandler
 from litestar.openapi.config import OpenAPIConfig
+from litestar.openapi.plugins import OpenAPIRenderPlugin
 from litestar.openapi.spec import Components, License, Operation, SecurityScheme, Server, Tag
 from litestar.router import Router
 
 from kvcore import __version__
-from kvcore.http.routes.documentation import SwaggerUi
 from kvcore.model import JSON
 from kvcore.wire.kv import Data, NoQuery
 from kvcore.wire.problems import Problem
 
-__all__ = ("describe_operation", "openapi_config")
+__all__ = ("DOCS_ACCESS", "describe_operation", "openapi_config")
 
 Schema = dict[str, Any]
 
+DOCS_ACCESS: Final = {"access": "token", "open_if": "open_docs"}
+"""The `opt` of all routes below `/docs`."""
 _BEARER: Final = "bearer"
 _NO_FRAMES: Final = {"Content-Security-Policy": "frame-ancestors 'none'"}
 """Keeps other sites from showing the page in a frame, where they could trick users into sending requests."""
@@ -90,11 +93,12 @@ def describe_operation(
     return DescribedOperation
 
 
-def openapi_config(handlers: Iterable[Any] = ()) -> OpenAPIConfig:
-    """Return the configuration of the OpenAPI document and its page. `handlers` are those with a description."""
+def openapi_config(controllers: Iterable[type[Controller]], renderers: Sequence[OpenAPIRenderPlugin]) -> OpenAPIConfig:
+    """Return the configuration of the OpenAPI document and its pages, with the schemas that `controllers` use."""
     types = {
         type_
-        for handler in handlers
+        for controller in controllers
+        for handler in vars(controller).values()
         if isinstance(handler, HTTPRouteHandler)
         for type_ in getattr(handler.operation_class, "types", ())
     }
@@ -108,8 +112,10 @@ def openapi_config(handlers: Iterable[Any] = ()) -> OpenAPIConfig:
         security=[{_BEARER: []}, {}],
         components=_components(types),
         use_handler_docstrings=True,
-        openapi_router=Router("/docs", route_handlers=[], response_headers=_NO_FRAMES, include_in_schema=False),
-        render_plugins=[SwaggerUi()],
+        openapi_router=Router(
+            "/docs", route_handlers=[], response_headers=_NO_FRAMES, opt=DOCS_ACCESS, include_in_schema=False
+        ),
+        render_plugins=renderers,
     )
 
 

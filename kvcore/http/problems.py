@@ -11,19 +11,18 @@ from kvcore.errors import (
     ConditionFailedError,
     KeyTooLongError,
     KvcoreError,
-    RequestError,
     UnauthenticatedError,
     UnavailableError,
     ValueTooLargeError,
 )
 from kvcore.http.responses import CLOSE, Response, make_response
 from kvcore.secret import redact
+from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.problems import PROBLEMS, ProblemName, get_problem_name
 
 __all__ = (
     "KEY_NOT_FOUND",
     "BodyTooLargeError",
-    "InvalidRequestError",
     "problem",
     "problem_body",
     "problem_response",
@@ -32,14 +31,6 @@ __all__ = (
 KEY_NOT_FOUND: Final = "Key not found"
 """Clients look for this text in `detail`."""
 MEDIA_TYPE: Final = b"application/problem+json"
-
-
-class InvalidRequestError(RequestError):
-    """A request that does not have the form that the API requires. `problem` names the type of the response."""
-
-    def __init__(self, message: str, *, problem: ProblemName = "invalid-request") -> None:
-        super().__init__(message)
-        self.problem = problem
 
 
 class BodyTooLargeError(InvalidRequestError):

@@ -15,9 +15,10 @@ from litestar.types import Receive
 from kvcore.backends import Limits
 from kvcore.config.settings import LimitSettings
 from kvcore.http.headers import RawHeaders
-from kvcore.http.problems import BodyTooLargeError, InvalidRequestError
-from kvcore.validation.json_errors import describe_invalid_utf8, describe_json_error
-from kvcore.validation.strict_json import check_content, check_depth, check_parts, invalid_json
+from kvcore.http.problems import BodyTooLargeError
+from kvcore.validation.errors import InvalidRequestError, truncate_message
+from kvcore.validation.json_errors import describe_invalid_utf8
+from kvcore.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body
 from kvcore.wire.kv import PutBody, PutData
 from kvcore.wire.problems import ProblemName
 
@@ -25,9 +26,7 @@ __all__ = (
     "RAW_PREFIX",
     "AnyRequest",
     "body_limit",
-    "check_json",
     "decode_query_component",
-    "parse_json",
     "parse_many",
     "parse_path_suffix",
     "parse_put",
@@ -38,10 +37,8 @@ __all__ = (
 
 RAW_PREFIX: Final = "/kv/"
 """The path of a key, without the key."""
-MAX_DEPTH: Final = 64
 _MAX_BATCH_DEPTH: Final = MAX_DEPTH + 1
 """Bodies with many values have one more level around each value."""
-_ENVELOPE_DEPTH: Final = 2
 _ENVELOPE_BYTES: Final = 4096
 _MAX_ESCAPE_BYTES: Final = 6
 """JSON needs up to six bytes for one byte of a key: \\u0001."""
@@ -96,7 +93,7 @@ def _describe_query_error(
         return f"{message}; PUT /kv has {unknown} in its body, in data" if is_in_body else message
     if match := _ERROR_PARAMETER.search(str(error)):
         return _describe_requirement(schema, match[1])
-    return f"in the query: {_truncate_message(error)}"
+    return f"in the query: {truncate_message(error)}"
 
 
 @lru_cache(maxsize=256)  # the names are those of fields
@@ -159,17 +156,10 @@ def _quote_truncated(text: str) -> str:
     return repr(text if len(text) <= 40 else text[:40] + "…")
 
 
-def _truncate_message(error: Exception) -> str:
-    """Return a message, shortened if it repeats a long value."""
-    text = str(error)
-    return text if len(text) <= 200 else text[:200] + "…"
-
-
 # --- bodies -----------------------------------------------------------------------------------------------------------
 
 
 _PUT_DECODER: Final = msgspec.json.Decoder(PutBody)
-_RAW_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _SMALL_BODY_BYTES: Final = 4096
 """Shorter bodies are checked as a whole, which is faster."""
 _PUT_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, dict[str, msgspec.Raw]])
@@ -211,32 +201,12 @@ def parse_put(body: bytes) -> PutData:
     Raises:
         InvalidRequestError: the body is invalid.
     """
-    data = _decode_body(body, _PUT_DECODER, MAX_DEPTH).data
+    data = decode_body(body, _PUT_DECODER, MAX_DEPTH).data
     if len(body) < _SMALL_BODY_BYTES:
         check_content(body)
     else:
         check_parts(body, _PUT_PARTS_DECODER.decode(body).values(), len(body))
     return data
-
-
-def check_json(value: bytes) -> None:
-    """Check that a value is valid JSON, as `PUT /kv` does.
-
-    Raises:
-        InvalidRequestError: it is not.
-    """
-    parse_json(value, _RAW_DECODER, MAX_DEPTH - _ENVELOPE_DEPTH)
-
-
-def parse_json(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = MAX_DEPTH) -> T:
-    """Parse a JSON body. `max_depth` limits the depth of its arrays and objects.
-
-    Raises:
-        InvalidRequestError: the body is invalid.
-    """
-    parsed = _decode_body(body, decoder, max_depth)
-    check_content(body)
-    return parsed
 
 
 def parse_many(
@@ -247,7 +217,7 @@ def parse_many(
     Raises:
         InvalidRequestError: the body is invalid, has a key twice, or has too many operations or entries.
     """
-    ((name, items),) = msgspec.structs.asdict(_decode_body(body, decoder, _MAX_BATCH_DEPTH)).items()
+    ((name, items),) = msgspec.structs.asdict(decode_body(body, decoder, _MAX_BATCH_DEPTH)).items()
     if len(items) > limits.batch_operations:
         raise InvalidRequestError(
             f"the body has {len(items)} {name}, and at most {limits.batch_operations} are allowed: send several requests",
@@ -267,16 +237,3 @@ def parse_many(
             json_path = f"$.{name}[{len(converted)}]"
             raise InvalidRequestError(f"in the body: {error} - at `{json_path}`", problem=error.problem) from None
     return converted
-
-
-def _decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
-    """Decode a body, without the checks of `check_content`."""
-    check_depth(body, max_depth)
-    try:
-        return decoder.decode(body)
-    except msgspec.ValidationError as error:
-        raise InvalidRequestError(f"in the body: {_truncate_message(error)}") from None
-    except RecursionError:
-        raise invalid_json(f"it has more than {max_depth} levels of arrays and objects") from None
-    except (msgspec.DecodeError, UnicodeDecodeError) as error:
-        raise invalid_json(describe_json_error(body, error)) from None

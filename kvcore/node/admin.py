@@ -25,7 +25,7 @@ from kvcore.backends import (
     require,
 )
 from kvcore.config.settings import Settings
-from kvcore.errors import Reading, UnavailableError, UnsupportedError
+from kvcore.errors import UnavailableError, UnsupportedError, read_only_call
 from kvcore.model import NEVER, Entry, Mutation, version_at
 from kvcore.node.batcher import Batcher
 from kvcore.node.cache_stats import CacheStatistics
@@ -82,7 +82,7 @@ class Administration:
         """
         if self.cache_statistics is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
-        with Reading():
+        with read_only_call():
             return await self.cache_statistics.read()
 
     async def clear_cache(self) -> None:
@@ -116,7 +116,7 @@ class Administration:
             UnavailableError: the queue does not respond.
         """
         queue = self._require_queue()
-        with Reading():
+        with read_only_call():
             return await queue.guarded("stats", lambda _: queue.backend.stats())(None)
 
     async def lag_s(self) -> float:
@@ -127,7 +127,7 @@ class Administration:
             UnavailableError: the queue does not respond, or no worker replies within five seconds.
         """
         self._require_queue()
-        with Reading():
+        with read_only_call():
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
                     return await self._probe_batcher(None)
@@ -155,7 +155,7 @@ class Administration:
             UnavailableError: the queue does not respond.
         """
         self._require_dead_letters()
-        with Reading():
+        with read_only_call():
             return await self._dead_letter_batcher(limit)
 
     async def dead_letter(self, id: str) -> DeadLetter | None:  # noqa: A002 - what it is called everywhere

@@ -344,7 +344,7 @@ def _fail(batch: list[_QueuedItem], error: BaseException) -> None:
 
 
 def _copy_error(error: BaseException) -> BaseException:
-    """Return a copy if possible: callers change an error, and each `raise` adds to its traceback."""
+    """Return a copy if possible: each `raise` adds to the traceback of an error."""
     try:
         return copy.copy(error)
     except Exception:  # noqa: BLE001 - the constructor of any exception class

@@ -21,7 +21,7 @@ import msgspec
 
 from kvcore.backends import HighWatermarks, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError, Reading, UnavailableError
+from kvcore.errors import KvcoreError, UnavailableError, read_only_call
 from kvcore.model import Entry
 from kvcore.node.changelog import DEADLINE_S, ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics import Metrics
@@ -129,7 +129,7 @@ class Feed:
         Raises:
             UnavailableError: the store does not respond.
         """
-        with Reading():
+        with read_only_call():
             entries = list(await self._get(keys)) if keys else []
         size_bytes = 0
         for count, (key, entry) in enumerate(zip(keys, entries, strict=False)):
@@ -157,7 +157,7 @@ class Feed:
             # Take the watchers before the high watermarks: a later one may bring a position beyond them.
             watchers = list(self._watchers)
             try:
-                with Reading():
+                with read_only_call():
                     await self._poll_once(watchers)
             except Exception as error:  # noqa: BLE001 - each watcher raises it
                 for watcher in watchers:
@@ -193,7 +193,7 @@ class Feed:
         """Read one page for the watchers at a position."""
         prefixes = {watcher.prefix for watcher in watchers}
         try:
-            with Reading():
+            with read_only_call():
                 matches, last = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
             keys = list(dict.fromkeys(log_entry.key for log_entry in matches))
             entries = dict(zip(keys, await self.entries(keys), strict=False))

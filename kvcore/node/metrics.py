@@ -19,8 +19,9 @@ from prometheus_client.process_collector import ProcessCollector
 from kvcore import __version__
 from kvcore.backends import Capability, Channel, Kind, Pooled, QueueStats, require
 from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
+from kvcore.node.circuit_breaker import BreakerState
 from kvcore.node.metric_types import Counter, MetricFamilies, MetricInfo
-from kvcore.node.tier import BreakerState, CallOutcome, Tier
+from kvcore.node.tier import CallOutcome, Tier
 
 __all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 

@@ -23,15 +23,15 @@ from kvcore.model import Mutation
 from kvcore.node.admin import Administration
 from kvcore.node.background import BackgroundTasks
 from kvcore.node.batcher import Batcher
+from kvcore.node.circuit_breaker import BreakerState
 from kvcore.node.clock import HybridClock
 from kvcore.node.feed import Feed
-from kvcore.node.health import ping
 from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
 from kvcore.node.migrations import Migration
 from kvcore.node.no_cache import NoCache
 from kvcore.node.service import KeyValueService
-from kvcore.node.tier import BreakerState, Tier
+from kvcore.node.tier import Tier, ping
 from kvcore.node.worker import Worker
 from kvcore.plugins import PluginRegistry
 from kvcore.secret import redact, redact_all
@@ -212,7 +212,7 @@ async def open_node(
         if feed is not None:
             await stack.enter_async_context(run_task("change feed", feed.poll))
             await stack.enter_async_context(run_task("change log", feed.trim))
-        on_applied = _build_on_applied(plugins, feed)
+        on_applied = _build_on_applied(resolved, plugins, feed)
         service = KeyValueService(
             settings,
             clock=clock,
@@ -259,7 +259,7 @@ async def open_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> As
             queue=tiers["queue"],
             store=tiers["store"],
             metrics=components.metrics,
-            on_applied=_build_on_applied(plugins),
+            on_applied=_build_on_applied(resolved, plugins),
         )
         yield WorkerInstance(resolved, tag, components, worker)
 
@@ -267,6 +267,7 @@ async def open_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> As
 async def _open_components(
     stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry, tag: str
 ) -> Components:
+    plugins.start_logging()
     metrics = Metrics()
     authenticator = await stack.enter_async_context(
         open_authenticator(resolved, plugins, on_error=metrics.auth_file_errors.inc)
@@ -274,7 +275,7 @@ async def _open_components(
     exporter = resolved.settings.tracing.exporter
     tracer = None
     if exporter is not None:
-        tracer = await stack.enter_async_context(plugins.tracing(exporter).open(resolved.tracing, tag))
+        tracer = await stack.enter_async_context(plugins.choose("tracing", exporter).open(resolved.tracing, tag))
     settings = resolved.settings
     tasks, migration = BackgroundTasks(metrics), Migration()
     if settings.store.auto_migrate and (migrate := plugins.choose("store", settings.store.backend).migrate):
@@ -314,8 +315,12 @@ async def _open_components(
     return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, cache)
 
 
-def _build_on_applied(plugins: PluginRegistry, feed: Feed | None = None) -> Callable[[Sequence[Mutation]], None]:
-    callbacks: list[Callable[[Sequence[Mutation]], None]] = plugins.given("kvcore_applied")
+def _build_on_applied(
+    resolved: ResolvedSettings, plugins: PluginRegistry, feed: Feed | None = None
+) -> Callable[[Sequence[Mutation]], None]:
+    callbacks: list[Callable[[Sequence[Mutation]], None]] = plugins.results(
+        "kvcore_applied", settings=resolved.settings
+    )
 
     def on_applied(mutations: Sequence[Mutation]) -> None:
         if feed is not None:
@@ -323,7 +328,7 @@ def _build_on_applied(plugins: PluginRegistry, feed: Feed | None = None) -> Call
         for callback in callbacks:
             try:
                 callback(mutations)
-            except Exception:  # a bug in a plugin must not stop writes
+            except (Exception, SystemExit):  # a bug in a plugin must not stop writes
                 logger.exception("a plugin failed in kvcore_applied")
 
     return on_applied

@@ -11,16 +11,24 @@ import copy
 import logging
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from enum import StrEnum
 from typing import Any, Generic, Literal, TypeVar
 
-from kvcore.backends import Kind
+from kvcore.backends import Capability, Kind
 from kvcore.config.settings import TierSettings
-from kvcore.errors import BackendError, CircuitOpenError, OverloadedError, ReadOnlyError, UnavailableError
+from kvcore.errors import (
+    BackendError,
+    CircuitOpenError,
+    DiskFullError,
+    OverloadedError,
+    ReadOnlyError,
+    UnavailableError,
+)
 from kvcore.node.batcher import Batcher
+from kvcore.node.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.tracing import REQUEST_CONTEXT, Tracer, start_span
+from kvcore.wire.health import ComponentHealth
 
-__all__ = ("BreakerState", "CallOutcome", "CircuitBreaker", "Tier", "check_result_count", "with_none_results")
+__all__ = ("CallOutcome", "Tier", "check_result_count", "ping", "with_none_results")
 
 logger = logging.getLogger(__name__)
 
@@ -38,85 +46,6 @@ CallObserver = Callable[[CallOutcome, float], None]
 
 def _null_observer(operation: str) -> CallObserver:
     return lambda outcome, seconds: None
-
-
-class BreakerState(StrEnum):
-    """The state of a circuit breaker."""
-
-    CLOSED = "closed"
-    OPEN = "open"
-    HALF_OPEN = "half-open"
-
-
-class CircuitBreaker:
-    """Opens after `failures` failed calls in a row. After `recovery_s` it allows one trial call.
-
-    If the trial succeeds, the breaker closes. If not, it stays open for another `recovery_s`.
-    """
-
-    def __init__(
-        self,
-        name: str,
-        *,
-        failures: int,
-        recovery_s: float,
-        clock: Callable[[], float] = time.monotonic,
-        on_state_change: Callable[[BreakerState], None] = lambda state: None,
-    ) -> None:
-        self._name = name
-        self._on_state_change = on_state_change
-        self._max_failures = failures
-        self._recovery_s = recovery_s
-        self._clock = clock
-        self._failure_count = 0
-        self._retry_at = 0.0
-        self.state = BreakerState.CLOSED
-
-    def acquire(self) -> None:
-        """Allow a call. It must end with `record_success`, `record_failure` or `record_cancellation`.
-
-        Raises:
-            CircuitOpenError: the breaker is open.
-        """
-        if self.state is BreakerState.CLOSED:
-            return
-        wait_s = self._retry_at - self._clock()
-        if self.state is BreakerState.HALF_OPEN or wait_s > 0:
-            raise CircuitOpenError(f"{self._name} failed a moment ago: try again", retry_after_s=max(wait_s, 0.1))
-        self._set_state(BreakerState.HALF_OPEN)
-
-    def record_success(self) -> None:
-        """Record a response."""
-        self._failure_count = 0
-        if self.state is not BreakerState.CLOSED:
-            self._set_state(BreakerState.CLOSED)
-
-    def record_failure(self) -> None:
-        """Record a call without a response, or one that the tier could not serve."""
-        self._failure_count += 1
-        if self.state is BreakerState.HALF_OPEN or self._failure_count >= self._max_failures:
-            self._retry_at = self._clock() + self._recovery_s
-            if self.state is not BreakerState.OPEN:
-                self._set_state(BreakerState.OPEN)
-
-    def record_cancellation(self) -> None:
-        """Record a call that says nothing about the tier, because it was cancelled."""
-        if self.state is BreakerState.HALF_OPEN:
-            self._set_state(BreakerState.OPEN)
-
-    def record_ping(self) -> None:
-        """Record a response to a ping. It counts as a trial if no other call comes."""
-        if self.state is BreakerState.OPEN and self._clock() >= self._retry_at:
-            self.record_success()
-
-    def _set_state(self, state: BreakerState) -> None:
-        # Log the first failure and the recovery, not each trial.
-        if state is BreakerState.CLOSED:
-            logger.info("%s works again", self._name)
-        elif self.state is BreakerState.CLOSED:
-            logger.warning("%s failed %d times in a row: its circuit breaker is open", self._name, self._failure_count)
-        self.state = state
-        self._on_state_change(state)
 
 
 class Tier(Generic[B]):
@@ -288,6 +217,35 @@ class Tier(Generic[B]):
             observe=observe,
             traced=self.tracer is not None,
         )
+
+
+async def ping(tier: Tier[Any]) -> ComponentHealth:
+    """Return the health of a tier."""
+    started_at = time.perf_counter()
+    server = detail = ""
+    is_full = False
+    try:
+        async with asyncio.timeout(tier.settings.deadline_s):
+            server = await tier.backend.ping()
+        tier.breaker.record_ping()
+    except TimeoutError:
+        detail = f"no response within {tier.settings.deadline_s:g} s"
+    except UnavailableError as error:
+        detail = str(error)
+        is_full = isinstance(error, DiskFullError)  # it still serves reads and deletes
+    except Exception as error:  # a bug in the backend
+        logger.exception("%s raised an unexpected error", tier.name)
+        detail = type(error).__name__
+    warnings = tier.backend.warnings() if Capability.WARNINGS in tier.backend.capabilities else ()
+    return ComponentHealth(
+        status="down" if detail and not is_full else "up",
+        backend=tier.settings.backend,
+        server=server,
+        breaker=tier.breaker.state,
+        ping_ms=round((time.perf_counter() - started_at) * 1000, 3),
+        detail=detail,
+        warnings=tuple(warnings),
+    )
 
 
 def check_result_count(

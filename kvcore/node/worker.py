@@ -10,11 +10,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
 from kvcore.backends import Cache, Channel, Delivery, Queue, RefreshRequest, Store
+from kvcore.backoff import exponential_delays
 from kvcore.config.settings import NO_CACHE, Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
@@ -51,8 +52,9 @@ class _Backoff:
     def __init__(self, description: str, backoff_s: float, counter: Counter) -> None:
         self._description = description
         self._counter = counter
-        self._initial_delay_s = self._delay_s = backoff_s
+        self._initial_delay_s = backoff_s
         self._last_logged_error = ""
+        self.reset()
 
     async def sleep(self, error: Exception) -> None:
         """Wait before the next try: twice as long each time, up to 16 times the first delay."""
@@ -63,12 +65,11 @@ class _Backoff:
             self._last_logged_error = str(error)
             logger.warning("%s failed, retrying: %s", self._description, error)
         self._counter.inc()
-        await asyncio.sleep(self._delay_s)  # a failing server needs time to recover
-        self._delay_s = min(2 * self._delay_s, 16 * self._initial_delay_s)
+        await asyncio.sleep(next(self._delays))  # a failing server needs time to recover
 
     def reset(self) -> None:
         """Start again with a short delay."""
-        self._delay_s = self._initial_delay_s
+        self._delays: Iterator[float] = exponential_delays(self._initial_delay_s, 16 * self._initial_delay_s)
         if self._last_logged_error:
             logger.info("%s works again", self._description)
             self._last_logged_error = ""

@@ -1,80 +1,167 @@
-"""The write path: reserve the slots in the cache, then write to the queue ("accepted") or to the store.
+"""The write path: reserve the slots in the cache, give each write a version, send it, and retry if necessary.
 
-The queue confirms a write before the cache gets it, so no reader sees a write that was never accepted. A failing cache
-never fails a write. `kvcore.slots` explains the order of the steps.
+`queued_writes` sends to the queue, and `direct_writes` to the store. `kvcore.slots` explains the order of the steps.
 """
 
 from __future__ import annotations
 
 import asyncio
-import copy
-from collections.abc import Sequence
-from functools import partial
-from typing import Any, Final
+import itertools
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final
 
-from kvcore.backends import Cache, InstallRequest, Queue, ReserveRequest, Store
-from kvcore.config.settings import NO_CACHE
-from kvcore.errors import DiskFullError, KvcoreError, OverloadedError, UnavailableError
-from kvcore.model import FENCED, ApplyResult, Mutation, Version
-from kvcore.node.apply import TtlPolicy, WriteReporter, apply_all, build_refreshes, result_for_writer
-from kvcore.node.batcher import Batcher
-from kvcore.node.invalidator import Invalidator
+from kvcore.backends import Cache, Capability, ReserveRequest, Store
+from kvcore.config.settings import NO_CACHE, Settings
+from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError, UnsupportedError
+from kvcore.model import (
+    FENCED,
+    MAX_TTL_S,
+    NEVER,
+    PRESENT,
+    ZERO,
+    Ack,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Mutation,
+    Version,
+    is_final,
+    successor,
+    version_base,
+)
+from kvcore.node.apply import TtlPolicy
+from kvcore.node.clock import HybridClock
+from kvcore.node.direct_writes import DirectWriter
 from kvcore.node.metrics import Metrics
-from kvcore.node.poison import isolated_apply, isolated_refresh
-from kvcore.node.tier import Tier, check_result_count, with_none_results
+from kvcore.node.queued_writes import QueuedWriter
+from kvcore.node.read_path import ReadPath
+from kvcore.node.tier import Tier, check_result_count
+from kvcore.node.writes import (
+    EarlyResultCallback,
+    PendingWrite,
+    RestoreStatus,
+    Write,
+    WriteResult,
+    build_final_result,
+    build_write_error,
+    idempotency_digest,
+)
 from kvcore.slots import TAKEN, Reservation
+from kvcore.tracing import REQUEST_CONTEXT
+from kvcore.validation.entries import EntryValidator
 
 __all__ = ("WritePath",)
 
-_MIN_STORE_WAIT_S: Final = 0.5
+_RETRY_DELAY_STEP_S: Final = 0.002
+_MAX_RETRY_DELAY_S: Final = 0.02
+_BLIND_WRITE_SUFFIX: Final = "1"
+"""The last digit of the version of a conditional write that would have replaced any value. Others have 0."""
 
 
 class WritePath:
-    """Sends mutations to the queue or the store. `report` gets the results of those that go to the store."""
+    """Turns writes into mutations, and sends them until each has a result.
+
+    Args:
+        queued_writer: None if this node does not queue writes.
+        new_token: Returns a token that no lease has had.
+    """
 
     def __init__(
         self,
-        cache: Tier[Cache],
-        queue: Tier[Queue] | None,
-        store: Tier[Store],
+        settings: Settings,
         *,
-        invalidator: Invalidator,
+        clock: HybridClock,
+        cache: Tier[Cache],
+        store: Tier[Store],
+        validator: EntryValidator,
+        read_path: ReadPath,
+        direct_writer: DirectWriter,
+        queued_writer: QueuedWriter | None,
         ttl_policy: TtlPolicy,
+        new_token: Callable[[], str],
         metrics: Metrics,
-        report: WriteReporter,
     ) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._validator = validator
+        self._read_path = read_path
+        self._direct_writer = direct_writer
+        self._queued_writer = queued_writer
         self._ttl_policy = ttl_policy
-        self._metrics = metrics.writes
-        self._invalidator = invalidator
+        self._new_token = new_token
         self._has_cache = cache.settings.backend != NO_CACHE
-        self._report = report
-        self._apply = isolated_apply(store)
-        # Other nodes still read the cache while this node's circuit breaker is open, so writes always try to reach it.
-        self._refresh = isolated_refresh(cache, bypass_breaker=True)
-        batch_observer = metrics.tiers.batch_observer
+        self._store = store.backend
+        self._metrics = metrics.writes
+        self._cache_may_be_ahead = queued_writer is not None or Capability.SHARED in cache.backend.capabilities
+        # Other nodes still read the cache while this node's circuit breaker is open.
         self._reserve = cache.batcher(
             cache.guarded("reserve", check_result_count(cache.backend.reserve), bypass_breaker=True),
             item_size=lambda request: len(request.key),
-            observe=batch_observer("cache", "reserve"),
+            observe=metrics.tiers.batch_observer("cache", "reserve"),
         )
-        self._install = cache.batcher(
-            cache.guarded("install", check_result_count(cache.backend.install)),
-            item_size=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
-            observe=batch_observer("cache", "install"),
-        )
-        self._store = store.batcher(self._apply_batch, item_size=_get_size, observe=batch_observer("store", "apply"))
-        self._batchers: list[Batcher[Any, Any]] = [self._reserve, self._install, self._store]
-        if queue is not None:
-            publish = queue.guarded("publish", partial(queue.backend.publish, "writes"))
-            self._publish = queue.batcher(
-                with_none_results(publish), item_size=_get_size, observe=batch_observer("queue", "publish")
-            )
-            self._batchers.append(self._publish)
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        for batcher in self._batchers:
-            await batcher.aclose()
+        await self._reserve.aclose()
+        if self._queued_writer is not None:
+            await self._queued_writer.aclose()
+        await self._direct_writer.aclose()
+
+    async def write(
+        self, writes: Iterable[Write], *, ack: Ack, caller: str = "", on_early_result: EarlyResultCallback | None = None
+    ) -> list[WriteResult | KvcoreError]:
+        """Return a result or an error for each write. See `KeyValueService.write`."""
+        pending_writes = list(map(PendingWrite, writes, itertools.count()))
+        use_queue = self._queued_writer is not None and ack == "accepted"
+        to_queue: list[PendingWrite] = []
+        to_store: list[PendingWrite] = []
+        for pending in pending_writes:
+            try:
+                self.check_write(pending.write)
+            except RequestError as error:
+                pending.result = error
+            else:
+                (to_queue if use_queue and pending.write.expected is None else to_store).append(pending)
+        if to_queue and to_store:
+            await asyncio.gather(
+                self._write(to_queue, caller, on_early_result, accept=True),
+                self._write(to_store, caller, on_early_result, accept=False),
+            )
+        else:
+            await self._write(to_queue or to_store, caller, on_early_result, accept=bool(to_queue))
+        return [
+            pending.result if isinstance(pending.result, WriteResult) else build_write_error(pending)
+            for pending in pending_writes
+        ]
+
+    async def restore(self, entries: Mapping[str, Entry]) -> list[RestoreStatus | KvcoreError]:
+        """Store entries with the versions that they have. See `KeyValueService.restore`."""
+        results: dict[str, RestoreStatus | KvcoreError] = {}
+        mutations: list[Mutation] = []
+        for key, entry in entries.items():
+            try:
+                self._validator.check_key(key)
+                self._validator.check_restored(entry, self._clock.now_ms())
+                self._clock.observe(entry.version)  # later writes to the key are newer
+            except (RequestError, ClockSkewError) as error:
+                results[key] = error
+                continue
+            if entry.is_live(self._clock.now_ms()):
+                mutations.append(Mutation(key, entry, traceparent=REQUEST_CONTEXT.get().traceparent, restored=True))
+            else:
+                results[key] = RestoreStatus(entry.version, "expired")
+        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
+        apply_results = await self._direct_writer.store(mutations, deadline_at)
+        for mutation, result in zip(mutations, apply_results, strict=True):
+            if isinstance(result, KvcoreError):
+                results[mutation.key] = result
+            elif result.status is ApplyStatus.REJECTED:
+                results[mutation.key] = RejectedError(f"the store refuses this entry: {result.reason}")
+            else:
+                results[mutation.key] = RestoreStatus(
+                    result.version, "restored" if result.status is ApplyStatus.APPLIED else "newer"
+                )
+        return [results[key] for key in entries]
 
     async def reserve(self, keys: Sequence[str], tokens: Sequence[str]) -> list[Reservation]:
         """Announce writes to the cache, with a token for each. If the cache does not respond, no lease is granted."""
@@ -89,96 +176,163 @@ class WritePath:
             for reservation in await self._reserve.many(requests)
         ]
 
-    async def store(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError]:
-        """Apply mutations to the store. Return a result or an error for each. `deadline_at` is a time of the event loop."""
-        return await self._store.many(writes, deadline_at)
+    def check_write(self, write: Write) -> None:
+        """Raise `RequestError` if a write can never succeed."""
+        self._validator.check_key(write.key)
+        if write.value is not None:
+            self._validator.check_value(write.value)
+        if write.ttl_s is not None and not 1 <= write.ttl_s <= MAX_TTL_S:
+            raise RequestError(f"the ttl must be from 1 to {MAX_TTL_S} whole seconds")
+        if write.idempotency_key:
+            if write.expected is None:
+                raise RequestError("Idempotency-Key needs a condition: a plain write can be sent again without it")
+            if Capability.IDEMPOTENCY not in self._store.capabilities:
+                raise UnsupportedError(
+                    f"{type(self._store).__name__} does not remember requests: leave out Idempotency-Key"
+                )
 
-    async def accept(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError | None]:
-        """Put plain mutations on the queue or, if it is down, `store` them. None: the queue has accepted the mutation."""
-        errors = await self._publish.many(writes, deadline_at)
-        results: list[ApplyResult | KvcoreError | None] = list(errors)
-        queued = [write for write, error in zip(writes, errors, strict=True) if error is None]
-        self._metrics.by_destination["queue"].inc(len(queued))
-        if not_visible := await self._make_visible(queued, deadline_at):
-            results = [not_visible.get(write.version, error) for write, error in zip(writes, errors, strict=True)]
-        if len(queued) == len(writes) or asyncio.get_running_loop().time() >= deadline_at:
-            return results
-        failed = {
-            position: error
-            for position, error in enumerate(errors)
-            if isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
-        }
-        store_results = await self.store([writes[position] for position in failed], deadline_at)
-        for (position, error), result in zip(failed.items(), store_results, strict=True):
-            may_be_queued = error.outcome == "unknown"
-            if isinstance(result, ApplyResult):
-                self._metrics.queue_fallbacks.inc()
-                results[position] = result_for_writer(writes[position], result, repeated=may_be_queued)
-            elif isinstance(result, UnavailableError):
-                results[position] = result.after(may_have_applied=may_be_queued)
-            else:
-                results[position] = result
-        return results
+    async def _write(
+        self, remaining: list[PendingWrite], caller: str, on_early_result: EarlyResultCallback | None, *, accept: bool
+    ) -> None:
+        """Send writes until each has a result or the deadline has passed."""
+        loop = asyncio.get_running_loop()
+        deadline_at, delay_s = loop.time() + self._settings.limits.write_deadline_s, _RETRY_DELAY_STEP_S
+        send = self._queued_writer.accept if accept and self._queued_writer else self._direct_writer.store
+        started_ms = self._clock.now_ms()
+        while remaining and loop.time() < deadline_at:
+            mutations = await self._build_mutations(remaining, caller, started_ms, deadline_at)
+            remaining = [pending for pending in remaining if pending.result is None]
+            results = await send(mutations, deadline_at)
+            for pending, mutation, result in zip(remaining, mutations, results, strict=True):
+                if isinstance(result, ApplyResult):
+                    pending.result = self._handle_result(pending, mutation, result)
+                else:
+                    pending.result = result or WriteResult(mutation.entry.version, stored=False)
+            attempted, remaining = remaining, [pending for pending in remaining if pending.result is None]
+            if remaining:
+                for pending in attempted:
+                    if on_early_result is not None and isinstance(pending.result, WriteResult):
+                        on_early_result(pending.position, pending.result)
+                self._metrics.retries.inc(len(remaining))
+                await asyncio.sleep(delay_s)  # other writers need time to finish
+                delay_s = min(delay_s + _RETRY_DELAY_STEP_S, _MAX_RETRY_DELAY_S)
 
-    async def _make_visible(
-        self, writes: Sequence[Mutation], deadline_at: float
-    ) -> dict[Version, ApplyResult | KvcoreError]:
-        """Make accepted writes visible to the next read: in the cache, or else in the store.
+    async def _build_mutations(
+        self, writes: list[PendingWrite], caller: str, started_ms: int, deadline_at: float
+    ) -> list[Mutation]:
+        """Reserve the keys in the cache, and return the mutations to send. Writes that cannot be sent get an error."""
+        tokens = [self._new_token() for _ in writes]
+        reservations = await self.reserve([pending.write.key for pending in writes], tokens)
+        for pending, reservation in zip(writes, reservations, strict=True):
+            pending.cached_version = reservation.version or ZERO
+        if conditional := [
+            pending for pending in writes if pending.write.expected is not None and not pending.condition_failed
+        ]:
+            await self._prepare_conditions(conditional, deadline_at)
+        traceparent, now_ms = REQUEST_CONTEXT.get().traceparent, self._clock.now_ms()
+        mutations: list[Mutation] = []
+        for pending, token, reservation in zip(writes, tokens, reservations, strict=True):
+            if pending.result is not None:
+                continue
+            try:
+                version = self._new_version(pending, now_ms)
+            except ClockSkewError as error:
+                pending.result = error
+                continue
+            write = pending.write
+            expires_at_ms = None if write.ttl_s is None else started_ms + 1000 * write.ttl_s
+            entry = Entry(version, write.value, write.media_type, expires_at_ms)
+            condition = NEVER if pending.condition_failed else write.expected
+            # A request that timed out may create its lease much later, when the entry is out of date.
+            lease = token if reservation.granted else ""
+            trace = write.traceparent or traceparent
+            mutations.append(
+                Mutation(write.key, entry, condition, idempotency_digest(write, caller), trace, token=lease)
+            )
+        return mutations
 
-        Return the results of those that must not get 202, by version: a fence has stopped them, or the store is overloaded.
-        """
-        ttl_ms = self._ttl_policy.pending_ms
-        installed = await self._install.many(
-            [InstallRequest(write.key, write.entry, write.token, ttl_ms(), accepted=True) for write in writes]
+    def _new_version(self, pending: PendingWrite, now_ms: int) -> Version:
+        """Return the version for the next attempt. If its base is too low, the store responds with SUPERSEDED."""
+        if (newest := max(pending.cached_version, pending.stored_version)) != ZERO:
+            self._clock.observe(newest)
+        stamp, expected = self._clock.stamp(now_ms), pending.write.expected
+        if expected is None:
+            return stamp
+        stamp = Version(stamp[:-1] + (_BLIND_WRITE_SUFFIX if expected == PRESENT else "0"))
+        return successor(
+            max(pending.stored_version, self._read_path.purge_horizon()) if expected in (ZERO, PRESENT) else expected,
+            stamp,
         )
-        # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the write.
-        now_s = asyncio.get_running_loop().time()
-        cache_suffices = self._invalidator.trusts_cache() and now_s < deadline_at
-        remaining = [
-            (write, is_cached)
-            for write, is_cached in zip(writes, installed, strict=True)
-            if not (is_cached is True and cache_suffices)
+
+    async def _prepare_conditions(self, writes: list[PendingWrite], deadline_at: float) -> None:
+        """Bring the store up to date, so that conditions see accepted writes. If that fails, the writes get an error."""
+        if not self._cache_may_be_ahead:
+            for pending in writes:
+                pending.stored_version = max(pending.stored_version, pending.cached_version)
+            return
+        # If the cache shows the expected version, the store usually has it too. The first attempt finds out.
+        writes = [
+            pending
+            for pending in writes
+            if pending.store_was_behind
+            or pending.write.expected == PRESENT  # it needs the base of the stored version
+            or (pending.cached_version > pending.stored_version and pending.cached_version != pending.write.expected)
         ]
-        if not remaining:
-            return {}
-        self._metrics.uncached.inc(len(remaining))
-        # If the store is down, the queue still has them.
-        results = await self.store([write for write, _ in remaining], max(deadline_at, now_s + _MIN_STORE_WAIT_S))
-        not_visible: dict[Version, ApplyResult | KvcoreError] = {}
-        for (write, is_cached), result in zip(remaining, results, strict=True):
-            if is_cached is False and isinstance(result, ApplyResult) and result.reason == FENCED:
-                not_visible[write.version] = result
-            elif is_cached is not True and isinstance(result, OverloadedError):
-                not_visible[write.version] = result.after(may_have_applied=True)
-        return not_visible
-
-    async def _apply_batch(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
-        """Apply a batch. On a full disk, its puts must not fail the deletes that would make room."""
+        if not writes:
+            return
+        # The expected version may be an accepted write that the cache has lost.
+        maybe_queued = {
+            pending.write.key: expected
+            for pending in writes
+            if self._queued_writer is not None
+            and pending.store_was_behind
+            and (expected := pending.write.expected or ZERO) > pending.cached_version
+        }
         try:
-            return await self._apply_and_refresh(writes)
-        except DiskFullError as error:
-            deletes = [write for write in writes if write.entry.value is None]
-            if error.outcome == "unknown" or len(deletes) in (0, len(writes)):
-                raise
-            results = iter(await self._apply_and_refresh(deletes))
-            return [next(results) if write.entry.value is None else copy.copy(error) for write in writes]
-
-    async def _apply_and_refresh(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        try:
-            results = await apply_all(self._apply, writes)
+            stored_versions = await self._direct_writer.store_accepted(
+                {pending.write.key: pending.cached_version for pending in writes}, deadline_at
+            )
+            await self._read_path.wait_for_versions(maybe_queued, self._settings.limits.write_deadline_s / 4)
         except UnavailableError as error:
-            if error.outcome == "unknown" and self._has_cache:
-                self._invalidator.expect_late_write()
-            raise
-        try:
-            if self._has_cache:
-                await self._refresh(build_refreshes(writes, results, self._ttl_policy))
-        except UnavailableError:
-            self._invalidator.distrust_cache()
-        self._metrics.by_destination["store"].inc(len(writes))
-        self._report.add(writes, results)
-        return results
+            for pending in writes:
+                pending.result = error
+        else:
+            for pending in writes:
+                pending.stored_version = max(pending.stored_version, stored_versions[pending.write.key])
 
+    def _handle_result(
+        self, pending: PendingWrite, mutation: Mutation, result: ApplyResult
+    ) -> WriteResult | KvcoreError | None:
+        """Return the result of a write from the store's result. None: it must be sent again."""
+        if result.status is ApplyStatus.APPLIED:
+            return WriteResult(result.version if mutation.idempotency_digest else mutation.entry.version, stored=True)
+        pending.stored_version = result.version
+        if result.status is ApplyStatus.SUPERSEDED:
+            must_retry = result.reason == FENCED or not self._is_overwritten(pending, result.version)
+            pending.was_superseded = True
+        elif result.status is ApplyStatus.REJECTED or is_final(mutation, result):
+            must_retry = False
+        else:
+            # Until the store remembers a response for the idempotency key, a delayed copy of the request can still succeed.
+            pending.in_doubt = bool(mutation.idempotency_digest)
+            may_arrive = (
+                result.status is ApplyStatus.CONFLICT and self._cache_may_be_ahead and not pending.store_was_behind
+            )
+            if result.status is ApplyStatus.CONFLICT:
+                pending.store_was_behind, pending.condition_failed = True, not may_arrive
+            must_retry = pending.in_doubt or may_arrive
+        return None if must_retry else build_final_result(mutation, result, pending.write.expected)
 
-def _get_size(mutation: Mutation) -> int:
-    return mutation.size_bytes
+    def _is_overwritten(self, pending: PendingWrite, winner: Version) -> bool:
+        """Return True if a superseded write can count as applied just before a concurrent write that ignored its value.
+
+        At the first attempt, the winner may be an earlier write from a clock that is ahead. The second attempt has a higher
+        version, so it only loses to a concurrent write. Without this rule, writes to a hot key would starve.
+        """
+        write = pending.write
+        if write.expected is None:
+            return pending.was_superseded or self._clock.is_own_version(winner)
+        # A blind winner proves that the key existed just before it. The store could not remember such a result.
+        is_blind = winner != version_base(winner) and winner.endswith(_BLIND_WRITE_SUFFIX)
+        may_be_overwritten = write.expected == PRESENT and write.value is not None and not write.idempotency_key
+        return pending.was_superseded and is_blind and may_be_overwritten

@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Capability, Pooled, PoolStats, require
+from kvcore.backends import BackendFactory, Capability, Diagnosis, Pooled, PoolStats, require
 from kvcore.errors import SettingsError, UnavailableError, UnsupportedError
 
 __all__ = ("BackendConformance",)
@@ -35,6 +35,26 @@ class BackendConformance:
     def settings(self) -> msgspec.Struct:
         """Return the settings of the backend. Reopening with them must lead to the same data, if it is durable."""
         return self.factory.settings()
+
+    @pytest.fixture
+    def unreachable_settings(self) -> msgspec.Struct | None:
+        """Return settings with an address where no server listens. None: the backend has no server."""
+        return None
+
+    @pytest.fixture
+    async def unreachable(self, unreachable_settings: msgspec.Struct | None) -> AsyncIterator[Any]:
+        """Yield a backend whose server is down, or None if it has no server."""
+        if unreachable_settings is None:
+            yield None
+        else:
+            async with self.factory.open(unreachable_settings) as backend:
+                yield backend
+
+    async def assert_unavailable(self, *calls: Coroutine[Any, Any, Any]) -> None:
+        """Check that each call raises `UnavailableError`."""
+        async with asyncio.timeout(self.timeout_s):
+            results = await asyncio.gather(*calls, return_exceptions=True)
+        assert [result for result in results if not isinstance(result, UnavailableError)] == []
 
     @pytest.fixture
     def prefix(self) -> str:
@@ -98,6 +118,36 @@ class BackendConformance:
             served_by = await backend.ping()
             assert isinstance(served_by, str)
             assert served_by
+
+    async def test_opens_while_the_server_is_down(self, unreachable: Any) -> None:
+        """Opening works, and `ping` reports the outage."""
+        if unreachable is not None:
+            await self.assert_unavailable(unreachable.ping())
+
+    async def test_reports_warnings_if_declared(self, settings: msgspec.Struct) -> None:
+        """`warnings` is not async, and returns a sequence of messages."""
+        if Capability.WARNINGS in self.factory.capabilities:
+            async with self.factory.open(settings) as backend:
+                await backend.ping()
+                warnings = backend.warnings()
+                assert not isinstance(warnings, str)
+                assert all(isinstance(warning, str) and warning for warning in warnings)
+
+    async def test_diagnose_never_raises(
+        self, settings: msgspec.Struct, unreachable_settings: msgspec.Struct | None
+    ) -> None:
+        """A server that is down is a finding."""
+        if self.factory.diagnose is not None:
+            assert isinstance(await self.factory.diagnose(settings), Diagnosis)
+            if unreachable_settings is not None:
+                diagnosis = await self.factory.diagnose(unreachable_settings)
+                assert any(finding.level != "ok" for finding in diagnosis.findings)
+
+    async def test_migrating_again_applies_nothing(self, settings: msgspec.Struct) -> None:
+        """Several nodes may migrate at once, at every start."""
+        if self.factory.migrate is not None:
+            await asyncio.gather(self.factory.migrate(settings), self.factory.migrate(settings))
+            assert list(await self.factory.migrate(settings)) == []
 
     async def test_opens_again_after_closing(self, settings: msgspec.Struct) -> None:
         """A closed backend can be opened again."""

@@ -388,6 +388,16 @@ class CacheConformance(BackendConformance):
 
     # --- capabilities ---
 
+    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Cache | None) -> None:
+        """No exception of the driver escapes."""
+        if unreachable is not None:
+            await self.assert_unavailable(
+                unreachable.read(["a"]),
+                unreachable.reserve([ReserveRequest("a", "token", True, 1000)]),
+                unreachable.checkpoint(),
+                unreachable.clear(),
+            )
+
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """A durable cache has its entries after reopening; an in-process one has lost them."""
         async with self.factory.open(settings) as cache:

@@ -354,6 +354,11 @@ class QueueConformance(BackendConformance):
 
     # --- capabilities ---
 
+    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Queue | None) -> None:
+        """No exception of the driver escapes."""
+        if unreachable is not None:
+            await self.assert_unavailable(unreachable.publish("writes", [Mutation("a", Entry(version(1), b"x"))]))
+
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """A durable queue has its confirmed messages after reopening; an in-process one has lost them."""
         async with self.factory.open(settings) as queue:

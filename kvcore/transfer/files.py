@@ -22,7 +22,7 @@ __all__ = ("fsync_path", "replace_file", "translate_write_errors", "zstd")
 def replace_file(path: Path, data: bytes) -> None:
     """Replace a file atomically: after a crash it has either its old or its new content.
 
-    A file that exists keeps its owner and mode. Only the owner can read a new one.
+    Except on Windows, a file that exists keeps its owner and mode, and only the owner can read a new one.
 
     Raises:
         SettingsError: the file cannot be written.
@@ -32,7 +32,7 @@ def replace_file(path: Path, data: bytes) -> None:
         temp_path = Path(name)
         try:
             with os.fdopen(descriptor, "wb") as file:
-                if path.exists():
+                if sys.platform != "win32" and path.exists():
                     old_stat = path.stat()
                     os.fchown(descriptor, old_stat.st_uid, old_stat.st_gid)
                     os.fchmod(descriptor, old_stat.st_mode & 0o777)
@@ -47,7 +47,10 @@ def replace_file(path: Path, data: bytes) -> None:
 
 def fsync_path(path: Path) -> None:
     """Wait until a file, or the list of files in a folder, is on the disk."""
-    descriptor = os.open(path, os.O_RDONLY)
+    is_windows = sys.platform == "win32"  # it syncs only files, and only those that are open for writing
+    if is_windows and path.is_dir():
+        return
+    descriptor = os.open(path, os.O_RDWR if is_windows else os.O_RDONLY)
     try:
         os.fsync(descriptor)
     finally:

@@ -11,15 +11,29 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
-from kvcore.http.problems import InvalidRequestError
+from kvcore.validation.errors import InvalidRequestError, truncate_message
 from kvcore.validation.json_errors import describe_duplicate_member, describe_json_error, describe_number_overflow
 
-__all__ = ("check_content", "check_depth", "check_parts", "invalid_json")
+__all__ = (
+    "MAX_DEPTH",
+    "check_content",
+    "check_depth",
+    "check_json",
+    "check_parts",
+    "decode_body",
+    "invalid_json",
+    "parse_json",
+)
 
+T = TypeVar("T")
+
+MAX_DEPTH: Final = 64
+_ENVELOPE_DEPTH: Final = 2
+_RAW_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
 _encode: Final = msgspec.json.Encoder().encode
 
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b'[]{}"'))
@@ -45,6 +59,39 @@ def _parse_finite_float(text: str) -> float:
 _decode: Final = msgspec.json.Decoder().decode
 _decode_extreme_floats: Final = msgspec.json.Decoder(float_hook=_parse_finite_float).decode
 """For numbers near the limits of a double. Without a hook, msgspec needs 30 µs for each."""
+
+
+def check_json(value: bytes) -> None:
+    """Check that a value is valid JSON, as `PUT /kv` does.
+
+    Raises:
+        InvalidRequestError: it is not.
+    """
+    parse_json(value, _RAW_DECODER, MAX_DEPTH - _ENVELOPE_DEPTH)
+
+
+def parse_json(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = MAX_DEPTH) -> T:
+    """Parse a JSON body. `max_depth` limits the depth of its arrays and objects.
+
+    Raises:
+        InvalidRequestError: the body is invalid.
+    """
+    parsed = decode_body(body, decoder, max_depth)
+    check_content(body)
+    return parsed
+
+
+def decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
+    """Decode a body, without the checks of `check_content`."""
+    check_depth(body, max_depth)
+    try:
+        return decoder.decode(body)
+    except msgspec.ValidationError as error:
+        raise InvalidRequestError(f"in the body: {truncate_message(error)}") from None
+    except RecursionError:
+        raise invalid_json(f"it has more than {max_depth} levels of arrays and objects") from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise invalid_json(describe_json_error(body, error)) from None
 
 
 def check_depth(body: bytes, max_depth: int) -> None:

@@ -89,6 +89,10 @@ class BrokenPlugin(msgspec.Struct, frozen=True):
     distribution: str
     reason: str
 
+    def __str__(self) -> str:
+        """Return the line for logs and error messages."""
+        return f"the plugin {self.name!r} ({self.distribution}) is broken: {self.reason}"
+
 
 class Plugins(msgspec.Struct, frozen=True):
     """The installed plugins."""

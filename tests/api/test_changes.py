@@ -77,6 +77,7 @@ def test_a_token_limits_its_watchers(tmp_path: Path) -> None:
             assert event["status"] == 401
 
 
+@pytest.mark.slow
 def test_watchers_leave_a_stopping_node_and_resume_after_a_restart(tmp_path: Path) -> None:
     """Streams and long polls end when the node begins to drain."""
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db"), "http.drain_s": "60"}
@@ -114,6 +115,7 @@ def test_plain_sockets_can_watch() -> None:
     assert body.endswith(b"}\n\n")
 
 
+@pytest.mark.slow
 def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
     """One sends without end, and another one does not read."""
     settings = {"profile": "memory", "limits.buffered_bytes": "8000000", "http.shutdown_s": "60"}

@@ -32,6 +32,7 @@ def open_live_console(open_console: ConsoleFactory, url: str, prefix: str) -> Co
     return console
 
 
+@pytest.mark.slow
 def test_a_change_in_one_window_appears_in_another(open_console: ConsoleFactory, node: PoisonNode, key: str) -> None:
     """The other window shows that a key is created, changed and deleted."""
     first, second = (open_live_console(open_console, node.url, f"{key}/") for _ in range(2))

@@ -38,9 +38,8 @@ def test_the_image_has_the_tested_versions(stack: Stack) -> None:
     lines = (Path(__file__).parents[2] / "constraints.txt").read_text().splitlines()
     constraints = dict(line.lower().replace("_", "-").split("==") for line in lines if "==" in line)
     versions: dict[str, str] = json.loads(stack.run_in("api-1", _LIST_DISTRIBUTIONS))
-    kvcore_packages = {name for name in versions if name.startswith("kvcore")}
-    assert {"kvcore", "kvcore-cache-redis", "kvcore-queue-rabbitmq", "kvcore-store-cockroach"} <= kvcore_packages
-    others = versions.keys() - kvcore_packages - {"async-timeout"}  # only Python 3.11 needs it
+    assert {"kvcore", "redis", "aio-pika", "psycopg", "jinja2"} <= versions.keys()
+    others = versions.keys() - {"kvcore", "async-timeout"}  # only Python 3.11 needs async-timeout
     assert {name: versions[name] for name in others} == {name: constraints.get(name) for name in others}
 
 

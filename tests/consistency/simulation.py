@@ -27,6 +27,7 @@ from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.hookspecs import hookimpl
 from kvcore.model import PRESENT, ZERO, Ack, Version
 from kvcore.node import service, tier
+from kvcore.node.circuit_breaker import CircuitBreaker
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.node.service import KeyValueService, ReadResult, WriteResult
@@ -402,7 +403,7 @@ def simulate(seed: int, *, faults: Sequence[str] = (), operations: Sequence[str]
         faults or [fault for fault in candidates if rng.random() < _PROBABILITIES.get(fault, 0.4)],
         operations or [name for name in _OPERATIONS if rng.random() < 0.6] + ["cached"],
     )
-    loop, breaker = VirtualTimeLoop(), tier.CircuitBreaker
+    loop, breaker = VirtualTimeLoop(), CircuitBreaker
     with (
         _capture_errors(run.violations),
         patch.object(tier, "CircuitBreaker", lambda name, **options: breaker(name, **options | {"clock": loop.time})),

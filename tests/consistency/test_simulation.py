@@ -11,9 +11,9 @@ from typing import Any
 
 import pytest
 
-from kvcore.node import service
+from kvcore.node import write_path
 from kvcore.node.invalidator import Invalidator
-from kvcore.node.write_path import WritePath
+from kvcore.node.queued_writes import QueuedWriter
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation import simulate
@@ -65,21 +65,27 @@ def assert_checker_fails(monkeypatch: pytest.MonkeyPatch, faults: list[str], ope
 @pytest.mark.slow
 def test_without_successor_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if a conditional write gets a fresh timestamp."""
-    monkeypatch.setattr(service, "successor", lambda replaced, stamp: stamp)
+    monkeypatch.setattr(write_path, "successor", lambda replaced, stamp: stamp)
     assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "present", "absent"])
 
 
 @pytest.mark.slow
 def test_with_conditions_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if the queue has a copy of a conditional write, which can succeed after a refusal."""
-    store = WritePath.store
+    init = QueuedWriter.__init__
 
-    async def store_and_queue(self: Any, writes: Any, deadline_at: float) -> Any:
-        results = await store(self, writes, deadline_at)
-        await self._publish.many([write for write in writes if write.expected], deadline_at)
-        return results
+    def init_with_bug(self: Any, *arguments: Any, direct_writer: Any, **options: Any) -> None:
+        init(self, *arguments, direct_writer=direct_writer, **options)
+        store = direct_writer.store
 
-    monkeypatch.setattr(WritePath, "store", store_and_queue)
+        async def store_and_queue(writes: Any, deadline_at: float) -> Any:
+            results = await store(writes, deadline_at)
+            await self._publish.many([write for write in writes if write.expected], deadline_at)
+            return results
+
+        direct_writer.store = store_and_queue
+
+    monkeypatch.setattr(QueuedWriter, "__init__", init_with_bug)
     assert_checker_fails(monkeypatch, ["skew"], ["present", "absent"])
 
 

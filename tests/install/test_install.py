@@ -1,4 +1,4 @@
-"""The commands with which people install kvcore: README, CONTRIBUTING and the wheels."""
+"""The commands with which people install kvcore: README, CONTRIBUTING and the wheel with its extras."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import zipfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -16,6 +17,7 @@ import httpx
 import pytest
 
 ROOT = Path(__file__).parents[2]
+PINNED = f"--constraint={ROOT / 'constraints.txt'}"
 # Without settings of kvcore, and without the environment of these tests.
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KVCORE_", "VIRTUAL_ENV"))}
 
@@ -51,23 +53,92 @@ def run(*command: str, cwd: Path, **variables: str) -> str:
     return result.stdout
 
 
-def test_the_wheels_work_without_the_source(tmp_path: Path) -> None:
-    """Built and installed in an empty environment, they serve a node, and their conformance suite runs."""
-    wheels, environment = tmp_path / "wheels", tmp_path / "environment"
-    for project in (ROOT, *sorted((ROOT / "plugins").iterdir())):
-        run("uv", "build", "--quiet", "--wheel", "--no-build-isolation", f"--python={sys.executable}",
-            f"--out-dir={wheels}", str(project), cwd=ROOT)  # fmt: skip
-    run("uv", "venv", "--quiet", f"--python={sys.executable}", str(environment), cwd=tmp_path)
-    wheel_paths = [str(wheel) for wheel in wheels.glob("*.whl")]
-    python = str(environment / "bin" / "python")
-    run("uv", "pip", "install", "--quiet", f"--python={python}", f"--constraint={ROOT / 'constraints.txt'}",
-        "pytest", "hypothesis", *wheel_paths, cwd=tmp_path)  # fmt: skip
-    kvctl = str(environment / "bin" / "kvctl")
-    with running_node(kvctl, "serve", "--set", f"store.sqlite.path={tmp_path / 'kvcore.db'}") as url:
-        run(kvctl, "put", "greeting", "hello", "--url", url, cwd=tmp_path)
-        assert run(kvctl, "get", "greeting", "--url", url, cwd=tmp_path) == "hello\n"
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel, built from the source distribution."""
+    folder = tmp_path_factory.mktemp("dist")
+    run("uv", "build", "--no-build-isolation", f"--python={sys.executable}", f"--out-dir={folder}", cwd=ROOT)
+    return next(folder.glob("*.whl"))
+
+
+def install(folder: Path, *arguments: str) -> Path:
+    """Install packages in a new environment, and return the folder of its programs."""
+    run("uv", "venv", f"--python={sys.executable}", "environment", cwd=folder)
+    programs = folder / "environment" / "bin"
+    run("uv", "pip", "install", f"--python={programs / 'python'}", "--only-binary=:all:", *arguments, cwd=folder)
+    return programs
+
+
+def test_the_wheel_has_every_file(wheel: Path) -> None:
+    """This includes the SQL and Lua files of the plugins, and the console."""
+    files = {
+        str(path.relative_to(package.parent))
+        for package in (ROOT / "kvcore", *ROOT.glob("plugins/*/kvcore_*"))
+        for path in package.rglob("[!.]*")
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+    with zipfile.ZipFile(wheel) as archive:
+        assert files - set(archive.namelist()) == set()
+
+
+def test_the_client_resolves_for_windows_without_the_server() -> None:
+    """Every library has a wheel for Windows, and none belongs to the server."""
+    options = (f"--python={sys.executable}", "--python-platform=windows", "--only-binary=:all:")
+    packages = set(re.findall(r"(\S+)==", run("uv", "pip", "compile", *options, "pyproject.toml", cwd=ROOT)))
+    assert "httpx" in packages
+    assert not packages & {"litestar", "uvicorn", "uvloop"}
+
+
+@pytest.mark.parametrize(
+    "versions",
+    [
+        pytest.param([PINNED], id="pinned"),
+        pytest.param(
+            ["--resolution=lowest-direct", f"--requirement={ROOT / 'pyproject.toml'}"],
+            id="lowest",
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
+def test_the_client_and_kvctl_work_without_extras(wheel: Path, tmp_path: Path, versions: list[str]) -> None:
+    """Remote commands work, and server commands say what to install."""
+    python = str(install(tmp_path, *versions, str(wheel)) / "python")
+    with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:
+        run(python, str(Path(__file__).with_name("use_client.py")), cwd=tmp_path, KVCORE_URL=url)
+
+
+@pytest.mark.slow
+def test_pytest_works_without_extras(wheel: Path, tmp_path: Path) -> None:
+    """An application that has only the client can run its tests, although pytest loads kvcore's plugin."""
+    (tmp_path / "test_application.py").write_text("def test_nothing(): pass")
+    run(str(install(tmp_path, PINNED, str(wheel), "pytest") / "pytest"), "test_application.py", cwd=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("extra", "profile", "modules"),
+    [
+        ("embedded", "embedded", "kvcore_store_sqlite.maintenance"),
+        ("production", "memory", "kvcore_cache_redis.cache, kvcore_queue_rabbitmq.queue, kvcore_store_cockroach.store"),
+        ("jwt,otel", "memory", "kvcore_auth_jwt.authenticator, kvcore_tracing_otel.exporter"),
+    ],
+)
+def test_an_extra_installs_a_server(wheel: Path, tmp_path: Path, extra: str, profile: str, modules: str) -> None:
+    """A node runs without the source, and the plugins of the extra have their drivers."""
+    programs = install(tmp_path, PINNED, f"{wheel}[{extra}]")
+    run(str(programs / "python"), "-c", f"import {modules}", cwd=tmp_path)
+    options = (f"--profile={profile}", f"--set=store.sqlite.path={tmp_path / 'kvcore.db'}")
+    with running_node(str(programs / "kvctl"), "serve", *options) as url:
+        assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
+        assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
+
+
+@pytest.mark.slow
+def test_the_extra_testing_runs_a_conformance_suite(wheel: Path, tmp_path: Path) -> None:
+    """The author of a backend needs nothing else."""
+    programs = install(tmp_path, PINNED, f"{wheel}[testing]")
     shutil.copy(ROOT / "tests" / "plugins" / "store_memory" / "test_store.py", tmp_path)
-    run(python, "-m", "pytest", "--override-ini=anyio_mode=auto", "test_store.py", cwd=tmp_path)
+    run(str(programs / "pytest"), "--override-ini=anyio_mode=auto", "test_store.py", cwd=tmp_path)
 
 
 @contextmanager

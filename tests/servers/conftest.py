@@ -1,13 +1,15 @@
-"""Fixtures of the fault tests, and a table of how long each fault interrupted each service."""
+"""Fixtures of the tests with servers, and a table of how long each fault interrupted each service."""
 
 from __future__ import annotations
 
 import os
 import secrets
 from collections.abc import Iterator
+from pathlib import Path
 from random import SystemRandom
 
 import pytest
+import trustme
 
 from deploy.servers import Database, RabbitCluster, RedisServers
 from tests.servers.availability import Service
@@ -16,6 +18,23 @@ from tests.servers.links import LinkedTopology
 from tests.support.fixtures import required
 
 _FAULT_REPORTS = pytest.StashKey[list[FaultReport]]()
+
+
+@pytest.fixture(scope="session")
+def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A folder with two authorities, `ca.crt` and `other.crt`, and certificates for 127.0.0.1.
+
+    `ca` signs `server` and `client`; `other` signs `stranger`. These three have a `.crt` and a `.key` file.
+    """
+    folder = tmp_path_factory.mktemp("tls")
+    for authority_name, names in {"ca": ["server", "client"], "other": ["stranger"]}.items():
+        authority = trustme.CA()
+        authority.cert_pem.write_to_path(folder / f"{authority_name}.crt")
+        for name in names:
+            certificate = authority.issue_cert("127.0.0.1", common_name=name)
+            certificate.cert_chain_pems[0].write_to_path(folder / f"{name}.crt")
+            certificate.private_key_pem.write_to_path(folder / f"{name}.key")
+    return folder
 
 
 @pytest.fixture

@@ -34,7 +34,7 @@ class Fault(msgspec.Struct, frozen=True, kw_only=True):
         required_services: What kvcore must serve before the repair.
     """
 
-    inject: Callable[[], None]
+    inject: Callable[[], object]
     has_recovered: Callable[[], bool]
     repair: Callable[[], None] = lambda: None
     fails_over: bool = False

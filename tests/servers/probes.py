@@ -13,7 +13,7 @@ from aio_pika.exceptions import AMQPError
 from pamqp.common import FieldValue
 
 from deploy.servers import Database, RabbitCluster, RedisServers, ServerError, ServerProcess
-from deploy.servers.resp import redis_command
+from deploy.servers.redis import redis_command
 
 __all__ = ("database_is_up", "leader_is_elected", "master_was_replaced", "redis_master_is_up")
 

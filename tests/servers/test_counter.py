@@ -18,6 +18,7 @@ JSON = {"Content-Type": "application/json"}
 RETRY_DELAY_S = 0.05
 
 
+@pytest.mark.slow
 async def test_while_nodes_are_killed(fault_topology: Topology) -> None:
     """The other node knows the outcome of a write whose node has died."""
     await count_while_killing(fault_topology.urls, fault_topology.service.nodes, clients=50)

@@ -12,12 +12,13 @@ from pathlib import Path
 
 import httpx
 import msgspec
+import psutil
 import pytest
 
-from deploy.local.status import Status
+from deploy.local.output import Status
 from deploy.local.topology import Topology
 from deploy.servers.process import wait_until
-from deploy.servers.process_tree import ProcessId, is_alive, list_process_tree
+from deploy.servers.process_tree import is_alive, list_process_tree
 from tests.support.fixtures import required
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -56,7 +57,7 @@ def status(folder: Path) -> Status:
     return msgspec.json.decode(run(folder, "status", "--json").stdout, type=Status)
 
 
-def have_exited(processes: list[ProcessId]) -> bool:
+def have_exited(processes: list[psutil.Process]) -> bool:
     """Return whether all these processes have ended."""
     return not any(map(is_alive, processes))
 

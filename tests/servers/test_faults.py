@@ -101,16 +101,18 @@ def node_killed(topology: Topology) -> Fault:
     return Fault(inject=node.kill, has_recovered=node.is_ready)
 
 
-QUICK_FAULTS = (redis_master_killed, rabbitmq_leader_killed, database_paused)
+QUICK_FAULTS = (redis_master_killed,)
 SLOW_FAULTS = (
     redis_master_paused,
     sentinel_killed,
     all_redis_killed,
     rabbitmq_follower_killed,
+    rabbitmq_leader_killed,
     rabbitmq_leader_paused,
     rabbitmq_leader_paused_for_long,
     all_rabbitmq_killed,
     database_killed,
+    database_paused,
     worker_killed,
     node_killed,
 )

@@ -32,7 +32,6 @@ from deploy.servers import (
     ServerProcess,
     database_class,
 )
-from deploy.servers.nodes import NodeProcess
 
 __all__ = ("database", "rabbitmq_cluster", "redis_servers", "required", "skip_or_fail")
 
@@ -127,13 +126,13 @@ def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestR
     return report
 
 
-def _processes(item: pytest.Item) -> set[ServerProcess | NodeProcess]:
+def _processes(item: pytest.Item) -> set[ServerProcess]:
     """Return the processes behind the fixtures of a test."""
-    processes: set[ServerProcess | NodeProcess] = set()
+    processes: set[ServerProcess] = set()
     for value in getattr(item, "funcargs", {}).values():
         candidates = getattr(value, "processes", None)
         for candidate in candidates if isinstance(candidates, tuple) else (value,):
-            if isinstance(candidate, ServerProcess | NodeProcess):
+            if isinstance(candidate, ServerProcess):
                 processes.add(candidate)
     return processes
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from deploy.local.control import CommandError, NotRunningError, Request, send_command, serve_commands
-from deploy.local.progress import ProgressCallback
+from deploy.local.processes import ProgressCallback
 from deploy.local.workdir import PID_FILE, WorkdirError, claim_workdir, open_workdir
 from deploy.servers import ports
 

@@ -279,7 +279,7 @@ def test_every_line_of_a_node_is_json_and_names_it() -> None:
     with running_node({"profile": "memory", "log.format": "json", "log.level": "error"}) as node:
         tag = httpx.get(f"{node.url}/health", timeout=60).json()["node"]
         assert node.stop() == 0
-    lines = [json.loads(line) for line in node.lines]
+        lines = [json.loads(line) for line in node.lines]
     assert {line["node"] for line in lines} == {tag}
     expected = ["kvcore is ready", "kvcore is stopping", "kvcore has stopped"]
     assert [line["message"].partition(", process ")[0] for line in lines[-3:]] == expected

@@ -33,6 +33,7 @@ def leaks(text: str) -> bool:
 @pytest.mark.parametrize(
     "line", ["{}", "serve {}", "serve --port {}", "serve --set {}", "serve --config {}", "get k --url {}"]
 )
+@pytest.mark.sampled
 def test_an_argument_is_not_repeated(line: str, text: str) -> None:
     """The command fails without showing the password."""
     result = kvctl(*(word.format(text) for word in line.split()))
@@ -53,6 +54,7 @@ def test_an_argument_is_not_repeated(line: str, text: str) -> None:
         "[{0}]\n[{0}]",
     ],
 )
+@pytest.mark.sampled
 def test_a_setting_is_not_repeated(tmp_path: Path, line: str, text: str) -> None:
     """The setting is refused, or shown without the password."""
     file = tmp_path / "kvcore.toml"

@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from importlib.metadata import EntryPoint
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import typer
+from litestar import Router
 
+from kvcore.access import AuthenticatorFactory
 from kvcore.backends import BackendFactory, LazyImport
-from kvcore.errors import PluginError
+from kvcore.config import resolve
+from kvcore.errors import PluginError, SettingsError
 from kvcore.hookspecs import hookimpl
-from kvcore.plugins import GROUP, load_plugins
-from tests.support.fake_plugins import FakePlugin, FakeSettings, fake_plugins
+from kvcore.node.runtime import open_node
+from kvcore.plugins import GROUP, PluginRegistry, load_plugins
+from kvcore.tracing import TracerFactory
+from tests.support.fake_plugins import FakeSettings, fake_plugins
 
 
-def plugin(**hooks: Callable[[], object]) -> object:
+def plugin(**hooks: Callable[..., object]) -> object:
     """Return a plugin with these hooks."""
     return SimpleNamespace(**{name: hookimpl(function) for name, function in hooks.items()})
 
@@ -39,35 +46,178 @@ def test_a_broken_plugin_does_not_stop_the_others(value: str) -> None:
     """The error for a missing backend says which are installed, and which plugin is broken."""
     points = {"bad": value, "good": "kvcore_store_memory"}
     plugins = load_plugins([EntryPoint(name, value, GROUP) for name, value in points.items()])
-    assert (set(plugins.loaded), [broken.name for broken in plugins.broken]) == ({"good"}, ["bad"])
+    assert ({loaded.name for loaded in plugins.listing()}, [broken.name for broken in plugins.broken]) == (
+        {"good"},
+        ["bad"],
+    )
     assert plugins.choose("store", "memory").name == "memory"
     with pytest.raises(PluginError, match=r"'sqlight'.*memory.*'bad'"):
         plugins.choose("store", "sqlight")
 
 
-@pytest.mark.parametrize(
-    ("plugins", "expected"),
-    [
-        ([plugin(kvcore_casches=bug)], "kvcore_casches"),
-        ([plugin(kvcore_stores=bug)], "plugin 0.*ZeroDivisionError"),
-        ([FakePlugin(), FakePlugin()], "'fake'.*'plugin 0' and 'plugin 1'"),
-    ],
-    ids=["misspelt hook", "hook that raises", "two backends of one name"],
-)
-def test_plugins_that_cannot_work_are_refused(plugins: list[object], expected: str) -> None:
-    """The message names what to repair or remove."""
-    with pytest.raises(PluginError, match=expected):
-        load_plugins((), extra=[(f"plugin {number}", instance) for number, instance in enumerate(plugins)])
+Wrapper = Generator[None, Any, Any]
+OPEN = LazyImport("contextlib:nullcontext")
 
 
-def test_hooks_that_are_called_later_may_return_nothing_but_not_fail() -> None:
-    """None is left out; an exception names the plugin, also if a generator raises it."""
-    plugins = fake_plugins(plugin(kvcore_routes=lambda: ["handler"], kvcore_applied=lambda: None))
-    assert plugins.given("kvcore_routes") == [["handler"]]
-    assert plugins.given("kvcore_applied") == []
-    for broken in (bug, late_bug):
-        with pytest.raises(PluginError, match=r"fake.*ZeroDivisionError"):
-            fake_plugins(plugin(kvcore_routes=broken)).given("kvcore_routes")
+def backends(name: str) -> list[BackendFactory[Any]]:
+    """Return a valid result of a hook for backends."""
+    return [BackendFactory(name=name, backend=frozenset(), settings=FakeSettings, open=OPEN, schemes=("same",))]
+
+
+RESULTS: dict[str, Callable[[str], Any]] = {
+    "kvcore_caches": backends,
+    "kvcore_queues": backends,
+    "kvcore_stores": backends,
+    "kvcore_authenticate": lambda name: [AuthenticatorFactory(name=name, settings=FakeSettings, open=OPEN)],
+    "kvcore_tracers": lambda name: [TracerFactory(name=name, settings=FakeSettings, open=OPEN)],
+    "kvcore_routes": lambda name: [Router(name, route_handlers=[])],
+    "kvcore_commands": lambda name: [typer.Typer(name=name)],
+    "kvcore_applied": lambda name: lambda mutations: None,
+}
+every_hook = pytest.mark.parametrize("hook", RESULTS)
+
+
+def implement(hook: str, function: Callable[..., object], **options: Any) -> object:
+    """Return a plugin that implements a hook through `specname`."""
+    return SimpleNamespace(function=hookimpl(specname=hook, **options)(function))
+
+
+def load(**plugins: object) -> PluginRegistry:
+    """Load only these plugins."""
+    return load_plugins((), extra=plugins.items())
+
+
+@every_hook
+@pytest.mark.parametrize("style", ["wrapper", "hookwrapper"])
+def test_a_wrapper_sees_all_results_in_order_and_can_change_them(hook: str, style: str) -> None:
+    """`tryfirst` and `trylast` decide the order, and None is left out."""
+    first, middle, last, added = map(RESULTS[hook], "abcd")
+    seen = []
+
+    def wrapper() -> Wrapper:
+        outcome = yield
+        seen.append(outcome if style == "wrapper" else outcome.get_result())
+        if style == "hookwrapper":
+            outcome.force_result([last, None, added])
+        return [last, None, added]
+
+    plugins = load(
+        first=implement(hook, lambda: first, tryfirst=True),
+        wrapper=implement(hook, wrapper, **{style: True}),
+        middle=implement(hook, lambda: middle if callable(middle) else iter(middle)),
+        nothing=implement(hook, lambda: None),
+        last=implement(hook, lambda: last, trylast=True),
+    )
+    seen.clear()
+    assert plugins.results(hook, settings=None) == [last, added]
+    assert len(plugins.listing()) == 5
+    assert (seen, plugins.broken) == ([[first, middle, last]], [])
+
+
+async def _async_hook() -> None:
+    pass
+
+
+def _fails_early() -> Wrapper:
+    bug()
+    yield
+
+
+def _clears_and_fails() -> Wrapper:
+    outcome = yield
+    (outcome if isinstance(outcome, list) else outcome.get_result()).clear()
+    bug()
+
+
+def _never_yields() -> Wrapper:
+    yield from ()
+
+
+def _yields_twice() -> Wrapper:
+    yield
+    yield
+
+
+def _returns_nothing() -> Wrapper:
+    yield
+
+
+@every_hook
+def test_a_faulty_implementation_is_named_and_the_other_results_stay(hook: str) -> None:
+    """This holds for exceptions, wrong signatures, wrong results and wrappers of both styles."""
+    functions: list[Any] = [
+        bug,
+        late_bug,
+        _async_hook,
+        lambda: sys.exit(3),
+        lambda unknown: None,
+        lambda: 1,
+        lambda: [1],
+    ]
+    wrappers = [bug, _fails_early, _clears_and_fails, _never_yields, _yields_twice]
+    faults: list[tuple[Any, dict[str, bool]]] = [(function, {}) for function in functions]
+    faults += [(wrapper, {style: True}) for wrapper in wrappers for style in ("wrapper", "hookwrapper")]
+    result = RESULTS[hook]("a")
+    for function, options in [*faults, (_returns_nothing, {"wrapper": True})]:
+        plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function, **options))
+        assert plugins.results(hook, settings=None) == [result], function
+        assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)], function
+
+
+@pytest.mark.parametrize("optional", [False, True])
+def test_an_unknown_hook_refuses_the_whole_plugin_unless_it_is_optional(optional: bool) -> None:
+    """No plugin is half registered."""
+    hooks = {"kvcore_caches": hookimpl(lambda: backends("a")), "kvcore_new": hookimpl(optionalhook=optional)(bug)}
+    plugins = load(sample=SimpleNamespace(**hooks))
+    assert (list(plugins.factories["cache"]), len(plugins.broken)) == ((["a"], 0) if optional else ([], 1))
+
+
+def test_a_plugin_may_exit_on_import(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process continues."""
+    (tmp_path / "kvcore_exits.py").write_text("raise SystemExit(3)")
+    monkeypatch.syspath_prepend(tmp_path)
+    assert load_plugins([EntryPoint("bad", "kvcore_exits", GROUP)]).broken[0].reason == "SystemExit: 3"
+
+
+def test_a_duplicate_name_or_scheme_fails_only_when_chosen() -> None:
+    """The message names both sides."""
+    plugins = load(
+        x=plugin(kvcore_stores=lambda: backends("a")), y=plugin(kvcore_stores=lambda: backends("a") + backends("b"))
+    )
+    assert plugins.choose("store", "b").name == "b"
+    with pytest.raises(PluginError, match="'a': 'x' and 'y'"):
+        plugins.choose("store", "a")
+    with pytest.raises(PluginError, match="a and b"):
+        plugins.by_scheme("store", "same")
+
+
+@pytest.mark.parametrize("fault", ["raises", "duplicate", "wrapper"])
+def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
+    """It never falls back to open access, or to an authenticator without its wrapper."""
+    hook = "kvcore_authenticate"
+    bad = {
+        "raises": implement(hook, bug),
+        "duplicate": implement(hook, lambda: RESULTS[hook]("a")),
+        "wrapper": implement(hook, _fails_early, wrapper=True),
+    }[fault]
+    good = implement(hook, lambda: None if fault == "raises" else RESULTS[hook]("a"))
+    plugins = load_plugins(extra=[("bad", bad), ("good", good)])
+    with pytest.raises(PluginError, match="'bad'"):
+        resolve(plugins, environment={"KVCORE_PROFILE": "memory", "KVCORE_AUTH__MODE": "a"})
+
+
+@pytest.mark.anyio
+async def test_a_node_calls_each_hook_once_and_logs_broken_plugins(caplog: pytest.LogCaptureFixture) -> None:
+    """A hook gets the settings, and a parameter of its own keeps its default."""
+    calls: list[object] = []
+    good = plugin(
+        kvcore_stores=lambda own=1: calls.append(own), kvcore_applied=lambda settings=None: calls.append(settings)
+    )
+    plugins = load_plugins(extra=[("good", good), ("bad", plugin(kvcore_caches=bug, kvcore_applied=bug))])
+    resolved = resolve(plugins, environment={"KVCORE_PROFILE": "memory"})
+    async with open_node(resolved, plugins):
+        assert calls == [1, resolved.settings]
+    assert caplog.text.count("the plugin 'bad'") == 2
 
 
 def test_installed_plugins_import_no_drivers() -> None:
@@ -86,3 +236,20 @@ def test_a_missing_driver_is_reported_when_its_backend_is_chosen() -> None:
     plugins = fake_plugins(plugin(kvcore_stores=lambda: [factory]))
     with pytest.raises(PluginError, match="kvcore_not_there"):
         plugins.choose("store", "a")
+
+
+@pytest.mark.parametrize("section", ["cache", "queue", "store", "auth", "tracing"])
+def test_the_table_of_a_broken_plugin_is_ignored(section: str, caplog: pytest.LogCaptureFixture) -> None:
+    """Choosing the plugin is still an error, and so are misspelled names."""
+    plugins = load_plugins(extra=[("bad", plugin(kvcore_unknown=bug))])
+    flags = {"profile": "memory", f"{section}.acme.size": "1"}
+    resolve(plugins, environment={}, flags=flags)
+    assert f"[{section}.acme]" in caplog.text
+    choice = {"auth": "auth.mode", "tracing": "tracing.exporter"}.get(section, f"{section}.backend")
+    with pytest.raises(PluginError, match="'bad'"):
+        resolve(plugins, environment={}, flags=flags | {choice: "acme"})
+    for typo in ("store.sqlit.path", "auth.token.name", f"{section}.size"):
+        with pytest.raises(SettingsError, match="does not exist"):
+            resolve(plugins, environment={}, flags=flags | {typo: "1"})
+    with pytest.raises(SettingsError, match="does not exist"):
+        resolve(load_plugins(), environment={}, flags=flags)

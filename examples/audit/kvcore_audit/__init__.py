@@ -16,7 +16,7 @@ class Audit:
     """The plugin. Its hooks share state through this object."""
 
     def __init__(self, size: int = 1000) -> None:
-        self._latest: deque[dict[str, Any]] = deque(maxlen=size)
+        self._latest: deque[dict[str, str]] = deque(maxlen=size)
 
     @hookimpl
     def kvcore_applied(self) -> Callable[[Sequence[Mutation]], None]:
@@ -25,14 +25,10 @@ class Audit:
 
     @hookimpl
     def kvcore_routes(self) -> Sequence[Any]:
-        """Serve the recorded mutations, newest first."""
-        from litestar import get  # noqa: PLC0415 - only a process that serves HTTP needs it
+        """Add the routes below `/audit`."""
+        from kvcore_audit.routes import build_router  # noqa: PLC0415 - only a node needs Litestar
 
-        @get("/audit")
-        async def audit() -> list[dict[str, Any]]:
-            return list(reversed(self._latest))
-
-        return [audit]
+        return [build_router(self._latest)]
 
     def _record(self, mutations: Sequence[Mutation]) -> None:
         for mutation in mutations:

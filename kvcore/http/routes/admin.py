@@ -6,277 +6,177 @@ import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, TypeVar, get_args
+from typing import Any, get_args
 
-import msgspec
-from litestar import get, post
-from litestar.handlers import HTTPRouteHandler
-from litestar.types import ASGIApp
+from litestar import Controller
+from litestar.connection import ASGIConnection
+from litestar.handlers import BaseRouteHandler
 from msgspec import Raw
 
+from kvcore.access import Grant
 from kvcore.backends import Channel, DeadLetter, QueueStats
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
-from kvcore.http.auth import get_grant
+from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import check_json_headers, parse_read_headers
 from kvcore.http.large_bodies import BodyParser
-from kvcore.http.openapi import describe_operation
-from kvcore.http.problems import InvalidRequestError, problem_response
-from kvcore.http.requests import (
-    AnyRequest,
-    check_json,
-    parse_json,
-    parse_many,
-    parse_path_suffix,
-    parse_query,
-    read_body,
-)
-from kvcore.http.responses import NO_STORE, json_response
-from kvcore.http.routes.entries import parse_embedded_value, to_datetime, to_unix_ms
-from kvcore.model import JSON, PRESENT, ZERO, Entry, Version
+from kvcore.http.problems import problem_response
+from kvcore.http.requests import AnyRequest
+from kvcore.model import JSON, PRESENT, ZERO, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin import Administration
 from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService, RestoreStatus
 from kvcore.plugins import PluginRegistry
+from kvcore.validation.entries import parse_embedded_value
+from kvcore.validation.errors import InvalidRequestError
+from kvcore.validation.strict_json import check_json
 from kvcore.wire import admin as wire
-from kvcore.wire.kv import Data, NoQuery, embed_value
+from kvcore.wire.kv import Data, embed_value
 
-__all__ = ("admin_handlers",)
+__all__ = ("DeadLetterController", "MaintenanceController", "NodeController", "QueueController")
 
 logger = logging.getLogger("kvcore.admin")
 
-Q = TypeVar("Q", bound=msgspec.Struct)
 
-TAGS: Final = ["administration"]
-
-_DEAD_LETTERS_PATH: Final = "/admin/dead-letters"
-_DEAD_LETTER_PREFIX: Final = f"{_DEAD_LETTERS_PATH}/"
-_EMPTY_DECODER: Final = msgspec.json.Decoder(wire.Nothing)
-_ENTRIES_DECODER: Final = msgspec.json.Decoder(wire.RestoreRequest)
-_IDS_DECODER: Final = msgspec.json.Decoder(wire.DeadLetterSelection)
+async def _check_headers(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
+    """Refuse conditions, and bodies that are not JSON."""
+    if connection.scope.get("method") == "GET":
+        parse_read_headers(connection.scope["headers"])
+    else:
+        check_json_headers(connection.scope["headers"], "a request to /admin")
 
 
-def admin_handlers(node: Node, plugins: PluginRegistry) -> list[HTTPRouteHandler]:
-    """Return the handlers of `/admin/…`."""
-    administration, max_body_bytes = node.administration, node.settings.limits.batch_bytes
-    return [
-        *_node_handlers(node, plugins),
-        *_maintenance_handlers(administration, max_body_bytes),
-        *_queue_handlers(administration),
-        *_dead_letter_handlers(administration, max_body_bytes),
-        *_restore_handlers(node.service, node.settings.limits),
-    ]
+class _AdminController(Controller):
+    tags = ("administration",)
+    guards = (_check_headers,)
 
 
-def _node_handlers(node: Node, plugins: PluginRegistry) -> list[HTTPRouteHandler]:
-    @get(
-        "/admin/config",
-        operation_class=describe_operation({200: Data[list[wire.Setting]]}),
-        operation_id="getConfig",
-        tags=TAGS,
-    )
-    async def get_config(request: AnyRequest) -> ASGIApp:
+class NodeController(_AdminController):
+    """The settings and plugins of the node."""
+
+    @endpoint("GET", "/admin/config", operation_id="getConfig", access="admin")
+    async def get_config(self, node: Node) -> Data[list[wire.Setting]]:
         """Return all settings.
 
         Each has its value and where the value comes from. The values of secrets are hidden.
         """
-        _parse_admin_query(request, NoQuery)
         sources = node.resolved.sources
         settings = [
             wire.Setting(path, value, sources.get(path, "default")) for path, value in node.resolved.flatten().items()
         ]
-        return json_response(Data(settings), NO_STORE)
+        return Data(settings)
 
-    @get(
-        "/admin/plugins", operation_class=describe_operation({200: wire.Plugins}), operation_id="getPlugins", tags=TAGS
-    )
-    async def get_plugins(request: AnyRequest) -> ASGIApp:
+    @endpoint("GET", "/admin/plugins", operation_id="getPlugins", access="admin")
+    async def get_plugins(self, plugins: PluginRegistry) -> wire.Plugins:
         """Return the installed plugins and their backends."""
-        _parse_admin_query(request, NoQuery)
-        return json_response(wire.Plugins(plugins.listing(), plugins.broken), NO_STORE)
-
-    return [get_config, get_plugins]
+        return wire.Plugins(plugins.listing(), plugins.broken)
 
 
-def _maintenance_handlers(administration: Administration, max_body_bytes: int) -> list[HTTPRouteHandler]:
-    @post(
-        "/admin/cache/clear",
-        status_code=200,
-        operation_class=describe_operation({200: wire.Cleared}, body=wire.Nothing),
-        operation_id="clearCache",
-        tags=TAGS,
-    )
-    async def clear_cache(request: AnyRequest) -> ASGIApp:
+class MaintenanceController(_AdminController):
+    """Maintenance of the cache and the store."""
+
+    @endpoint("POST", "/admin/cache/clear", operation_id="clearCache", access="admin")
+    async def clear_cache(self, data: wire.Nothing, administration: Administration, grant: Grant) -> wire.Cleared:
         """Clear the cache for all nodes that share it."""
-        parse_json(await _read_admin_body(request, max_body_bytes), _EMPTY_DECODER)
-        with _audit_log(request, "clear the cache"):
+        with _audit_log(grant, "clear the cache"):
             await administration.clear_cache()
-        return json_response(wire.Cleared(), NO_STORE)
+        return wire.Cleared()
 
-    @post(
-        "/admin/purge",
-        status_code=200,
-        operation_class=describe_operation({200: Data[wire.Purged]}, body=wire.Nothing),
-        operation_id="purgeStore",
-        tags=TAGS,
-    )
-    async def purge_store(request: AnyRequest) -> ASGIApp:
+    @endpoint("POST", "/admin/purge", operation_id="purgeStore", access="admin")
+    async def purge_store(self, data: wire.Nothing, administration: Administration, grant: Grant) -> Data[wire.Purged]:
         """Remove expired values and old tombstones from the store.
 
         Nodes do this automatically. A deleted or expired key leaves a tombstone, which is kept for
         `store.tombstone_retention_s`. Each request removes a limited number: continue while there are `more`.
         """
-        parse_json(await _read_admin_body(request, max_body_bytes), _EMPTY_DECODER)
-        with _audit_log(request, "purge the store") as audit:
+        with _audit_log(grant, "purge the store") as audit:
             purged = await administration.purge()
             audit.result = f"{purged.removed} removed"
-        return json_response(Data(wire.Purged(purged.removed, purged.more)), NO_STORE)
+        return Data(wire.Purged(purged.removed, purged.more))
 
-    return [clear_cache, purge_store]
-
-
-def _queue_handlers(administration: Administration) -> list[HTTPRouteHandler]:
-    @get(
-        "/admin/queue",
-        operation_class=describe_operation({200: Data[wire.QueueStats]}),
-        operation_id="getQueueStats",
-        tags=TAGS,
-    )
-    async def get_queue_stats(request: AnyRequest) -> ASGIApp:
-        """Return the numbers of messages, workers and dead letters."""
-        _parse_admin_query(request, NoQuery)
-        return json_response(Data(_queue_stats(await administration.queue_stats())), NO_STORE)
-
-    @get(
-        "/admin/queue/lag",
-        operation_class=describe_operation({200: Data[wire.Lag]}),
-        operation_id="measureLag",
-        tags=TAGS,
-    )
-    async def measure_lag(request: AnyRequest) -> ASGIApp:
-        """Measure how long a write takes through the queue to the store.
-
-        The node sends a probe, which changes nothing. The response is 503 if the probe does not arrive within 5 seconds.
-        """
-        _parse_admin_query(request, NoQuery)
-        return json_response(Data(wire.Lag(round(await administration.lag_s(), 6))), NO_STORE)
-
-    return [get_queue_stats, measure_lag]
-
-
-def _dead_letter_handlers(administration: Administration, max_body_bytes: int) -> list[HTTPRouteHandler]:
-    @get(
-        _DEAD_LETTERS_PATH,
-        operation_class=describe_operation({200: Data[list[wire.DeadLetter]]}, query=wire.DeadLettersQuery),
-        operation_id="listDeadLetters",
-        tags=TAGS,
-    )
-    async def list_dead_letters(request: AnyRequest) -> ASGIApp:
-        """List the writes that the store rejected, oldest first."""
-        query = _parse_admin_query(request, wire.DeadLettersQuery)
-        if request.scope["raw_path"].startswith(_DEAD_LETTER_PREFIX.encode()):  # an id that has only slashes
-            raise _dead_letter_not_found()
-        letters = await administration.dead_letters(query.limit)
-        return json_response(Data([_dead_letter(letter, with_value=False) for letter in letters]), NO_STORE)
-
-    @get(
-        _DEAD_LETTER_PREFIX + "{id:path}",
-        operation_class=describe_operation({200: Data[wire.DeadLetter]}, path=wire.DeadLetterPath),
-        operation_id="getDeadLetter",
-        tags=TAGS,
-    )
-    async def get_dead_letter(request: AnyRequest) -> ASGIApp:
-        """Return a dead letter with its value."""
-        id = parse_path_suffix(request.scope["raw_path"], _DEAD_LETTER_PREFIX.encode())  # noqa: A001 - its name in the API
-        _parse_admin_query(request, NoQuery)
-        letter = await administration.dead_letter(id)
-        if letter is None:
-            raise _dead_letter_not_found()
-        return json_response(Data(_dead_letter(letter, with_value=True)), NO_STORE)
-
-    @post(
-        f"{_DEAD_LETTERS_PATH}/replay",
-        status_code=200,
-        operation_class=describe_operation({200: Data[wire.Replayed]}, body=wire.DeadLetterSelection),
-        operation_id="replayDeadLetters",
-        tags=TAGS,
-    )
-    async def replay_dead_letters(request: AnyRequest) -> ASGIApp:
-        """Put dead letters back on the queue.
-
-        They do not replace newer writes.
-        """
-        ids = parse_json(await _read_admin_body(request, max_body_bytes), _IDS_DECODER).ids
-        with _audit_log(request, "replay dead letters") as audit:
-            count = await administration.replay(ids)
-            audit.result = f"{count} of {len(ids)}"
-        return json_response(Data(wire.Replayed(count)), NO_STORE)
-
-    @post(
-        f"{_DEAD_LETTERS_PATH}/discard",
-        status_code=200,
-        operation_class=describe_operation({200: Data[wire.Discarded]}, body=wire.DeadLetterSelection),
-        operation_id="discardDeadLetters",
-        tags=TAGS,
-    )
-    async def discard_dead_letters(request: AnyRequest) -> ASGIApp:
-        """Delete dead letters."""
-        ids = parse_json(await _read_admin_body(request, max_body_bytes), _IDS_DECODER).ids
-        with _audit_log(request, "discard dead letters") as audit:
-            count = await administration.discard(ids)
-            audit.result = f"{count} of {len(ids)}"
-        return json_response(Data(wire.Discarded(count)), NO_STORE)
-
-    return [list_dead_letters, get_dead_letter, replay_dead_letters, discard_dead_letters]
-
-
-def _restore_handlers(service: KeyValueService, limits: LimitSettings) -> list[HTTPRouteHandler]:
-    """Return the handler of `/admin/restore`."""
-    parse_body = BodyParser(lambda body: parse_many(body, _ENTRIES_DECODER, limits, _parse_entry))
-
-    @post(
-        "/admin/restore",
-        status_code=200,
-        operation_class=describe_operation({200: wire.RestoreResults}, body=wire.RestoreRequest),
-        operation_id="restoreEntries",
-        tags=TAGS,
-    )
-    async def restore_entries(request: AnyRequest) -> ASGIApp:
+    @endpoint("POST", "/admin/restore", operation_id="restoreEntries", access="admin")
+    async def restore_entries(
+        self,
+        body: Body[wire.RestoreRequest],
+        service: KeyValueService,
+        grant: Grant,
+        limits: LimitSettings,
+        parser: BodyParser,
+    ) -> wire.RestoreResults:
         """Restore keys with their old versions.
 
         The store keeps what is newer. Repeating the request is safe.
         """
-        entries = await parse_body(await _read_admin_body(request, limits.batch_bytes))
-        with _audit_log(request, "restore entries") as audit:
+        entries = await body.parse_many(parser, limits, _parse_entry)
+        with _audit_log(grant, "restore entries") as audit:
             results = list(map(_restore_result, entries, await service.restore(entries)))
             audit.result = _summarize(results)
-        return json_response(wire.RestoreResults(results), NO_STORE)
-
-    return [restore_entries]
+        return wire.RestoreResults(results)
 
 
-# --- reading and logging requests -------------------------------------------------------------------------------------
+class QueueController(_AdminController):
+    """The state of the queue."""
+
+    @endpoint("GET", "/admin/queue", operation_id="getQueueStats", access="admin")
+    async def get_queue_stats(self, administration: Administration) -> Data[wire.QueueStats]:
+        """Return the numbers of messages, workers and dead letters."""
+        return Data(_queue_stats(await administration.queue_stats()))
+
+    @endpoint("GET", "/admin/queue/lag", operation_id="measureLag", access="admin")
+    async def measure_lag(self, administration: Administration) -> Data[wire.Lag]:
+        """Measure how long a write takes through the queue to the store.
+
+        The node sends a probe, which changes nothing. The response is 503 if the probe does not arrive within 5 seconds.
+        """
+        return Data(wire.Lag(round(await administration.lag_s(), 6)))
 
 
-def _parse_admin_query(request: AnyRequest, schema: type[Q]) -> Q:
-    """Return the query of a GET request.
+class DeadLetterController(_AdminController):
+    """The writes that the store rejected."""
 
-    Raises:
-        InvalidRequestError: there is an invalid parameter, or a condition.
-    """
-    parse_read_headers(request.scope["headers"])
-    return parse_query(request.scope["query_string"], schema)
+    @endpoint("GET", "/admin/dead-letters", operation_id="listDeadLetters", access="admin")
+    async def list_dead_letters(
+        self, request: AnyRequest, query: wire.DeadLettersQuery, administration: Administration
+    ) -> Data[list[wire.DeadLetter]]:
+        """List the writes that the store rejected, oldest first."""
+        if request.scope["raw_path"].startswith(b"/admin/dead-letters/"):  # an id that has only slashes
+            raise _dead_letter_not_found()
+        letters = await administration.dead_letters(query.limit)
+        return Data([_dead_letter(letter, with_value=False) for letter in letters])
+
+    @endpoint("GET", "/admin/dead-letters/{id:path}", operation_id="getDeadLetter", access="admin")
+    async def get_dead_letter(self, path: wire.DeadLetterPath, administration: Administration) -> Data[wire.DeadLetter]:
+        """Return a dead letter with its value."""
+        letter = await administration.dead_letter(path.id)
+        if letter is None:
+            raise _dead_letter_not_found()
+        return Data(_dead_letter(letter, with_value=True))
+
+    @endpoint("POST", "/admin/dead-letters/replay", operation_id="replayDeadLetters", access="admin")
+    async def replay_dead_letters(
+        self, data: wire.DeadLetterSelection, administration: Administration, grant: Grant
+    ) -> Data[wire.Replayed]:
+        """Put dead letters back on the queue.
+
+        They do not replace newer writes.
+        """
+        with _audit_log(grant, "replay dead letters") as audit:
+            count = await administration.replay(data.ids)
+            audit.result = f"{count} of {len(data.ids)}"
+        return Data(wire.Replayed(count))
+
+    @endpoint("POST", "/admin/dead-letters/discard", operation_id="discardDeadLetters", access="admin")
+    async def discard_dead_letters(
+        self, data: wire.DeadLetterSelection, administration: Administration, grant: Grant
+    ) -> Data[wire.Discarded]:
+        """Delete dead letters."""
+        with _audit_log(grant, "discard dead letters") as audit:
+            count = await administration.discard(data.ids)
+            audit.result = f"{count} of {len(data.ids)}"
+        return Data(wire.Discarded(count))
 
 
-async def _read_admin_body(request: AnyRequest, limit_bytes: int) -> bytes:
-    """Return the body of a POST request.
-
-    Raises:
-        InvalidRequestError: the body is not JSON, or there is a query or a condition.
-    """
-    parse_query(request.scope["query_string"], NoQuery)
-    check_json_headers(request.scope["headers"], "a request to /admin")
-    return await read_body(request.receive, request.scope["headers"], limit_bytes)
+# --- the audit log ----------------------------------------------------------------------------------------------------
 
 
 class _AuditRecord:
@@ -286,7 +186,7 @@ class _AuditRecord:
 
 
 @contextmanager
-def _audit_log(request: AnyRequest, action: str) -> Iterator[_AuditRecord]:
+def _audit_log(grant: Grant, action: str) -> Iterator[_AuditRecord]:
     """Log who asked for a change, and its result or error."""
     audit = _AuditRecord()
     try:
@@ -296,7 +196,7 @@ def _audit_log(request: AnyRequest, action: str) -> Iterator[_AuditRecord]:
         audit.result = f"{name}: {error}" if isinstance(error, KvcoreError) else name
         raise
     finally:
-        logger.info("%r has asked to %s: %s", get_grant(request.scope).name, action, audit.result)
+        logger.info("%r has asked to %s: %s", grant.name, action, audit.result)
 
 
 # --- converting responses -----------------------------------------------------------------------------------------------

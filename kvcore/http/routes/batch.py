@@ -5,70 +5,71 @@ from __future__ import annotations
 import asyncio
 import collections
 from collections.abc import Mapping, Sequence
-from typing import Final
 
-import msgspec
-from litestar import post
-from litestar.handlers import HTTPRouteHandler
-from litestar.types import ASGIApp
+from litestar import Controller
 from msgspec import Raw
 
 from kvcore.access import Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import ForbiddenError, KvcoreError
-from kvcore.http.auth import get_grant
+from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import bypasses_cache, check_json_headers, is_idempotency_key
 from kvcore.http.large_bodies import BodyParser
-from kvcore.http.openapi import describe_operation
-from kvcore.http.problems import KEY_NOT_FOUND, InvalidRequestError, problem, problem_response
-from kvcore.http.requests import AnyRequest, parse_many, parse_query, read_body
-from kvcore.http.responses import NO_CACHE, Response, json_response
-from kvcore.http.routes.entries import parse_embedded_value, to_datetime
+from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
+from kvcore.http.requests import AnyRequest
+from kvcore.http.responses import NO_CACHE, Response
 from kvcore.http.routes.kv import write_status
-from kvcore.model import JSON, PRESENT, ZERO, Ack, Version, is_version
-from kvcore.node.metric_types import Counter, MetricFamily
+from kvcore.model import JSON, PRESENT, ZERO, Ack, Version, is_version, to_datetime
+from kvcore.node.metrics import Metrics
 from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
+from kvcore.validation.entries import parse_embedded_value
+from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.batch import Batch, BatchResult, BatchResults, DeleteOperation, GetOperation, Operation, PutOperation
 from kvcore.wire.kv import ReadHeaders, WriteQuery, embed_value
 
-__all__ = ("batch_handlers", "parse_batch")
-
-_BATCH_DECODER: Final = msgspec.json.Decoder(Batch)
+__all__ = ("BatchController", "parse_operation")
 
 
-def batch_handlers(
-    service: KeyValueService, limits: LimitSettings, counter: MetricFamily[Counter]
-) -> list[HTTPRouteHandler]:
-    """Return the handler of `/batch`. It counts results by operation and status."""
-    parse_body = BodyParser(lambda body: parse_batch(body, limits))
+class BatchController(Controller):
+    """Many operations in one request."""
 
-    @post(
+    tags = ("many keys",)
+
+    @endpoint(
+        "POST",
         "/batch",
-        status_code=200,
-        operation_class=describe_operation({200: BatchResults}, query=WriteQuery, headers=ReadHeaders, body=Batch),
         operation_id="runBatch",
-        tags=["many keys"],
+        access="token",
+        headers=ReadHeaders,
+        cache_control=NO_CACHE,
+        direct=True,
     )
-    async def run_batch(request: AnyRequest) -> ASGIApp:
+    async def run_batch(
+        self,
+        *,
+        request: AnyRequest,
+        query: WriteQuery,
+        body: Body[Batch],
+        service: KeyValueService,
+        grant: Grant,
+        limits: LimitSettings,
+        parser: BodyParser,
+        metrics: Metrics,
+    ) -> BatchResults:
         """Do many operations.
 
         This is not a transaction: each operation succeeds or fails alone, and they have no order.
         """
         scope = request.scope
-        query = parse_query(scope["query_string"], WriteQuery)
         check_json_headers(scope["headers"], "a batch")
         from_store = bypasses_cache(scope["headers"])
-        grant = get_grant(scope)
         if "write" not in grant.scopes:
             grant.check_scope("read")  # enough until the operations are known
-        body = await read_body(request.receive, scope["headers"], limits.batch_bytes)
-        operations = await parse_body(body)
+        operations = list((await body.parse_many(parser, limits, parse_operation)).values())
         results = await _run(service, grant, operations, query.ack, from_store=from_store, max_bytes=limits.page_bytes)
         for (name, status), count in _count_results(operations, results).items():
-            counter.labels(name, str(status)).inc(count)
-        return json_response(BatchResults(results), NO_CACHE)
-
-    return [run_batch]
+            metrics.http.batch_operations.labels(name, str(status)).inc(count)
+        return BatchResults(results)
 
 
 async def _run(
@@ -148,16 +149,12 @@ def _count_results(
     return collections.Counter(zip(kinds, (result.status for result in results), strict=True))
 
 
-def parse_batch(body: bytes, limits: LimitSettings) -> list[GetOperation | Write]:
-    """Parse and check the body of a batch.
+def parse_operation(operation: Operation) -> GetOperation | Write:
+    """Check an operation of a batch, and convert it for the service.
 
     Raises:
-        InvalidRequestError: the body or an operation is invalid.
+        InvalidRequestError: it is invalid.
     """
-    return list(parse_many(body, _BATCH_DECODER, limits, _parse_operation).values())
-
-
-def _parse_operation(operation: Operation) -> GetOperation | Write:
     if isinstance(operation, GetOperation):
         return operation
     expected, idempotency_key = _parse_condition(operation), b""

@@ -7,19 +7,18 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 import msgspec
-from litestar import get
-from litestar.handlers import HTTPRouteHandler
-from litestar.types import ASGIApp, Receive, Send
+from litestar import Controller
+from litestar.types import Receive, Send
 
+from kvcore.access import Grant
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
+from kvcore.http.endpoint import endpoint
 from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
-from kvcore.http.openapi import describe_operation
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
-from kvcore.http.requests import AnyRequest, parse_query
+from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_STORE, Response, asgi_headers, make_response
-from kvcore.http.routes.entries import to_datetime
 from kvcore.http.routes.keys import decode_cursor, encode_cursor, truncate_page
 from kvcore.http.sse import (
     STREAM_HEADERS,
@@ -29,14 +28,14 @@ from kvcore.http.sse import (
     last_event_id,
     retry_line,
 )
-from kvcore.model import JSON, Entry
+from kvcore.model import JSON, Entry, to_datetime
 from kvcore.node.changelog import Position
 from kvcore.node.feed import Feed
 from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
 
-__all__ = ("change_handlers",)
+__all__ = ("ChangesController",)
 
 _HEARTBEAT_S: Final = 10.0
 _REAUTHORIZE_INTERVAL_S: Final = 1.0
@@ -49,30 +48,41 @@ _DRAINING: Final = problem(
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def change_handlers(node: Node, authorizer: RequestAuthorizer, limiter: Limiter) -> list[HTTPRouteHandler]:
-    """Return the handler of `/changes`."""
+class ChangesController(Controller):
+    """The change feed."""
 
-    @get(
+    tags = ("many keys",)
+
+    @endpoint(
+        "GET",
         "/changes",
-        operation_class=describe_operation({200: ChangePage}, query=ChangesQuery, headers=StreamHeaders),
         operation_id="listChanges",
-        tags=["many keys"],
+        access="token",
+        headers=StreamHeaders,
+        responses={200: ChangePage},
+        direct=True,
     )
-    async def list_changes(request: AnyRequest) -> ASGIApp:
+    async def list_changes(
+        self,
+        *,
+        request: AnyRequest,
+        query: ChangesQuery,
+        node: Node,
+        grant: Grant,
+        authorizer: RequestAuthorizer,
+        limiter: Limiter,
+    ) -> LongLivedResponse:
         """Watch the keys that begin with a prefix.
 
         Send the `cursor` of each response as `after` in the next request. With `Accept: text/event-stream`, the response is a
         stream of Server-Sent Events, one for each change.
         """
-        query = parse_query(request.scope["query_string"], ChangesQuery)
-        get_grant(request.scope).check("read", query.prefix)
+        grant.check("read", query.prefix)
         if query.prefix:
             node.service.validator.check_key(query.prefix)
         if node.feed is None:
             raise UnsupportedError(f"{node.tiers['store'].name} has no change feed: choose another backend")
         return _WatchResponse(node, node.feed, authorizer, limiter, request.scope, query)
-
-    return [list_changes]
 
 
 class _Page(NamedTuple):

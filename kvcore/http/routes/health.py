@@ -4,115 +4,99 @@ from __future__ import annotations
 
 from typing import Final
 
-from litestar import get
-from litestar.handlers import HTTPRouteHandler
-from litestar.types import ASGIApp
+from litestar import Controller
 from prometheus_client import CONTENT_TYPE_LATEST, CollectorRegistry, generate_latest
 
 from kvcore import backends
-from kvcore.http.openapi import describe_operation
+from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import problem
 from kvcore.http.rate_limit import RateLimit
-from kvcore.http.requests import AnyRequest, parse_query
-from kvcore.http.responses import NO_STORE, json_response, make_response
+from kvcore.http.responses import NO_STORE, Response, json_response, make_response
 from kvcore.node.admin import Administration
 from kvcore.node.cache_stats import get_read_counts
 from kvcore.node.metrics import Metrics
 from kvcore.node.runtime import Instance
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
-from kvcore.wire.kv import NoQuery
 
-__all__ = ("health_handlers", "stats_handlers")
+__all__ = ("CacheStatsController", "HealthController", "MetricsPage")
 
 _RETRY_AFTER: Final = b"retry-after: 1\r\n"
 _SCRAPES_PER_S: Final = 10.0
 _SCRAPE_BURST: Final = 20
 
 
-def health_handlers(instance: Instance) -> list[HTTPRouteHandler]:
-    """Return the handlers of `/health…` and `/metrics`."""
+class MetricsPage:
+    """The metrics as text. Generating it blocks other requests for milliseconds, and anybody may ask for it."""
 
-    @get(
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._registry = registry
+        self._limit = RateLimit(_SCRAPES_PER_S, _SCRAPE_BURST)
+        self._text = b""
+
+    def render(self) -> bytes:
+        """Return the current text, or the previous one if there are too many calls."""
+        if not self._text or not self._limit.take(""):
+            self._text = generate_latest(self._registry)
+        return self._text
+
+
+class HealthController(Controller):
+    """The health and the metrics of a node or worker."""
+
+    tags = ("operations",)
+
+    @endpoint(
+        "GET",
         "/health",
-        operation_class=describe_operation({200: Health, 503: Health}),
         operation_id="getHealth",
-        tags=["operations"],
+        access="token",
+        open_if="open_health",
+        responses={200: Health, 503: Health},
     )
-    async def health(request: AnyRequest) -> ASGIApp:
+    async def health(self, instance: Instance) -> Health | Response:
         """Return the health of the node and of its cache, queue and store.
 
         The status is 503 if the node is unhealthy.
         """
-        parse_query(request.scope["query_string"], NoQuery)
         report = await instance.health()
-        return json_response(report, NO_STORE, status=503 if report.status == "unhealthy" else 200)
+        return json_response(report, NO_STORE, status=503) if report.status == "unhealthy" else report
 
-    @get(
-        "/health/live",
-        operation_class=describe_operation({200: Alive}),
-        operation_id="getLiveness",
-        tags=["operations"],
-    )
-    async def live(request: AnyRequest) -> ASGIApp:
+    @endpoint("GET", "/health/live", operation_id="getLiveness", access="open")
+    async def live(self) -> Alive:
         """Return 200 while the process runs."""
-        parse_query(request.scope["query_string"], NoQuery)
-        return json_response(Alive(), NO_STORE)
+        return Alive()
 
-    @get(
-        "/health/ready",
-        operation_class=describe_operation({200: Ready}),
-        operation_id="getReadiness",
-        tags=["operations"],
-    )
-    async def ready(request: AnyRequest) -> ASGIApp:
+    @endpoint("GET", "/health/ready", operation_id="getReadiness", access="open")
+    async def ready(self, instance: Instance) -> Ready | Response:
         """Return 200 if the node is ready for requests.
 
         The status is 503 while the node starts or stops, and if it cannot write to a store of its own.
         """
-        parse_query(request.scope["query_string"], NoQuery)
         if instance.phase != "ready":
             return problem(
                 "draining", f"this process is {instance.phase}", _RETRY_AFTER + NO_STORE, outcome="not-applied"
             )
         if error := await instance.store_error():
             return problem("unavailable", error, _RETRY_AFTER + NO_STORE, outcome="not-applied")
-        return json_response(Ready(), NO_STORE)
+        return Ready()
 
-    return [health, live, ready, _metrics_handler(instance.metrics.registry)]
-
-
-def _metrics_handler(registry: CollectorRegistry) -> HTTPRouteHandler:
-    # Generating the text blocks all other requests for milliseconds, and anybody may ask for it.
-    limit = RateLimit(_SCRAPES_PER_S, _SCRAPE_BURST)
-    text = b""
-
-    @get("/metrics", operation_class=describe_operation({200: str}), operation_id="getMetrics", tags=["operations"])
-    async def metrics(request: AnyRequest) -> ASGIApp:
-        """Return the metrics in the Prometheus text format."""
-        nonlocal text
-        parse_query(request.scope["query_string"], NoQuery)
-        if not text or not limit.take(""):
-            text = generate_latest(registry)
-        return make_response(text, CONTENT_TYPE_LATEST.encode(), NO_STORE)
-
-    return metrics
-
-
-def stats_handlers(administration: Administration, metrics: Metrics) -> list[HTTPRouteHandler]:
-    """Return the handler of `/cache/stats`."""
-
-    @get(
-        "/cache/stats",
-        operation_class=describe_operation({200: CacheStats}),
-        operation_id="getCacheStats",
-        tags=["operations"],
+    @endpoint(
+        "GET", "/metrics", operation_id="getMetrics", access="token", open_if="open_metrics", responses={200: str}
     )
-    async def cache_stats(request: AnyRequest) -> ASGIApp:
-        """Return the size and the hit rate of the cache."""
-        parse_query(request.scope["query_string"], NoQuery)
-        return json_response(_cache_stats(await administration.cache_stats(), _node_stats(metrics)), NO_STORE)
+    async def metrics(self, metrics_page: MetricsPage) -> Response:
+        """Return the metrics in the Prometheus text format."""
+        return make_response(metrics_page.render(), CONTENT_TYPE_LATEST.encode(), NO_STORE)
 
-    return [cache_stats]
+
+class CacheStatsController(Controller):
+    """The statistics of the cache."""
+
+    tags = ("operations",)
+
+    @endpoint("GET", "/cache/stats", operation_id="getCacheStats", access="token")
+    async def cache_stats(self, administration: Administration, metrics: Metrics) -> CacheStats:
+        """Return the size and the hit rate of the cache."""
+        return _cache_stats(await administration.cache_stats(), _node_stats(metrics))
 
 
 def _cache_stats(stats: backends.CacheStats, node: NodeCacheStats) -> CacheStats:

@@ -8,78 +8,66 @@ from hashlib import blake2b
 from typing import Final
 
 import msgspec
-from litestar import delete, get
-from litestar.handlers import HTTPRouteHandler
-from litestar.types import ASGIApp
+from litestar import Controller
 
+from kvcore.access import Grant
 from kvcore.backends import KeyMetadata, ScanPage
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
-from kvcore.http.auth import get_grant
+from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
-from kvcore.http.openapi import describe_operation
-from kvcore.http.problems import InvalidRequestError
-from kvcore.http.requests import AnyRequest, parse_query
-from kvcore.http.responses import NO_CACHE, json_response
-from kvcore.http.routes.entries import to_datetime
-from kvcore.model import JSON
+from kvcore.http.requests import AnyRequest
+from kvcore.http.responses import NO_CACHE
+from kvcore.model import JSON, to_datetime
 from kvcore.node.service import KeyValueService
+from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery
 from kvcore.wire.kv import embed_value
 
-__all__ = ("decode_cursor", "encode_cursor", "listing_handlers", "truncate_page")
+__all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 
 _DIGEST_BYTES: Final = 6
 _WRONG_CURSOR: Final = "the cursor does not belong to this prefix: send it unchanged, or start again without it"
 _encode: Final = msgspec.json.Encoder().encode
 
 
-def listing_handlers(service: KeyValueService, limits: LimitSettings) -> list[HTTPRouteHandler]:
-    """Return the handlers of `/keys`."""
+class KeysController(Controller):
+    """The keys that begin with a prefix."""
 
-    @get(
-        "/keys",
-        operation_class=describe_operation({200: KeyPage}, query=ListQuery),
-        operation_id="listKeys",
-        tags=["many keys"],
-    )
-    async def list_keys(request: AnyRequest) -> ASGIApp:
+    tags = ("many keys",)
+
+    @endpoint("GET", "/keys", operation_id="listKeys", access="token", cache_control=NO_CACHE)
+    async def list_keys(
+        self, request: AnyRequest, query: ListQuery, service: KeyValueService, grant: Grant, limits: LimitSettings
+    ) -> KeyPage:
         """List the keys that begin with a prefix.
 
         The keys are in the order of their bytes. A page can have fewer keys than `limit`. Continue until `cursor` is null.
         """
-        query = parse_query(request.scope["query_string"], ListQuery)
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
-        get_grant(request.scope).check("read", query.prefix)
+        grant.check("read", query.prefix)
         page = await service.scan(query.prefix, after=_start_after(query), limit=min(query.limit, limits.page_keys))
         page = truncate_page(page, limits.page_bytes, with_values=query.values)
         if query.values:
             items = await _read_items_with_values(service, [metadata.key for metadata in page.items])
         else:
             items = [_build_item(metadata) for metadata in page.items]
-        return json_response(KeyPage(items, _next_cursor(query, page)), NO_CACHE)
+        return KeyPage(items, _next_cursor(query, page))
 
-    @delete(
-        "/keys",
-        status_code=200,
-        operation_class=describe_operation({200: DeletedPage}, query=DeletePageQuery),
-        operation_id="deleteKeys",
-        tags=["many keys"],
-    )
-    async def delete_keys(request: AnyRequest) -> ASGIApp:
+    @endpoint("DELETE", "/keys", operation_id="deleteKeys", access="token", cache_control=NO_CACHE)
+    async def delete_keys(
+        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant, limits: LimitSettings
+    ) -> DeletedPage:
         """Delete the keys that begin with a prefix.
 
         Each request deletes one page. Continue until `cursor` is null. Together, the pages cover every write that was
         acknowledged before the first request.
         """
-        query = parse_query(request.scope["query_string"], DeletePageQuery)
         parse_write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
-        get_grant(request.scope).check("write", query.prefix)
+        grant.check("write", query.prefix)
         limit = min(query.limit, limits.page_keys)
         page = await service.delete_prefix(query.prefix, after=_start_after(query), limit=limit, ack=query.ack)
-        return json_response(DeletedPage(DeletedCount(len(page.items)), _next_cursor(query, page)), NO_CACHE)
-
-    return [list_keys, delete_keys]
+        return DeletedPage(DeletedCount(len(page.items)), _next_cursor(query, page))
 
 
 def _start_after(query: ListQuery | DeletePageQuery) -> str | None:

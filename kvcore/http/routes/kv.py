@@ -11,35 +11,32 @@ from functools import lru_cache
 from typing import Final, Literal
 
 import msgspec
-from litestar import delete, get, put
-from litestar.handlers import HTTPRouteHandler
-from litestar.types import ASGIApp, HTTPScope
+from litestar import Controller
+from litestar.types import HTTPScope
 
 from kvcore.errors import KvcoreError
 from kvcore.http.auth import authorize_key, get_grant
-from kvcore.http.headers import http_date, parse_media_type, parse_read_headers, parse_write_headers
+from kvcore.http.endpoint import Body, endpoint
+from kvcore.http.headers import WriteHeaders, http_date, parse_read_headers, parse_write_headers
 from kvcore.http.large_bodies import BodyParser, LargeResponseThrottle
-from kvcore.http.openapi import describe_operation
 from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import (
     RAW_PREFIX,
     AnyRequest,
     body_limit,
-    check_json,
-    parse_path_suffix,
     parse_put,
-    parse_query,
-    read_body,
 )
 from kvcore.http.responses import NO_CACHE, Response, make_response
-from kvcore.http.routes.entries import to_datetime
-from kvcore.model import JSON, ZERO, Ack, Version, version_ms
+from kvcore.model import JSON, ZERO, Ack, Version, to_datetime, version_ms
 from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
+from kvcore.validation.entries import parse_media_type
+from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import (
     KeyPath,
     KeyReadQuery,
     KeyWriteQuery,
     PutBody,
+    PutData,
     RawPutQuery,
     ReadConditions,
     ReadQuery,
@@ -49,10 +46,17 @@ from kvcore.wire.kv import (
     WriteResponse,
 )
 
-__all__ = ("build_read_response", "build_write_response", "kv_handlers", "write_status")
+__all__ = (
+    "JsonValueController",
+    "RawValueController",
+    "build_json_write",
+    "build_raw_write",
+    "build_read_response",
+    "build_write_response",
+    "write_status",
+)
 
 _RAW_PATH: Final = RAW_PREFIX + "{key:path}"
-_PREFIX: Final = RAW_PREFIX.encode()
 _encode = msgspec.json.Encoder().encode
 _CACHE_STATUS: Final = {
     "hit": b"cache-status: kvcore; hit\r\n" + NO_CACHE,
@@ -68,132 +72,150 @@ _PUT_RESPONSES: Final = {200: WriteResponse, 201: WriteResponse, 202: WriteRespo
 _DELETE_RESPONSES: Final = {200: WriteResponse, 202: WriteResponse}
 
 
-def kv_handlers(service: KeyValueService) -> list[HTTPRouteHandler]:
-    """Return the handlers of `/kv` and `/kv/{key}`."""
-    throttle = LargeResponseThrottle()
-    return [*_json_handlers(service, throttle), *_raw_handlers(service, throttle)]
+class JsonValueController(Controller):
+    """One key with a JSON value."""
 
+    tags = ("keys",)
 
-def _json_handlers(service: KeyValueService, throttle: LargeResponseThrottle) -> list[HTTPRouteHandler]:
-    parse_body = BodyParser(parse_put)
-
-    @put(
+    @endpoint(
+        "PUT",
         "/kv",
-        operation_class=describe_operation(_PUT_RESPONSES, query=WriteQuery, headers=WriteConditions, body=PutBody),
         operation_id="putValue",
-        tags=["keys"],
+        access="token",
+        headers=WriteConditions,
+        responses=_PUT_RESPONSES,
+        direct=True,
     )
-    async def put_value(request: AnyRequest) -> ASGIApp:
+    async def put_value(
+        self, request: AnyRequest, query: WriteQuery, body: Body[PutBody], service: KeyValueService, parser: BodyParser
+    ) -> Response:
         """Write a JSON value.
 
         201: `If-None-Match: *` created the key. 202: a durable queue has the write, and the store will have it soon.
         """
         scope = request.scope
-        query = parse_query(scope["query_string"], WriteQuery)
         headers = parse_write_headers(scope["headers"])
         get_grant(scope).check_scope("write")
-        data = await parse_body(
-            await read_body(request.receive, scope["headers"], body_limit(service.validator.limits))
-        )
+        data = await parser(parse_put, await body.read(body_limit(service.validator.limits)))
         grant = authorize_key(scope, "write", data.key)
-        write = Write(data.key, bytes(data.value), JSON, data.ttl, headers.expected, headers.idempotency_key)
+        write = build_json_write(data, headers)
         return await _write(service, write, query.ack, grant.name)
 
-    @get(
+    @endpoint(
+        "GET",
         "/kv",
-        operation_class=describe_operation({200: ValueResponse, 304: None}, query=KeyReadQuery, headers=ReadConditions),
         operation_id="getValue",
-        tags=["keys"],
+        access="token",
+        headers=ReadConditions,
+        responses={200: ValueResponse, 304: None},
+        direct=True,
     )
-    async def get_value(request: AnyRequest) -> ASGIApp:
+    async def get_value(
+        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: LargeResponseThrottle
+    ) -> Response:
         """Read a JSON value.
 
         The `ETag` header has the version of the key.
         """
-        query = parse_query(request.scope["query_string"], KeyReadQuery)
         return await _read(service, throttle, request.scope, query.key, query, is_raw=False)
 
-    @delete(
+    @endpoint(
+        "DELETE",
         "/kv",
-        status_code=200,
-        operation_class=describe_operation(_DELETE_RESPONSES, query=KeyWriteQuery, headers=WriteConditions),
         operation_id="deleteValue",
-        tags=["keys"],
+        access="token",
+        headers=WriteConditions,
+        responses=_DELETE_RESPONSES,
+        direct=True,
     )
-    async def delete_value(request: AnyRequest) -> ASGIApp:
+    async def delete_value(self, request: AnyRequest, query: KeyWriteQuery, service: KeyValueService) -> Response:
         """Delete a key.
 
         Deleting a key that does not exist succeeds.
         """
-        query = parse_query(request.scope["query_string"], KeyWriteQuery)
         return await _delete(service, request.scope, query.key, query.ack)
 
-    return [put_value, get_value, delete_value]
 
+class RawValueController(Controller):
+    """One key with any bytes."""
 
-def _raw_handlers(service: KeyValueService, throttle: LargeResponseThrottle) -> list[HTTPRouteHandler]:
-    check_body = BodyParser(check_json)
+    tags = ("raw values",)
 
-    @put(
+    @endpoint(
+        "PUT",
         _RAW_PATH,
-        operation_class=describe_operation(
-            _PUT_RESPONSES, path=KeyPath, query=RawPutQuery, headers=WriteConditions, body=bytes
-        ),
         operation_id="putRawValue",
-        tags=["raw values"],
+        access="token",
+        headers=WriteConditions,
+        responses=_PUT_RESPONSES,
+        direct=True,
     )
-    async def put_raw_value(request: AnyRequest) -> ASGIApp:
+    async def put_raw_value(
+        self,
+        *,
+        request: AnyRequest,
+        path: KeyPath,
+        query: RawPutQuery,
+        body: Body[bytes],
+        service: KeyValueService,
+        parser: BodyParser,
+    ) -> Response:
         """Write any bytes.
 
         The `Content-Type` of the request is stored with them. 201: `If-None-Match: *` created the key. 202: a durable queue
         has the write, and the store will have it soon.
         """
         scope = request.scope
-        query = parse_query(scope["query_string"], RawPutQuery)
         headers = parse_write_headers(scope["headers"])
         media_type = parse_media_type(headers.content_type)
-        key = parse_path_suffix(scope["raw_path"], _PREFIX)
-        grant = authorize_key(scope, "write", key)
+        grant = authorize_key(scope, "write", path.key)
         limit = service.validator.limits.max_value_bytes
-        value = await read_body(request.receive, scope["headers"], limit, too_large="value-too-large")
+        value = await body.read(limit, too_large="value-too-large")
         if media_type == JSON:
-            await check_body(value)
-        write = Write(key, value, media_type, query.ttl, headers.expected, headers.idempotency_key)
+            await parser(check_json, value)
+        write = build_raw_write(path.key, value, media_type, query, headers)
         return await _write(service, write, query.ack, grant.name)
 
-    @get(
+    @endpoint(
+        "GET",
         _RAW_PATH,
-        operation_class=describe_operation(
-            {200: bytes, 304: None}, path=KeyPath, query=ReadQuery, headers=ReadConditions
-        ),
         operation_id="getRawValue",
-        tags=["raw values"],
+        access="token",
+        headers=ReadConditions,
+        responses={200: bytes, 304: None},
+        direct=True,
     )
-    async def get_raw_value(request: AnyRequest) -> ASGIApp:
+    async def get_raw_value(
+        self,
+        request: AnyRequest,
+        path: KeyPath,
+        query: ReadQuery,
+        service: KeyValueService,
+        throttle: LargeResponseThrottle,
+    ) -> Response:
         """Read any value.
 
         The response has the media type of the value, and its version in the `ETag` header.
         """
-        key = parse_path_suffix(request.scope["raw_path"], _PREFIX)
-        query = parse_query(request.scope["query_string"], ReadQuery)
-        return await _read(service, throttle, request.scope, key, query, is_raw=True)
+        return await _read(service, throttle, request.scope, path.key, query, is_raw=True)
 
-    @delete(
+    @endpoint(
+        "DELETE",
         _RAW_PATH,
-        status_code=200,
-        operation_class=describe_operation(_DELETE_RESPONSES, path=KeyPath, query=WriteQuery, headers=WriteConditions),
         operation_id="deleteRawValue",
-        tags=["raw values"],
+        access="token",
+        headers=WriteConditions,
+        responses=_DELETE_RESPONSES,
+        direct=True,
     )
-    async def delete_raw_value(request: AnyRequest) -> ASGIApp:
+    async def delete_raw_value(
+        self, request: AnyRequest, path: KeyPath, query: WriteQuery, service: KeyValueService
+    ) -> Response:
         """Delete a key.
 
         Deleting a key that does not exist succeeds.
         """
-        key = parse_path_suffix(request.scope["raw_path"], _PREFIX)
-        return await _delete(service, request.scope, key, parse_query(request.scope["query_string"], WriteQuery).ack)
-
-    return [put_raw_value, get_raw_value, delete_raw_value]
+        return await _delete(service, request.scope, path.key, query.ack)
 
 
 async def _read(
@@ -265,6 +287,18 @@ async def _write(service: KeyValueService, write: Write, ack: Ack | None, caller
     """Write or delete a key. `caller` is the name of the token."""
     (result,) = await service.write([write], ack=ack, caller=caller)
     return build_write_response(write, result)
+
+
+def build_json_write(data: PutData, headers: WriteHeaders, traceparent: str = "") -> Write:
+    """Return the write that a `PUT /kv` requests."""
+    return Write(data.key, bytes(data.value), JSON, data.ttl, headers.expected, headers.idempotency_key, traceparent)
+
+
+def build_raw_write(
+    key: str, value: bytes, media_type: str, query: RawPutQuery, headers: WriteHeaders, traceparent: str = ""
+) -> Write:
+    """Return the write that a `PUT /kv/{key}` requests."""
+    return Write(key, value, media_type, query.ttl, headers.expected, headers.idempotency_key, traceparent)
 
 
 def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:

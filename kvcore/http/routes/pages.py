@@ -1,7 +1,9 @@
-"""The web console at `/`: a page, its style sheet and its scripts.
+"""The web console at `/`, and Swagger UI at `/docs`.
 
-The paths of the files contain a digest of all of them. So browsers can cache them forever, and a page never mixes two versions
-while nodes are being upgraded.
+The pages load nothing from other hosts. Their URLs are relative, so they also work below a path.
+
+The paths of the console's files contain a digest of all of them. So browsers can cache them forever, and a page never mixes two
+versions while nodes are being upgraded.
 """
 
 from __future__ import annotations
@@ -11,15 +13,22 @@ from importlib import resources
 from typing import Any, Final
 
 from litestar import Request, get
+from litestar.connection import ASGIConnection
 from litestar.exceptions import NotFoundException
-from litestar.handlers import HTTPRouteHandler
+from litestar.handlers import BaseRouteHandler, HTTPRouteHandler
+from litestar.openapi.plugins import JsonRenderPlugin, OpenAPIRenderPlugin
+from litestar.router import Router
+from litestar.static_files import create_static_files_router
 from litestar.types import ASGIApp
 
+from kvcore.http.openapi import DOCS_ACCESS
 from kvcore.http.responses import Response, make_response
 
-__all__ = ("console_handlers",)
+__all__ = ("OpenApiJson", "SwaggerUi", "page_handlers")
 
 _STATIC: Final = resources.files("kvcore.http") / "static"
+_SWAGGER_FILES: Final = frozenset(file.name for file in (_STATIC / "swagger-ui").iterdir())
+_CONSOLE_ACCESS: Final = {"access": "token", "open_if": "open_console"}
 _EDITOR: Final = "codemirror.js"
 _PAGE: Final = "index.html"
 _MEDIA_TYPES: Final = {
@@ -42,22 +51,62 @@ _PAGE_HEADERS: Final = (
 _ASSET_HEADERS: Final = b"cache-control: max-age=31536000, immutable\r\n"
 
 
-def console_handlers() -> list[HTTPRouteHandler]:
+class SwaggerUi(OpenAPIRenderPlugin):
+    """Swagger UI from the files in this package. The plugin of Litestar loads them from another host."""
+
+    def __init__(self) -> None:
+        super().__init__(path="/")
+
+    def render(self, request: Request[Any, Any, Any], openapi_schema: dict[str, Any]) -> bytes:
+        """Return the page, which loads the OpenAPI document."""
+        depth = request.scope["raw_path"].count(b"/") - 1  # the page is at /docs and at /docs/
+        return (_STATIC / "docs.html").read_bytes().replace(b"ROOT/", b"../" * depth or b"./")
+
+
+class OpenApiJson(JsonRenderPlugin):
+    """The OpenAPI document."""
+
+    def render(self, request: Request[Any, Any, Any], openapi_schema: dict[str, Any]) -> bytes:
+        """Return the document. If the application is mounted, its path is the URL of the server."""
+        if prefix := request.scope.get("app_root_path"):
+            openapi_schema = openapi_schema | {"servers": [openapi_schema["servers"][0] | {"url": prefix}]}
+        return super().render(request, openapi_schema)
+
+
+def page_handlers() -> list[HTTPRouteHandler | Router]:
+    """Return the handlers of the pages and their files."""
+    assets = create_static_files_router(
+        path="/docs/assets",
+        directories=[str(_STATIC / "swagger-ui")],
+        guards=[_refuse_unknown_asset],
+        opt=DOCS_ACCESS,
+        include_in_schema=False,
+    )
+    return [*_console_handlers(), assets]
+
+
+def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:
+    # The file system raises errors for names that are too long or have a NUL.
+    if str(connection.path_params.get("file_path", "")).lstrip("/") not in _SWAGGER_FILES:
+        raise NotFoundException
+
+
+def _console_handlers() -> list[HTTPRouteHandler]:
     """Return the handlers of the page and of its files."""
     files = {file.name: file.read_bytes() for file in (_STATIC / "console").iterdir()}
     files[_EDITOR] = (_STATIC / "codemirror" / _EDITOR).read_bytes()
     digest = _digest(files)
-    page = files.pop(_PAGE).replace(b"/console/VERSION/", b"/console/%s/" % digest.encode())
+    page = files.pop(_PAGE).replace(b"/VERSION/", b"/%s/" % digest.encode())
     etag = b'"%s"' % digest.encode()
 
-    @get("/", include_in_schema=False)
+    @get("/", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def index(request: Request[Any, Any, Any]) -> ASGIApp:
         headers = b"%setag: %s\r\n" % (_PAGE_HEADERS, etag)
         if request.headers.get("if-none-match", "").encode() == etag:
             return Response(304, headers)
         return make_response(page, _MEDIA_TYPES[".html"], headers)
 
-    @get("/console/{version:str}/{name:str}", include_in_schema=False)
+    @get("/console/{version:str}/{name:str}", include_in_schema=False, opt=_CONSOLE_ACCESS)
     async def asset(request: Request[Any, Any, Any]) -> ASGIApp:
         name = request.path_params["name"]
         if request.path_params["version"] != digest or name not in files:

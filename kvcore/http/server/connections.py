@@ -8,14 +8,13 @@ from abc import ABC, abstractmethod
 from collections import OrderedDict
 from typing import Final, Literal
 
-from uvicorn.server import ServerState
-
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.responses import Response
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.system import raise_file_limit
+from kvcore.http.server.uvicorn_adapter import ServerState
 from kvcore.node.metrics import Limit, Metrics
 
 __all__ = ("Connection", "ConnectionManager", "WaitState")

@@ -12,23 +12,25 @@ import re
 import time
 from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, final
 
 import msgspec
 
 from kvcore.access import Grant
 from kvcore.errors import KvcoreError
-from kvcore.http.headers import OPTION_HEADERS, parse_media_type
+from kvcore.http.headers import OPTION_HEADERS, WriteHeaders
 from kvcore.http.large_bodies import LARGE_BODY_BYTES, LARGE_RESPONSE_BYTES, LargeResponseThrottle
 from kvcore.http.middleware import Middleware, build_common_headers, internal_error, shutdown_response
 from kvcore.http.problems import problem_response
-from kvcore.http.requests import check_json, decode_query_component, parse_put, parse_query, percent_decode
+from kvcore.http.requests import decode_query_component, parse_put, parse_query, percent_decode
 from kvcore.http.responses import Response
-from kvcore.http.routes.kv import build_read_response, build_write_response
+from kvcore.http.routes.kv import build_json_write, build_raw_write, build_read_response, build_write_response
 from kvcore.model import JSON, Ack
 from kvcore.node.batcher import linger
 from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
 from kvcore.tracing import EMPTY_CONTEXT, REQUEST_CONTEXT, RequestContext, parse_traceparent
+from kvcore.validation.entries import parse_media_type
+from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import RawPutQuery, WriteQuery
 
 __all__ = ("FastPath", "FastRequest")
@@ -58,8 +60,9 @@ _GroupKey = tuple[bytes, bytes, bytes, bytes | None, bytes | None, bytes]
 """What the requests of a group share: method, slash, query, `Host`, `Authorization` and `Content-Type`."""
 
 
+@final
 class FastRequest(msgspec.Struct, eq=False):
-    """A request for the fast path. `key` is set when it has been decoded. The flags are those of uvicorn's requests."""
+    """A request for the fast path. `key` is set when it has been decoded. The flags are those of `AsgiRequest`."""
 
     connection: ResponseWriter
     group_key: _GroupKey
@@ -156,7 +159,7 @@ class FastPath:
                 await linger(requests, _TARGET_GROUP_SIZE)
             finally:
                 del self._open_groups[group_key]
-                self.middleware.in_progress += len(requests)
+                self.middleware.begin_requests(len(requests))
             await group.serve(requests)
         except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - it becomes the response
             for request in requests:
@@ -169,7 +172,8 @@ class _RequestGroup:
     def __init__(self, fast_path: FastPath, group_key: _GroupKey) -> None:
         self._fast_path = fast_path
         self._middleware = fast_path.middleware
-        self._method, slash, self._query, _, _, self._content_type = group_key
+        self._method, slash, self._query, _, _, content_type = group_key
+        self._headers = WriteHeaders(expected=None, idempotency_key=b"", content_type=content_type.strip())
         self._is_raw = bool(slash)
         self._operation = "none"
         self._send_tasks: list[asyncio.Task[None]] = []
@@ -286,14 +290,15 @@ class _RequestGroup:
                 data = parse_put(request.body)
                 request.key = data.key
                 grant.check("write", data.key)
-                writes.append(Write(data.key, bytes(data.value), JSON, data.ttl, traceparent=request.traceparent()))
+                traceparent = request.traceparent() if b"traceparent" in request.headers else ""
+                writes.append(build_json_write(data, self._headers, traceparent))
             except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the others
                 self.fail(request, error)
         return writes, query.ack
 
     def _raw_writes(self, requests: list[FastRequest], grant: Grant) -> tuple[list[Write], Ack | None]:
         query = parse_query(self._query, RawPutQuery)
-        media_type = parse_media_type(self._content_type.strip())
+        media_type = parse_media_type(self._headers.content_type)
         writes = []
         for request in requests:
             try:
@@ -301,7 +306,8 @@ class _RequestGroup:
                 grant.check("write", key)
                 if media_type == JSON:
                     check_json(request.body)
-                writes.append(Write(key, request.body, media_type, query.ttl, traceparent=request.traceparent()))
+                traceparent = request.traceparent() if b"traceparent" in request.headers else ""
+                writes.append(build_raw_write(key, request.body, media_type, query, self._headers, traceparent))
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         return writes, query.ack
@@ -328,10 +334,14 @@ class _RequestGroup:
             for request, response in responses
         ]
         # Writing the responses in a row wakes a proxy less often, which saves CPU time.
-        for request, data in payloads:
-            request.response_started = True
-            middleware.in_progress -= 1
-            request.connection.send_response(request, data)
+        sent = 0
+        try:
+            for request, data in payloads:
+                request.response_started = True
+                sent += 1
+                request.connection.send_response(request, data)
+        finally:
+            middleware.end_requests(sent)
         now_s = time.perf_counter()
         status, durations = 0, None
         for request, response in responses:

@@ -1,4 +1,4 @@
-"""HTTP/1.1: uvicorn's protocol, with limits on what a client may send, how much is buffered for it, and how slow it may be."""
+"""HTTP/1.1, with limits on what a client may send, how much is buffered for it, and how slow it may be."""
 
 from __future__ import annotations
 
@@ -8,10 +8,7 @@ from collections import deque
 from typing import Any, Final, Literal, NoReturn, cast
 from urllib.parse import unquote
 
-import uvicorn
-from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
-from uvicorn.server import ServerState
+from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrade, HttpRequestParser, parse_url
 
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
@@ -21,6 +18,7 @@ from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
 from kvcore.http.server.connections import Connection, ConnectionManager, WaitState
 from kvcore.http.server.fast_path import FastRequest
+from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
 from kvcore.node.metrics import Limit
 
 __all__ = ("MAX_HEAD_BYTES", "HttpProtocol")
@@ -39,60 +37,32 @@ _HEAD_TOO_LARGE: Final = problem(
 )
 
 
-class HttpProtocol(Connection, HttpToolsProtocol):
+class HttpProtocol(Connection, UvicornProtocol):
     """One connection.
 
-    uvicorn's class parses requests and speaks ASGI with the application. This one adds limits, passes plain requests to
-    the fast path, responds to requests in order, and lets the client read the last response before the connection closes.
+    It parses requests, passes them to the fast path or the application, responds in order, and lets the client read the last
+    response before the connection closes. The parser calls the methods from `on_message_begin` to `on_message_complete`.
     """
 
-    # CPython finds attributes more slowly if an object has over 30 in its dictionary, and uvicorn's nearly fill that.
-    __slots__ = (
-        *(
-            "_response_head",
-            "_parse_state",
-            "_header_bytes",
-            "_header_count",
-            "_has_eof",
-            "_ignores_input",
-            "_is_half_closed",
-        ),
-        *(
-            "_is_serving",
-            "_pending",
-            "_unparsed_bytes",
-            "is_new",
-            "received_bytes",
-            "manager",
-            "waiting_since",
-            "unread_bytes",
-        ),
-    )
-
-    cycle: Any  # the last request, or None once its response is sent
-    scope: Any
-
-    def __init__(
-        self,
-        config: uvicorn.Config,
-        server_state: ServerState,
-        app_state: dict[str, Any],
-        _loop: asyncio.AbstractEventLoop | None = None,
-    ) -> None:
-        super().__init__(config, server_state, app_state, _loop)
-        self.manager = cast("ConnectionManager", server_state)
-        self._pending: deque[Any] = deque()  # each a RequestResponseCycle or a FastRequest
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        # Keep it below 30 attributes: CPython finds them more slowly in a larger object.
+        super().__init__(*args, **kwargs)
+        self.manager = cast("ConnectionManager", self.server_state)
+        self.parser = self._create_parser()
+        self.url = b""
+        self.headers: list[tuple[bytes, bytes]] = []
+        self.last_request: FastRequest | AsgiRequest | None = None  # None once its response is sent
+        self._pending: deque[FastRequest | AsgiRequest] = deque()
         self._is_serving = False  # the first of them
         self._parse_state: Literal["", "head", "body"] = ""
         self._header_count = self._header_bytes = 0  # of a head, or after a chunked body
         self._unparsed_bytes = 0  # at least as many bytes as have arrived of a head or trailer that is not complete
-        self._response_head: bytes | None = None
         self._ignores_input = self._is_half_closed = self._has_eof = False
         self.is_new = True
         self.received_bytes = self.unread_bytes = 0
         self.waiting_since = self.loop.time()
 
-    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]  # as in uvicorn
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept a connection, or refuse it if there are too many."""
         has_capacity = self.manager.reserve_connection(self.waiting_since)
         super().connection_made(transport)
@@ -101,8 +71,11 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.refuse(problem_response(OverloadedError("there are too many connections: try again")), "connections")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Tell every request that its client is gone. uvicorn tells only the last one."""
-        self.cycle = None
+        """Tell every request that its client is gone."""
+        self.parser = cast(
+            "HttpRequestParser", None
+        )  # it refers to this object: free both without a garbage collection
+        self.last_request = None
         super().connection_lost(exc)
         self.manager.remove(self)
         self._disconnect_requests()
@@ -116,6 +89,11 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self._parse(data)
             self._enforce_buffer_limits(len(data))
 
+    def _create_parser(self) -> HttpRequestParser:
+        parser = HttpRequestParser(self)
+        parser.set_dangerous_leniencies(lenient_data_after_close=True)  # ignores what follows the last request
+        return parser
+
     def _parse(self, data: bytes) -> None:
         while data:
             try:
@@ -124,7 +102,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
                 # The parser stops after a head that offers another protocol, as Java's HttpClient and `curl --http2` do.
                 # A server may ignore the offer (RFC 9110, section 7.8): another parser reads the same head without it.
                 data = self._head_without_upgrade() + data[upgrade.args[0] :]
-                self.parser = HttpRequestParser(self)
+                self.parser = self._create_parser()
             except HttpParserError as error:
                 self.refuse(problem("malformed-http", _describe_parse_error(data, error)))
                 return
@@ -149,6 +127,10 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self.waiting_since = self.loop.time()
         self.manager.mark_active(self)
 
+    def on_url(self, url: bytes) -> None:
+        """Read a part of the request target."""
+        self.url += url
+
     def on_header(self, name: bytes, value: bytes) -> None:
         """Read a header. Trailers are counted and ignored."""
         self._header_count += 1
@@ -169,51 +151,45 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         if len(self._pending) >= _MAX_PIPELINED:
             detail = f"more than {_MAX_PIPELINED} requests wait on this connection"
             self._fail(problem("malformed-http", detail), "pipelined-requests")
+        keep_alive = parser.should_keep_alive() and not self.manager.is_draining
         fast_request = None
         if fast_path is not None and parser.get_http_version() == "1.1":
-            fast_request = fast_path.match_request(self, method, self.url, self.headers, parser.should_keep_alive())
+            fast_request = fast_path.match_request(self, method, self.url, self.headers, keep_alive)
         if fast_request is None:
-            self._begin_asgi()
+            self._begin_asgi(keep_alive)
         else:
-            self.cycle = fast_request
+            self.last_request = fast_request
             self._pending.append(fast_request)
         self._parse_state = "body"
         self._header_count = self._header_bytes = 0
         self.waiting_since = self.loop.time()
-        if self.manager.is_draining:
-            self.cycle.keep_alive = False
 
-    def _begin_asgi(self) -> None:
-        """Give the head to uvicorn, which makes a request for the application."""
-        target, headers = self.url, self.headers
-        super().on_message_begin()
-        self.url = target
-        for name, value in headers:
-            super().on_header(name, value)
+    def _begin_asgi(self, keep_alive: bool) -> AsgiRequest:
+        """Turn the head into a request for the application."""
         self._check_headers()
-        self.cycle = None  # so that uvicorn leaves the order to `_serve_next`
-        if target.startswith(b"/"):
-            self.url = b"/"  # uvicorn cannot split a target of more than 65,535 bytes
-            super().on_headers_complete()
-            self._split_target(target)
-        else:
-            super().on_headers_complete()
-        self.cycle.transport = self  # see `write`
-        self.scope[SEND_RESPONSE] = self._send_handler_response
-        if self.expect_100_continue:
-            # A client that expects 100 may send its body after another response, or not: the next request cannot be found.
-            self.cycle.keep_alive = False
+        version = self.parser.get_http_version()
+        scope = self.build_scope(self.parser.get_method().decode(), version, self.headers)
+        scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
+        scope[SEND_RESPONSE] = self._send_handler_response
+        expects_continue = version == "1.1" and any(  # RFC 9110, section 10.1.1
+            name == b"expect" and value.rstrip().lower() == b"100-continue" for name, value in self.headers
+        )
+        # A client that expects 100 may send its body after another response, or not: the next request cannot be found.
+        keep_alive = keep_alive and version != "1.0" and not expects_continue
+        request = self.last_request = AsgiRequest(self, scope, keep_alive=keep_alive, expects_continue=expects_continue)
+        self._pending.append(request)
+        self._serve_next()
+        return request
 
     def _move_upload_to_asgi(self) -> None:
         """Give a plain request whose body is incomplete to the application, which can count or refuse it at once."""
-        if type(self.cycle) is FastRequest and self._parse_state == "body":
-            fast_request = self._pending.pop()
-            self._begin_asgi()
-            self.cycle.keep_alive = fast_request.keep_alive
-            super().on_body(fast_request.body)
+        request = self.last_request
+        if type(request) is FastRequest and self._parse_state == "body":
+            self._pending.pop()
+            self._begin_asgi(request.keep_alive).feed_body(request.body)
 
     def _check_headers(self) -> None:
-        """Refuse a request if a proxy could see the end of its body elsewhere. Ignore `Expect` before HTTP/1.1."""
+        """Refuse a request if a proxy could see the end of its body elsewhere."""
         is_http_11 = self.parser.get_http_version() == "1.1"
         for name, value in self.headers:
             if name == b"content-length" and len(value) > _MAX_LENGTH_DIGITS:
@@ -221,40 +197,28 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             if name == b"transfer-encoding" and not (is_http_11 and value.lower() == b"chunked"):
                 detail = "a body needs Content-Length or, in HTTP/1.1, Transfer-Encoding: chunked"
                 self._fail(problem("malformed-http", detail))
-        self.expect_100_continue &= is_http_11  # RFC 9110, section 10.1.1
-
-    def _split_target(self, target: bytes) -> None:
-        raw_path, _, self.scope["query_string"] = target.partition(b"?")
-        path = raw_path.decode("ascii")
-        if len(path) <= _MAX_DECODED_CHARS and not path.startswith(RAW_PREFIX):
-            path = unquote(path)
-        self.scope["path"], self.scope["raw_path"] = path, raw_path
 
     def on_body(self, body: bytes) -> None:
         """Read a part of a body, and ignore it if the response was already sent."""
         self._unparsed_bytes = 0
         self.record_progress(len(body))
-        if type(self.cycle) is FastRequest:
-            self.cycle.body += body
-        elif self.cycle is not None:
-            super().on_body(body)
+        if type(self.last_request) is FastRequest:
+            self.last_request.body += body
+        elif self.last_request is not None:
+            self.last_request.feed_body(body)
 
     def on_message_complete(self) -> None:
         """Note that a request is complete."""
         if self.parser.should_upgrade():
             return
         self._parse_state = ""
-        if type(self.cycle) is FastRequest:
-            self.cycle.more_body = False
+        if type(self.last_request) is FastRequest:
+            self.last_request.more_body = False
             self._serve_next()
-        elif self.cycle is not None:
-            super().on_message_complete()
+        elif self.last_request is not None:
+            self.last_request.end_body()
 
     # --- responding in order ------------------------------------------------------------------------------------------
-
-    def _start_asgi_task(self, cycle: RequestResponseCycle, app: Any) -> None:
-        self._pending.append(cycle)
-        self._serve_next()
 
     def _serve_next(self) -> None:
         """Serve the oldest request, unless one is being served, or the client does not read its responses."""
@@ -263,20 +227,20 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         request = self._pending[0]
         if type(request) is not FastRequest:
             self._is_serving = True
-            super()._start_asgi_task(request, self.app)
+            self.start_request(request)
         elif self.manager.fast_path is not None and not request.more_body:
             self._is_serving = True
             self.manager.fast_path.add(request)
 
     def _send_handler_response(self, response: Response, extra_headers: bytes) -> None:
         """Write the response of a handler, with extra headers. Through ASGI, it would be taken apart and joined again."""
-        request = self._pending[0]
-        request.response_started = request.response_complete = True
+        request = cast("AsgiRequest", self._pending[0])
+        request.mark_responded()
         request.keep_alive &= not response.closes_connection
         data = response.encode(extra_headers, request.keep_alive)
         self.send_response(request, data.removesuffix(response.body) if request.scope["method"] == "HEAD" else data)
 
-    def send_response(self, request: FastRequest | RequestResponseCycle, data: bytes) -> None:
+    def send_response(self, request: FastRequest | AsgiRequest, data: bytes) -> None:
         """Write the whole response to the oldest request, and continue with the next one."""
         if not (request.disconnected or self.transport.is_closing()):
             self.transport.write(data)
@@ -285,17 +249,16 @@ class HttpProtocol(Connection, HttpToolsProtocol):
             self.on_response_complete()
 
     def on_response_complete(self) -> None:
-        """Continue with the next request. uvicorn calls this."""
+        """Continue with the next request."""
         self._pending.popleft()
         self._is_serving = self.is_new = False
-        self._response_head = None
         if self._is_half_closed:
             return
         if not self._pending:
             self.set_buffered(self._partial_head_bytes, self.unread_bytes)
-            self.cycle = None
+            self.last_request = None
             if not self._parse_state:  # an idle connection keeps no head, which may be large
-                self.url, self.headers, self.scope = b"", [], None
+                self.url, self.headers = b"", []
         if self.flow.read_paused:
             self.flow.resume_reading()
         if self._pending:
@@ -313,25 +276,6 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         super().resume_writing()
         self.set_buffered(self.received_bytes, 0)
         self._serve_next()
-
-    # A response takes this connection for its transport: `write`, `is_closing`, `close`.
-
-    def write(self, data: bytes) -> None:
-        """Write a part of a response. The head waits for the body.
-
-        Both go out together. So a node that is killed leaves no partial response, and a proxy can ask another node.
-        """
-        request = self._pending[0]
-        has_body = request.response_started and request.scope["method"] != "HEAD"  # not started: this is "100 Continue"
-        if request.chunked_encoding and request.scope["http_version"] == "1.0":
-            data = _strip_chunking(data)
-        if not has_body:
-            self.transport.write(data)
-        elif self._response_head is None:
-            self._response_head = data
-        else:
-            self.transport.writelines((self._response_head, data))
-            self._response_head = b""
 
     def is_closing(self) -> bool:
         """Return True if nothing more can be written."""
@@ -357,11 +301,12 @@ class HttpProtocol(Connection, HttpToolsProtocol):
 
     def _disconnect_requests(self) -> None:
         for request in self._pending:
-            request.disconnected = True
-            if type(request) is not FastRequest:
-                request.message_event.set()
+            if type(request) is FastRequest:
+                request.disconnected = True
+            else:
+                request.disconnect()
 
-    def eof_received(self) -> bool:  # type: ignore[override]  # uvicorn's always closes
+    def eof_received(self) -> bool:
         """Return True to keep the connection until a client that sends nothing more, such as `nc -N`, has its responses."""
         self._has_eof = True
         complete_requests = [request for request in self._pending if not request.more_body]
@@ -375,7 +320,7 @@ class HttpProtocol(Connection, HttpToolsProtocol):
     def _is_watching(self) -> bool:
         """Return True if the current response waits for events."""
         request = self._pending[0] if self._pending else None
-        return isinstance(request, RequestResponseCycle) and bool(request.scope.get(LONG_LIVED))
+        return isinstance(request, AsgiRequest) and bool(request.scope.get(LONG_LIVED))
 
     def shutdown(self) -> None:
         """Close after the responses to the requests that are here. uvicorn calls this when the server stops."""
@@ -397,10 +342,10 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         self._ignores_input = True
         if limit is not None:
             self.manager.metrics.count_limit_hit(limit)
-        refused_request = self.cycle if self._parse_state == "body" else None
+        refused_request = self.last_request if self._parse_state == "body" else None
         has_response = self._parse_state == "body" and (refused_request is None or refused_request.response_started)
         # A DELETE does not wait for its body. It may have been applied, so it must not get a refusal.
-        is_deleting = isinstance(refused_request, RequestResponseCycle) and refused_request.scope["method"] == "DELETE"
+        is_deleting = isinstance(refused_request, AsgiRequest) and refused_request.scope["method"] == "DELETE"
         self._parse_state = ""
         earlier_requests = [request for request in self._pending if request is not refused_request]
         if earlier_requests:
@@ -456,12 +401,19 @@ class HttpProtocol(Connection, HttpToolsProtocol):
         return "head" if self._parse_state else "request"
 
 
-def _strip_chunking(data: bytes) -> bytes:
-    """Return a head or a chunk for HTTP/1.0, where a stream ends with the connection. uvicorn always uses chunks."""
-    if data.startswith(b"HTTP/"):
-        return data.replace(b"transfer-encoding: chunked\r\n", b"")
-    size, _, rest = data.partition(b"\r\n")
-    return rest[: int(size or b"0", 16)]
+def _split_target(target: bytes) -> tuple[str, bytes, bytes]:
+    """Return the decoded path, the raw path and the query. An exception makes the parser refuse the request."""
+    if target.startswith(b"/"):  # `parse_url` takes at most 65,535 bytes
+        raw_path, _, query = target.partition(b"?")
+    else:
+        url = parse_url(target)
+        if not url.path:
+            raise ValueError("the target has no path")
+        raw_path, query = url.path, url.query or b""
+    path = raw_path.decode("ascii")
+    if len(path) <= _MAX_DECODED_CHARS and not path.startswith(RAW_PREFIX):
+        path = unquote(path)
+    return path, raw_path, query
 
 
 def _describe_parse_error(data: bytes, error: HttpParserError) -> str:

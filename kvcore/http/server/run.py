@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import logging
 import os
 import socket
 import time
@@ -13,7 +12,6 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any, Final
 
-import uvicorn
 import uvloop
 from litestar.types import ASGIApp
 
@@ -24,6 +22,7 @@ from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready
+from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.logs import announce, set_node_name
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
 from kvcore.plugins import PluginRegistry
@@ -60,7 +59,6 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
 
 def _run(coroutine: Coroutine[Any, Any, None]) -> None:
-    logging.getLogger("uvicorn.error").setLevel(logging.ERROR)
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(coroutine)
 
@@ -90,28 +88,15 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
     announce(f"the worker has stopped, process {os.getpid()}")
 
 
-class InstanceServer(uvicorn.Server):
-    """uvicorn's server for a node or worker. It prints a startup summary, enforces connection timeouts, and drains before it stops."""
+class InstanceServer(UvicornServer):
+    """The server of a node or worker. It prints a startup summary, enforces connection timeouts, and drains before it stops."""
 
     title = "kvcore"
     pages: tuple[tuple[str, str], ...] = (("health", "/health"), ("metrics", "/metrics"))
 
     def __init__(self, app: ASGIApp, instance: Instance, shutdown_s: float) -> None:
-        config = uvicorn.Config(
-            app,
-            http=HttpProtocol,
-            ws="none",
-            lifespan="off",  # the node is opened before the server, and closed after it
-            interface="asgi3",
-            log_config=None,
-            access_log=False,
-            server_header=False,
-            date_header=False,  # uvicorn's is up to a second old: older than the Last-Modified of a new value
-            proxy_headers=False,
-            timeout_graceful_shutdown=max(1, round(shutdown_s)),
-        )
-        super().__init__(config)
-        self.server_state = self.connections = ConnectionManager(instance.settings, instance.metrics)
+        self.connections = ConnectionManager(instance.settings, instance.metrics)
+        super().__init__(app, HttpProtocol, self.connections, shutdown_s)
         self._instance = instance
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -129,16 +114,15 @@ class InstanceServer(uvicorn.Server):
             announce(f"{kind:8} {tier.backend}: {tier.server if tier.status == 'up' else f'down, {tier.detail}'}")
             for warning in tier.warnings:
                 announce(f"{kind:8} warning: {warning}")
-        host, port = self.servers[0].sockets[0].getsockname()[:2]
+        host, port = self.address
         for name, path in self.pages:
             announce(f"{name:8} http://{f'[{host}]' if ':' in host else host}:{port}{path}")
         announce(f"{self.title} is ready, process {os.getpid()}; Ctrl-C stops it")
         notify_ready()
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        """Begin to stop. A second signal stops the process at once."""
-        self.force_exit = self.should_exit
-        self.should_exit = True
+        """Begin to stop, and report that in the health checks."""
+        super().handle_exit(sig, frame)
         self._instance.phase = "draining"
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
@@ -190,12 +174,9 @@ class NodeServer(InstanceServer):
         with suppress(BlockingIOError):
             while True:
                 accepted.append(listener.accept()[0])
-        for server in self.servers:
-            server.close()
+        self.stop_listening()
         for connection in accepted:
-            await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: HttpProtocol(self.config, self.connections, {}), connection
-            )
+            await self.serve_accepted(connection)
 
 
 class WorkerServer(InstanceServer):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+from collections.abc import Callable
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -21,6 +23,18 @@ __all__ = ("ChangeLogTests",)
 
 class ChangeLogTests(StoreFixtures):
     """The log has every change, from the moment of its commit, and no gaps."""
+
+    @pytest.fixture
+    def replace_store(self, settings: msgspec.Struct, tmp_path: Path) -> Callable[[], msgspec.Struct]:
+        """Return a function that returns the settings of an empty store. The default deletes the files in `tmp_path`."""
+
+        def delete_files() -> msgspec.Struct:
+            for path in list(tmp_path.rglob("*")):
+                if path.is_file():
+                    path.unlink()
+            return settings
+
+        return delete_files
 
     async def test_logs_every_kind_of_write(self, store: Store, prefix: str) -> None:
         """Puts and deletes are logged, with any condition or idempotency digest. Each has its whole version."""
@@ -142,6 +156,40 @@ class ChangeLogTests(StoreFixtures):
                 assert (await reader.log.log_watermarks()).epoch != reader.watermarks.epoch
             else:
                 assert await reader.read_new() == {prefix: version(1)}
+
+    async def test_a_store_that_lost_its_data_has_a_new_epoch(
+        self, settings: msgspec.Struct, replace_store: Callable[[], msgspec.Struct], prefix: str
+    ) -> None:
+        """An empty store numbers its records from 1 again, so only a new epoch keeps old cursors from skipping them."""
+        async with self.factory.open(settings) as store:
+            if (reader := await self.open_reader(store)) is None:
+                return
+            await self.write_entries(store, {prefix: Entry(version(1), b"x")})
+        settings = replace_store()
+        if self.factory.migrate is not None:
+            await self.factory.migrate(settings)
+        async with self.factory.open(settings) as store:
+            assert list(await store.versions([prefix])) == [None], "not empty: override the fixture `replace_store`"
+            assert (await require(store, Capability.CHANGES).log_watermarks()).epoch != reader.watermarks.epoch
+
+    async def test_nodes_share_the_log_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
+        """A cursor of one node works on another: they see the same epoch, numbers and records."""
+        async with self.open_twice(settings) as (first, second):
+            if Capability.SHARED not in first.capabilities or (reader := await self.open_reader(first)) is None:
+                return
+            await self.write_entries(first, {prefix: Entry(version(1), b"x")})
+            reader.log = require(second, Capability.CHANGES)
+            assert await reader.read_new() == {prefix: version(1)}
+
+    async def test_returns_records_in_request_order(self, store: Store, prefix: str) -> None:
+        """A record that does not exist yet is None, and the others have a size."""
+        await self.write_entries(store, {prefix: Entry(version(1), b"x")})
+        if (reader := await self.open_reader(store)) is None:
+            return
+        end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))
+        ids = [RecordId(partition, number) for number in (end + 1, end)]
+        assert [record is None for record in await reader.log.log_records(ids)] == [True, False]
+        assert [header and header.size_bytes > 0 for header in await reader.log.log_headers(ids)] == [None, True]
 
     async def open_reader(self, store: Store) -> _Reader | None:
         """Return a reader at the end of the log, or None if the store does not have the capability."""

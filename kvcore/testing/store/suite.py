@@ -306,6 +306,16 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
         assert stats.newest is None or stats.newest >= applied
         assert stats.size_bytes is None or stats.size_bytes >= 0
 
+    async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Store | None) -> None:
+        """No exception of the driver escapes."""
+        if unreachable is not None:
+            await self.assert_unavailable(
+                unreachable.get(["a"]),
+                unreachable.versions(["a"]),
+                unreachable.apply([Mutation("a", Entry(version(1), b"x"))]),
+                unreachable.purge(version(1), 1),
+            )
+
     # --- capabilities ---
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
@@ -329,4 +339,4 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
                 (result,) = await second.apply([Mutation(prefix, Entry(version(4), b"four"))])
                 assert result.status is ApplyStatus.SUPERSEDED
             elif second is not None:
-                assert list(await second.get([prefix])) == [None]
+                assert list(await second.get([prefix])) == [None], "declare SHARED, or refuse a second `open`"

@@ -13,7 +13,7 @@ from kvcore_auth_jwt.settings import JwtSettings
 __all__ = ("FACTORY", "JwtSettings", "kvcore_authenticate")
 
 FACTORY: Final = AuthenticatorFactory(
-    name="jwt", settings=JwtSettings, open=LazyImport("kvcore_auth_jwt.authenticator:open_jwt")
+    name="jwt", settings=JwtSettings, open=LazyImport("kvcore_auth_jwt.authenticator:open_jwt", extra="jwt")
 )
 
 

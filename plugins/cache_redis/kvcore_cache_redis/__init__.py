@@ -21,7 +21,7 @@ def kvcore_caches() -> Iterable[BackendFactory[Cache]]:
             name="redis",
             backend=CAPABILITIES,
             settings=RedisSettings,
-            open=LazyImport("kvcore_cache_redis.cache:open_redis"),
+            open=LazyImport("kvcore_cache_redis.cache:open_redis", extra="production"),
             diagnose=LazyImport("kvcore_cache_redis.doctor:diagnose"),
             schemes=("redis", "rediss", "valkey", "valkeys", "unix"),
         )

@@ -28,7 +28,7 @@ from kvcore.backends import (
 from kvcore.model import Entry, Version
 from kvcore.slots import Reservation
 from kvcore_cache_redis import CAPABILITIES
-from kvcore_cache_redis.connection import translate_errors
+from kvcore_cache_redis.errors import translate_errors
 from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.key_limit import KeyLimit, count_keys
 from kvcore_cache_redis.master import Argument, Script

@@ -12,7 +12,8 @@ from redis.asyncio import Redis
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import SettingsError
-from kvcore_cache_redis.connection import DRIVER_ERRORS, Connector, close, describe, explain, is_forbidden
+from kvcore_cache_redis.connection import Connector, close
+from kvcore_cache_redis.errors import DRIVER_ERRORS, describe, explain, is_forbidden
 from kvcore_cache_redis.master import probe
 from kvcore_cache_redis.settings import Address, RedisSettings
 

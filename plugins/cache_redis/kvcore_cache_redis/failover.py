@@ -21,7 +21,8 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connection import Connector, close, is_cluster, is_forbidden, translate_errors
+from kvcore_cache_redis.connection import Connector, close
+from kvcore_cache_redis.errors import is_cluster, is_forbidden, translate_errors
 from kvcore_cache_redis.master import CHECK_VALID_S, Master
 from kvcore_cache_redis.settings import Address, RedisSettings
 

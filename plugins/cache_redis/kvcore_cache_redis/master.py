@@ -28,7 +28,8 @@ from redis.asyncio import Redis
 from redis.asyncio.connection import Connection
 
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connection import Connector, close, is_forbidden, translate_errors
+from kvcore_cache_redis.connection import Connector, close
+from kvcore_cache_redis.errors import is_forbidden, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 __all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "probe")

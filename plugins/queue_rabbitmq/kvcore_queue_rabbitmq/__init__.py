@@ -18,7 +18,7 @@ FACTORY: BackendFactory[Queue] = BackendFactory(
     name="rabbitmq",
     backend=CAPABILITIES,
     settings=RabbitSettings,
-    open=LazyImport("kvcore_queue_rabbitmq.queue:open_rabbitmq"),
+    open=LazyImport("kvcore_queue_rabbitmq.queue:open_rabbitmq", extra="production"),
     diagnose=LazyImport("kvcore_queue_rabbitmq.doctor:diagnose"),
     schemes=("amqp", "amqps"),
 )

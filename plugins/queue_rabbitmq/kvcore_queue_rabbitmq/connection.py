@@ -5,21 +5,21 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import AsyncIterator, Coroutine, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any, Final, TypeVar
 
 import aio_pika
 from aio_pika.abc import AbstractChannel
-from aio_pika.exceptions import CONNECTION_EXCEPTIONS
 from aiormq.abc import AbstractConnection as Driver
 from aiormq.connection import TransportFactory
 from yarl import URL
 
 from kvcore.errors import FailureOutcome, SettingsError, UnavailableError
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("NO_ACCESS", "REPLY_TO", "Connection", "connect", "in_background", "tls_context", "translate_errors")
+__all__ = ("REPLY_TO", "Connection", "connect", "in_background", "tls_context")
 
 logger = logging.getLogger(__name__)
 
@@ -27,8 +27,6 @@ T = TypeVar("T")
 
 REPLY_TO: Final = "amq.rabbitmq.reply-to"
 """The address for replies to a message. They reach the channel that sent it (www.rabbitmq.com/docs/direct-reply-to)."""
-NO_ACCESS: Final = "Connection.OpenOk"
-"""Part of the driver's error if the server refuses the virtual host. The driver drops the server's explanation."""
 _AMQP_HEARTBEAT_S: Final = 10
 _CLOSE_TIMEOUT_S: Final = 0.5
 
@@ -143,28 +141,16 @@ def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     return task
 
 
-@contextmanager
-def translate_errors(outcome: FailureOutcome) -> Iterator[None]:
-    """Raise `UnavailableError` with this outcome instead of an exception of aio-pika or aiormq."""
-    try:
-        yield
-    except (*CONNECTION_EXCEPTIONS, EOFError, ValueError) as error:  # ValueError: an invalid host name or port
-        detail = ", ".join(str(argument) for argument in error.args if argument) or type(error).__name__
-        if NO_ACCESS in detail:
-            detail = "the virtual host does not exist, or the user has no access to it"
-        raise UnavailableError(f"RabbitMQ: {detail}", outcome=outcome) from error
-
-
 def tls_context(settings: RabbitSettings) -> ssl.SSLContext | None:
     """Return the TLS context, or None for plain TCP. Raises `SettingsError` if a file cannot be used."""
     if not settings.tls:
         return None
-    setting = "ca_file"
+    setting = "tls_ca_file"
     try:
-        context = ssl.create_default_context(cafile=settings.ca_file or None)
-        if settings.cert_file or settings.key_file:
-            setting = "cert_file"
-            context.load_cert_chain(settings.cert_file, settings.key_file or None)
+        context = ssl.create_default_context(cafile=settings.tls_ca_file or None)
+        if settings.tls_cert_file or settings.tls_key_file:
+            setting = "tls_cert_file"
+            context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None)
     except OSError as error:
         raise SettingsError(f"queue.rabbitmq.{setting}: cannot use {getattr(settings, setting)}: {error}") from error
     return context

@@ -21,7 +21,8 @@ from aiormq.abc import DeliveredMessage
 from kvcore.backends import Channel, Message
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus
-from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background, translate_errors
+from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
 
 __all__ = ("Consumer", "UnackedCounter")

@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from kvcore.backends import DeadLetter
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation
-from kvcore_queue_rabbitmq.connection import Connection, in_background, translate_errors
+from kvcore_queue_rabbitmq.connection import Connection, in_background
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack, unpack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 

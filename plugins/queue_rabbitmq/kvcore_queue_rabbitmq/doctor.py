@@ -16,15 +16,9 @@ from aiormq.exceptions import ChannelAccessRefused
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import OverloadedError, SettingsError, UnavailableError
-from kvcore_queue_rabbitmq.connection import (
-    NO_ACCESS,
-    Connection,
-    connect,
-    in_background,
-    tls_context,
-    translate_errors,
-)
+from kvcore_queue_rabbitmq.connection import Connection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import UnackedCounter
+from kvcore_queue_rabbitmq.errors import NO_ACCESS, translate_errors
 from kvcore_queue_rabbitmq.policies import format_policy_commands, policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.settings import Arguments, RabbitSettings
@@ -42,7 +36,7 @@ async def diagnose(settings: RabbitSettings) -> Diagnosis:
         tls = tls_context(settings)
     except SettingsError as error:
         setting = str(error).partition(":")[0]
-        remedy = "use readable PEM files, and for cert_file also the matching key"
+        remedy = "use readable PEM files, and for tls_cert_file also the matching key"
         return Diagnosis(findings=[_error(setting, "the file cannot be used", error, remedy)])
     async with AsyncExitStack() as stack:
         checks = await asyncio.gather(*(_check_host(settings, host, tls, stack) for host in settings.hosts))
@@ -86,8 +80,8 @@ def _remedy(error: Exception, *, uses_tls: bool) -> str:
     tls_errors = (ssl.SSLError, ConnectionResetError, BrokenPipeError, EOFError)
     if uses_tls and (isinstance(cause, tls_errors) or isinstance(cause and cause.__cause__, tls_errors)):
         return (
-            "queue.rabbitmq.ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
-            "the certificate and the TLS port. The server may also require queue.rabbitmq.cert_file: see its log"
+            "queue.rabbitmq.tls_ca_file must contain the authority of the server's certificate, and queue.rabbitmq.hosts the name in "
+            "the certificate and the TLS port. The server may also require queue.rabbitmq.tls_cert_file: see its log"
         )
     return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
 

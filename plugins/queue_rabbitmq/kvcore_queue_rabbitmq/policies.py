@@ -20,7 +20,8 @@ from typing import Final
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 
 from kvcore.errors import UnavailableError
-from kvcore_queue_rabbitmq.connection import Connection, translate_errors
+from kvcore_queue_rabbitmq.connection import Connection
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 

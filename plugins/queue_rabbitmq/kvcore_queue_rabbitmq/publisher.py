@@ -22,7 +22,8 @@ from msgspec.msgpack import Decoder, Encoder
 
 from kvcore.errors import FailureOutcome, OverloadedError, UnavailableError
 from kvcore.model import Mutation
-from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background, translate_errors
+from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("REASON_HEADER", "REMOVED_HEADER", "Publisher", "get_message_id", "pack", "unpack")

@@ -16,9 +16,10 @@ from kvcore.backends import Capability, Channel, DeadLetter, Delivery, PoolStats
 from kvcore.errors import UnavailableError
 from kvcore.model import Mutation
 from kvcore_queue_rabbitmq import CAPABILITIES
-from kvcore_queue_rabbitmq.connection import Connection, connect, in_background, tls_context, translate_errors
+from kvcore_queue_rabbitmq.connection import Connection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import Consumer, UnackedCounter
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.policies import PolicyGuard, policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.settings import RabbitSettings

@@ -46,9 +46,11 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     username: Annotated[str, Meta(min_length=1, description="User name.")] = "guest"
     password: Annotated[Secret | None, Meta(description="Password. Default: `guest`.")] = None
     tls: Annotated[bool, Meta(description="Connect with TLS and verify the server's certificate.")] = False
-    ca_file: Annotated[str, Meta(description="PEM file with trusted authorities. Empty: those of the system.")] = ""
-    cert_file: Annotated[str, Meta(description="PEM file with a client certificate, if the servers require one.")] = ""
-    key_file: Annotated[str, Meta(description="PEM file with its key. Empty: the key is in `cert_file`.")] = ""
+    tls_ca_file: Annotated[str, Meta(description="PEM file with trusted authorities. Empty: those of the system.")] = ""
+    tls_cert_file: Annotated[
+        str, Meta(description="PEM file with a client certificate, if the servers require one.")
+    ] = ""
+    tls_key_file: Annotated[str, Meta(description="PEM file with its key. Empty: the key is in `tls_cert_file`.")] = ""
     prefix: Annotated[
         str, Meta(min_length=1, max_length=200, description="Prefix of the queues, such as `<prefix>.writes`.")
     ] = "kvcore"
@@ -98,9 +100,9 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             username=url.user or self.username,
             password=Secret(url.password) if url.password else self.password,
             tls=self.tls or url.scheme == "amqps",
-            ca_file=url.query.get("cacertfile") or url.query.get("cafile") or self.ca_file,
-            cert_file=url.query.get("certfile", self.cert_file),
-            key_file=url.query.get("keyfile", self.key_file),
+            tls_ca_file=url.query.get("cacertfile") or url.query.get("cafile") or self.tls_ca_file,
+            tls_cert_file=url.query.get("certfile", self.tls_cert_file),
+            tls_key_file=url.query.get("keyfile", self.tls_key_file),
         )
 
     @property

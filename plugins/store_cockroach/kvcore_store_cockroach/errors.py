@@ -5,13 +5,16 @@ Every statement may be sent again: it only reads, or it checks versions before i
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Final
 
 import msgspec
 import psycopg
+from psycopg_pool import TooManyRequests
 
-from kvcore.errors import UnavailableError
+from kvcore.errors import OverloadedError, UnavailableError
 
 __all__ = (
     "NO_FREE_CONNECTION",
@@ -21,6 +24,7 @@ __all__ = (
     "StandbyError",
     "classify_error",
     "format_error",
+    "translate_errors",
     "unavailable",
 )
 
@@ -81,12 +85,12 @@ _SQLSTATE_RULES: Final = (
     (Retry.NEVER, "the login failed: check the user name and the password", "28"),
     (Retry.NEVER, "the database does not exist: run CREATE DATABASE, then `kvctl store migrate`", "3D 57P04"),
     (Retry.NEVER, "a table or column is missing: run `kvctl store migrate`", "3F 42P01 42703"),
-    (Retry.NEVER, "the schema is too new: update kvcore-store-cockroach", "42P16"),  # see `schema`
+    (Retry.NEVER, "the schema is too new: update kvcore", "42P16"),  # see `schema`
     (Retry.NEVER, "the user lacks privileges: see `kvctl doctor`", "42501"),
     (Retry.NEVER, "the server has no connection, memory or disk space left", "53"),
     (Retry.NEVER, "the configuration of the server is damaged", "F0"),
-    (Retry.NEVER, "this is a bug in kvcore-store-cockroach", "01 02 03 09 0B 0F 0L 0P 0Z 10 20 21 24 25 27 2B 2D 2F"),
-    (Retry.NEVER, "this is a bug in kvcore-store-cockroach", "34 38 39 3B 42 44 55 HV P0"),
+    (Retry.NEVER, "this is a bug in kvcore", "01 02 03 09 0B 0F 0L 0P 0Z 10 20 21 24 25 27 2B 2D 2F"),
+    (Retry.NEVER, "this is a bug in kvcore", "34 38 39 3B 42 44 55 HV P0"),
 )
 _BY_STATE: Final = {state: (retry, reason) for retry, reason, states in _SQLSTATE_RULES for state in states.split()}
 
@@ -113,3 +117,17 @@ def format_error(error: psycopg.Error) -> str:
 def unavailable(reason: object) -> UnavailableError:
     """Return the error for a database that cannot serve a call now."""
     return UnavailableError(f"the database is unavailable: {reason}", outcome="not-applied")
+
+
+@contextmanager
+def translate_errors() -> Iterator[None]:
+    """Turn exceptions of the driver and its pool into `OverloadedError` or `UnavailableError`, both "not-applied".
+
+    Use it only before a statement is sent. After that, `classify_error` tells whether the statement ran.
+    """
+    try:
+        yield
+    except TooManyRequests as error:
+        raise OverloadedError("too many calls wait for a connection to the database: try again") from error
+    except psycopg.OperationalError as error:
+        raise unavailable(format_error(error)) from error

@@ -21,12 +21,12 @@ import psycopg
 from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
-from psycopg_pool import AsyncConnectionPool, TooManyRequests
+from psycopg_pool import AsyncConnectionPool
 
 from kvcore.backends import PoolStats
-from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.errors import UnavailableError
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import RefusedError, Retry, classify_error, format_error, unavailable
+from kvcore_store_cockroach.errors import RefusedError, Retry, classify_error, translate_errors, unavailable
 from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import CockroachSettings
 from kvcore_store_cockroach.target import Target
@@ -70,7 +70,7 @@ class Database:
             connection_class=_PooledConnection,
             kwargs={"connector": self._connect},
             min_size=1,  # made at once; if that takes long, the first call makes another one, to the next server
-            max_size=settings.connections,
+            max_size=settings.max_connections,
             open=False,
             max_waiting=_MAX_WAITING,
             max_lifetime=_MAX_CONNECTION_AGE_S,
@@ -163,15 +163,12 @@ class Database:
             try:
                 async with waiter:
                     self._waiters.add(waiter)
-                    connection = await self._pool.getconn()
+                    with translate_errors():
+                        connection = await self._pool.getconn()
             except TimeoutError as error:
                 attempted_at, reason = self._connect_failure
                 if attempted_at > started_at:
                     raise UnavailableError(reason, outcome="not-applied") from error
-            except TooManyRequests as error:
-                raise OverloadedError("too many calls wait for a connection to the database: try again") from error
-            except psycopg.OperationalError as error:
-                raise unavailable(format_error(error)) from error
             else:
                 # After sending on a dropped connection, nothing would tell whether the statement ran.
                 if connection.opened_at > self._failed_at[connection.host] and not connection.was_dropped:
@@ -204,8 +201,8 @@ class Database:
         self._connections.add(connection)
         self.server = connection.server
         # Leave half of a low limit to other nodes and to kvctl.
-        share = max(connection.limit // 2, 1) if connection.limit else self._settings.connections
-        await self._pool.resize(1, min(share, self._settings.connections))
+        share = max(connection.limit // 2, 1) if connection.limit else self._settings.max_connections
+        await self._pool.resize(1, min(share, self._settings.max_connections))
         return connection
 
 

@@ -76,7 +76,7 @@ async def check(connection: Connection) -> None:
     if missing := scripts.keys() - names:
         raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(sorted(missing))}: run `kvctl store migrate`")
     if newer := [name for name in names if name > max(scripts)]:
-        raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(newer)}: update kvcore-store-cockroach")
+        raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(newer)}: update kvcore")
 
 
 async def _check_usage(connection: Connection) -> None:

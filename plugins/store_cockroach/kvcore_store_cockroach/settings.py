@@ -42,10 +42,10 @@ class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
         Literal["disable", "prefer", "require", "verify-ca", "verify-full"] | None,
         Meta(description="The `sslmode` of libpq. Default: `prefer` with `url`, otherwise `disable`."),
     ] = None
-    ca_file: Annotated[str | None, Meta(description="Trusted certificates. Default: those of the system.")] = None
-    cert_file: Annotated[str | None, Meta(description="Client certificate to log in with.")] = None
-    key_file: Annotated[str | None, Meta(description="Private key of the client certificate.")] = None
-    connections: Annotated[
+    tls_ca_file: Annotated[str | None, Meta(description="Trusted certificates. Default: those of the system.")] = None
+    tls_cert_file: Annotated[str | None, Meta(description="Client certificate to log in with.")] = None
+    tls_key_file: Annotated[str | None, Meta(description="Private key of the client certificate.")] = None
+    max_connections: Annotated[
         int, Meta(ge=1, le=1000, description="Maximum number of connections at once, over all servers.")
     ] = 8
     connect_timeout_s: Annotated[

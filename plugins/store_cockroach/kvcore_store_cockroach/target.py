@@ -54,9 +54,9 @@ class Target(msgspec.Struct, frozen=True):
             "user": settings.username,
             "password": settings.password and settings.password.reveal(),
             "sslmode": settings.tls or os.environ.get("PGSSLMODE") or ("prefer" if settings.url else "disable"),
-            "sslrootcert": settings.ca_file or os.environ.get("PGSSLROOTCERT"),
-            "sslcert": settings.cert_file,
-            "sslkey": settings.key_file,
+            "sslrootcert": settings.tls_ca_file or os.environ.get("PGSSLROOTCERT"),
+            "sslcert": settings.tls_cert_file,
+            "sslkey": settings.tls_key_file,
         }
         try:
             hosts, url_parameters = _parse(settings.url.reveal()) if settings.url else ((), {})

@@ -5,16 +5,18 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends import BackendFactory, Capability, LazyImport, Store
 from kvcore.hookspecs import hookimpl
-from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.settings import SqliteSettings
-from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 
 if TYPE_CHECKING:
     import typer
 
-__all__ = ("SqliteSettings", "SqliteStore", "kvcore_commands", "kvcore_stores", "open_sqlite")
+__all__ = ("CAPABILITIES", "SqliteSettings", "kvcore_commands", "kvcore_stores")
+
+CAPABILITIES = frozenset(
+    {Capability.DURABLE, Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.CHANGES}
+)
 
 
 @hookimpl
@@ -22,7 +24,11 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
     """Return the store "sqlite"."""
     return [
         BackendFactory(
-            name="sqlite", backend=SqliteStore, settings=SqliteSettings, open=open_sqlite, diagnose=diagnose
+            name="sqlite",
+            backend=CAPABILITIES,
+            settings=SqliteSettings,
+            open=LazyImport("kvcore_store_sqlite.store:open_sqlite", extra="embedded"),
+            diagnose=LazyImport("kvcore_store_sqlite.doctor:diagnose"),
         ),
     ]
 

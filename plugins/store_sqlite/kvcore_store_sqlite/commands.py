@@ -2,26 +2,13 @@
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterator, Mapping
-from contextlib import closing, contextmanager
-from datetime import UTC, datetime
 from pathlib import Path
-from typing import Annotated, Final
+from typing import Annotated
 
-import apsw
-import msgspec
 import typer
 
-from kvcore.cli.settings import ConfigFile, load_settings
-from kvcore.errors import KvcoreError, SettingsError
-from kvcore_store_sqlite.database import connect, make_folder, schema_version
-from kvcore_store_sqlite.errors import translate_errors
-from kvcore_store_sqlite.locking import open_locked
-from kvcore_store_sqlite.reserve import ReserveFile
-from kvcore_store_sqlite.restore import replace_database
-from kvcore_store_sqlite.rows import TABLES
-from kvcore_store_sqlite.settings import SqliteSettings
+from kvcore.backends import LazyImport
+from kvcore.cli.settings import ConfigFile
 
 __all__ = ("commands",)
 
@@ -30,10 +17,11 @@ DatabaseOption = Annotated[
     typer.Option("--path", metavar="FILE", help="The database file. Default: store.sqlite.path."),
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
-_TOMBSTONE_NOTE: Final = ", including recently deleted ones"
-_PLAIN_COPY_WARNING: Final = (
-    "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
-)
+
+# `kvctl --help` imports this module, also where the driver is not installed.
+_check = LazyImport("kvcore_store_sqlite.maintenance:check", extra="embedded")
+_backup = LazyImport("kvcore_store_sqlite.maintenance:backup", extra="embedded")
+_restore = LazyImport("kvcore_store_sqlite.maintenance:restore", extra="embedded")
 
 
 def commands() -> typer.Typer:
@@ -57,11 +45,7 @@ def check(path: DatabaseOption = None, config: ConfigFile = None, as_json: AsJso
     kvctl sqlite check
     kvctl sqlite check --path /backup/kvcore.db
     """
-    path = _resolve_path(path, config)
-    with open_locked(path) as file, ReserveFile(path).released(), _open_database(path, file) as connection:
-        keys = _check_and_count(path, connection)
-    text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_PLAIN_COPY_WARNING}'}"
-    _show({"path": str(path), "keys": keys}, text, as_json=as_json)
+    _check(path, config, as_json)
 
 
 def backup(
@@ -76,16 +60,7 @@ def backup(
     kvctl sqlite backup /backup/kvcore.db
     kvctl sqlite backup /backup/kvcore.db --config /etc/kvcore.toml
     """
-    path = _resolve_path(path, config)
-    with (
-        path.open("rb") as file,
-        _open_database(path, file.fileno(), flags=apsw.SQLITE_OPEN_READONLY) as connection,
-        _create_file(target),
-    ):
-        connection.execute("VACUUM INTO ?", (str(target),))
-    size = target.stat().st_size
-    document = {"path": str(target), "size_bytes": size, "database": str(path)}
-    _show(document, f"copied {path} to {target} ({size} bytes)", as_json=as_json)
+    _backup(target, path, config, as_json)
 
 
 def restore(
@@ -101,110 +76,4 @@ def restore(
     \b
     kvctl sqlite restore /backup/kvcore.db
     """
-    path = Path(os.path.realpath(path or _get_configured_path(config)))
-    if not file.is_file():
-        raise SettingsError(f"the backup {file} does not exist")
-    if file.resolve() == path:
-        raise SettingsError(f"{file} is the database itself; choose a backup")
-    make_folder(path)
-    new_path, archive_path = Path(f"{path}.restoring"), Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}")
-    with open_locked(path):  # no node can start meanwhile
-        new_path.unlink(missing_ok=True)  # left by an interrupted restore
-        keys = _check_and_copy(file, new_path)
-        is_archived = replace_database(path, new_path, archive_path)
-    text = f"restored {keys} keys from {file} to {path}{_TOMBSTONE_NOTE}"
-    text += f"; the old database is now {archive_path}" if is_archived else ""
-    _show(
-        {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}, text, as_json=as_json
-    )
-
-
-def _check_and_copy(file: Path, new_path: Path) -> int:
-    """Check and copy a database. Return the number of its keys."""
-    file = file.resolve()
-    has_wal = Path(f"{file}-wal").exists()
-    with (
-        file.open("rb") as source,
-        _open_database(file, source.fileno(), flags=apsw.SQLITE_OPEN_READONLY) as connection,
-    ):
-        keys = _check_and_count(file, connection)
-        if not keys:
-            raise SettingsError(f"{file} has no keys and was not restored; {_PLAIN_COPY_WARNING}")
-        if connection.pragma("journal_mode") == "wal" and not has_wal:  # `backup` makes none with that mode
-            typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_PLAIN_COPY_WARNING}", err=True)
-        with _create_file(new_path):
-            connection.execute("VACUUM INTO ?", (str(new_path),))
-            with closing(apsw.Connection(str(new_path))) as copy:
-                # Watchers may have seen what the backup does not have.
-                copy.execute("UPDATE change_epoch SET epoch = random()")
-    return keys
-
-
-def _check_and_count(path: Path, connection: apsw.Connection) -> int:
-    """Check a whole database, and return the number of its keys, including recently deleted ones.
-
-    Raises:
-        KvcoreError: it is damaged.
-    """
-    errors = [error for (error,) in connection.execute("PRAGMA integrity_check") if error != "ok"]
-    if errors:
-        raise KvcoreError("\n".join([f"{path} is damaged; restore a backup", *errors]))
-    return sum(connection.execute(f"SELECT count(*) FROM {table}").get for table in TABLES)  # noqa: S608 - names of this plugin
-
-
-def _show(document: Mapping[str, object], text: str, *, as_json: bool) -> None:
-    typer.echo(msgspec.json.encode(document).decode() if as_json else text)
-
-
-def _resolve_path(path: Path | None, config: Path | None) -> Path:
-    path = path or _get_configured_path(config)
-    if not path.is_file():
-        raise SettingsError(f"the database {path.absolute()} does not exist; choose another with --path or --config")
-    return path.resolve()
-
-
-def _get_configured_path(config: Path | None) -> Path:
-    """Return the database in the settings.
-
-    Raises:
-        SettingsError: the settings choose another store.
-    """
-    resolved, _ = load_settings(None, config, None)
-    settings = resolved.backends["store"]
-    if not isinstance(settings, SqliteSettings):
-        backend = resolved.settings.store.backend
-        raise SettingsError(f"store.backend = {backend!r} is not sqlite; choose a database file with --path")
-    return Path(settings.path)
-
-
-@contextmanager
-def _open_database(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[apsw.Connection]:
-    try:
-        with (
-            translate_errors(lambda reason: SettingsError(f"{path}: {reason}")),
-            connect(path, file, flags=flags) as connection,
-        ):
-            if not schema_version(path, connection):
-                raise SettingsError(f"{path}: this database is empty")
-            yield connection
-    except SettingsError as error:  # a backup is not a setting
-        raise SettingsError(str(error).removeprefix("store.sqlite.path: ")) from error
-
-
-@contextmanager
-def _create_file(target: Path) -> Iterator[None]:
-    """Create a file and sync it to the disk at the end. Remove it after an error."""
-    try:
-        file = os.open(target, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
-    except FileExistsError:
-        raise SettingsError(f"{target} already exists; choose another name") from None
-    except OSError as error:
-        raise SettingsError(f"cannot write {target} ({error.strerror}); choose another place") from error
-    try:
-        yield
-        os.fsync(file)
-    except BaseException:
-        target.unlink()
-        raise
-    finally:
-        os.close(file)
+    _restore(file, path, config, as_json)

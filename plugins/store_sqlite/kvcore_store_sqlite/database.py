@@ -203,7 +203,7 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
         raise path_error(
             path,
             f"a newer version of kvcore has written this database (schema {version}, known: {max(migrations())});"
-            " install a newer kvcore-store-sqlite",
+            " install a newer kvcore",
         )
     # This table is left if an upgrade from schema 2 was interrupted.
     if 0 < version < min(migrations()) or connection.table_exists("main", "kv_before_3"):

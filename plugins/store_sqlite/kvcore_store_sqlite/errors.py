@@ -55,7 +55,7 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
             apsw.SchemaChangeError,
             apsw.ThreadingViolationError,
         ),
-        "a bug in kvcore-store-sqlite",
+        "a bug in kvcore",
     ),
 )
 

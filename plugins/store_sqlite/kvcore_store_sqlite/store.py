@@ -47,7 +47,7 @@ from kvcore.model import (
     is_final,
     version_ms,
 )
-from kvcore_store_sqlite import changelog, purge, rows
+from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.keyrange import key_range
@@ -89,9 +89,7 @@ async def open_sqlite(settings: SqliteSettings) -> AsyncIterator[SqliteStore]:
 class SqliteStore:
     """The store: see `kvcore.backends.Store`."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.DURABLE, Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.CHANGES}
-    )
+    capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
     def __init__(self, database: Database, *, now_ms: Callable[[], int] = _now_ms) -> None:
         self._database = database

@@ -13,7 +13,7 @@ from kvcore_tracing_otel.settings import OtelSettings
 __all__ = ("FACTORY", "OtelSettings", "kvcore_tracers")
 
 FACTORY: Final = TracerFactory(
-    name="otel", settings=OtelSettings, open=LazyImport("kvcore_tracing_otel.exporter:open_tracer")
+    name="otel", settings=OtelSettings, open=LazyImport("kvcore_tracing_otel.exporter:open_tracer", extra="otel")
 )
 
 

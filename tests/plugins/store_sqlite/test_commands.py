@@ -14,7 +14,8 @@ from typer.testing import CliRunner, Result
 
 from kvcore.cli._app import app
 from kvcore.model import Entry, Mutation, Version
-from kvcore_store_sqlite import SqliteSettings, SqliteStore, open_sqlite
+from kvcore_store_sqlite import SqliteSettings
+from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 
 ENTRY = Entry(Version("1" * 24), b"value" * 1000)
 

@@ -14,13 +14,14 @@ import apsw
 import pytest
 
 from kvcore.errors import SettingsError, UnavailableError
-from kvcore_store_sqlite import SqliteSettings, open_sqlite
+from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.errors import describe_error, translate_errors, unavailable
 from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.sql import migrations, statement
+from kvcore_store_sqlite.store import open_sqlite
 
 
 def test_the_migrations_produce_the_documented_schema(database: Database) -> None:
@@ -61,7 +62,8 @@ ROWS = 20
 WRITERS = f"""
 import asyncio, sys
 from kvcore.model import Entry, Mutation, Version
-from kvcore_store_sqlite import SqliteSettings, open_sqlite
+from kvcore_store_sqlite import SqliteSettings
+from kvcore_store_sqlite.store import open_sqlite
 
 async def write(store, writer, first):
     for number in range(first, first + 100_000):

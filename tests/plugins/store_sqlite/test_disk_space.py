@@ -18,7 +18,8 @@ from deploy.servers.process import wait_until
 from kvcore.errors import DiskFullError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore_store_sqlite import SqliteSettings, SqliteStore, open_sqlite
+from kvcore_store_sqlite import SqliteSettings
+from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import make_client
 
 pytestmark = pytest.mark.slow

@@ -22,14 +22,16 @@ from kvcore.errors import UnavailableError
 from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
-from kvcore_store_sqlite import SqliteSettings, SqliteStore, kvcore_stores, open_sqlite, purge
+from kvcore_store_sqlite import SqliteSettings, kvcore_stores, purge
 from kvcore_store_sqlite import store as module
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
+from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 
 NOW_MS = 1_000_000  # the clock of the fixture `store`
 
 
+@pytest.mark.sampled
 class TestSqliteStore(StoreConformance):
     """The conformance suite."""
 

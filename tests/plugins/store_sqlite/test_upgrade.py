@@ -12,10 +12,11 @@ from kvcore.backends import RecordId
 from kvcore.errors import SettingsError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore_store_sqlite import SqliteSettings, open_sqlite, rows
+from kvcore_store_sqlite import SqliteSettings, rows
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.sql import migrations
+from kvcore_store_sqlite.store import open_sqlite
 
 ENTRIES = {
     "small": Entry(version(2), b"value", "text/plain"),

@@ -187,6 +187,7 @@ async def test_sends_headers_and_never_logs_them(collector: Collector, caplog: p
     assert "s3cret" not in caplog.text
 
 
+@pytest.mark.slow
 async def test_an_outage_is_logged_once(collector: Collector, caplog: pytest.LogCaptureFixture) -> None:
     """The log has one line when the collector begins to refuse batches, and one when it accepts them again."""
     caplog.set_level("INFO")

@@ -11,7 +11,7 @@ import pytest
 from redis import exceptions
 
 from deploy.servers import ServerProcess
-from deploy.servers.resp import redis_command
+from deploy.servers.redis import redis_command
 from kvcore.backends import InstallRequest, PoolStats, RefreshRequest, ReserveRequest
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Entry
@@ -20,7 +20,7 @@ from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, read_all
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
-from kvcore_cache_redis.connection import translate_errors
+from kvcore_cache_redis.errors import translate_errors
 from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.master import Master
 

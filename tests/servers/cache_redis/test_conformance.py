@@ -10,10 +10,12 @@ import pytest
 
 from deploy.servers import ServerProcess
 from kvcore.backends import BackendFactory, Cache
+from kvcore.secret import Secret
 from kvcore.testing import CacheConformance
 from kvcore_cache_redis import RedisSettings, kvcore_caches
 
 
+@pytest.mark.sampled
 class TestSentinels(CacheConformance):
     """The suite, through Sentinel."""
 
@@ -35,3 +37,8 @@ class TestOneServer(CacheConformance):
     def settings(self, server: ServerProcess, make_settings: Callable[..., RedisSettings]) -> msgspec.Struct:
         """Return the settings for the suite."""
         return make_settings(server, namespace="conformance", database=1)
+
+    @pytest.fixture
+    def unreachable_settings(self) -> msgspec.Struct:
+        """Return settings with a closed port."""
+        return RedisSettings(url=Secret("redis://127.0.0.1:1"))

@@ -11,7 +11,7 @@ import pytest
 
 from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.ports import free_port
-from deploy.servers.resp import redis_command
+from deploy.servers.redis import redis_command
 from kvcore.backends import Finding, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
@@ -21,7 +21,6 @@ from kvcore.testing.waiting import eventually
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import open_redis
 from kvcore_cache_redis.doctor import diagnose
-from tests.servers.certificates import make_certificates
 
 pytestmark = pytest.mark.slow
 
@@ -173,17 +172,17 @@ async def test_finds_dead_servers_and_a_missing_majority(
 
 
 async def test_tls_needs_trust_in_both_directions(
-    start_redis: StartRedis, server: ServerProcess, tmp_path: Path
+    start_redis: StartRedis, server: ServerProcess, certificates: Path
 ) -> None:
     """The cache works with the right certificates only; the doctor names the setting to change."""
-    files = {name: str(make_certificates(tmp_path) / name) for name in ("ca.crt", "server.crt", "server.key")}
+    files = {name: str(certificates / name) for name in ("ca.crt", "server.crt", "server.key")}
     cert_options = ("--tls-cert-file", files["server.crt"], "--tls-key-file", files["server.key"])
     secure = start_redis(*cert_options, "--tls-ca-cert-file", files["ca.crt"], tls=True)
     defaults: dict[str, Any] = {
         "url": Secret(f"rediss://{secure.address}"),
         "tls_ca_file": files["ca.crt"],
-        "tls_cert_file": str(tmp_path / "client.crt"),
-        "tls_key_file": str(tmp_path / "client.key"),
+        "tls_cert_file": str(certificates / "client.crt"),
+        "tls_key_file": str(certificates / "client.key"),
     }
     variants: list[dict[str, Any]] = [
         {"url": Secret(f"rediss://{secure.address}?{option}"), "tls_ca_file": None}

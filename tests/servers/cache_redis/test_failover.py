@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from deploy.servers import RedisServers, ServerProcess
-from deploy.servers.resp import redis_command
+from deploy.servers.redis import redis_command
 from kvcore.backends import InstallRequest, ReserveRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry

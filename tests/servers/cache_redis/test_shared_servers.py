@@ -9,7 +9,7 @@ import pytest
 
 from deploy.servers import ServerProcess
 from deploy.servers.ports import free_port
-from deploy.servers.resp import redis_command
+from deploy.servers.redis import redis_command
 from kvcore.backends import RefreshRequest, ReserveRequest
 from kvcore.node.runtime import Node
 from kvcore.secret import Secret

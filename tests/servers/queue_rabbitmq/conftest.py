@@ -14,7 +14,7 @@ from deploy.servers import RabbitCluster
 from kvcore.secret import Secret
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq.queue import RabbitQueue
-from tests.servers.queue_rabbitmq.helpers import connected_queue
+from tests.servers.queue_rabbitmq.queue_operations import connected_queue
 
 
 @asynccontextmanager

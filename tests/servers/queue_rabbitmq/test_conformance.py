@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import BackendFactory, Queue
+from kvcore.secret import Secret
 from kvcore.testing import QueueConformance
 from kvcore_queue_rabbitmq import FACTORY
 from kvcore_queue_rabbitmq.settings import RabbitSettings
@@ -22,3 +23,8 @@ class TestRabbitQueue(QueueConformance):
     def settings(self, settings: RabbitSettings) -> msgspec.Struct:
         """Return settings whose queues are empty."""
         return settings
+
+    @pytest.fixture
+    def unreachable_settings(self) -> msgspec.Struct:
+        """Return settings with a closed port."""
+        return RabbitSettings(url=Secret("amqp://127.0.0.1:1"))

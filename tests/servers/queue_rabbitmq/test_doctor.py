@@ -23,8 +23,7 @@ from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import FACTORY, RabbitSettings
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.queue import RabbitQueue
-from tests.servers.certificates import make_certificates
-from tests.servers.queue_rabbitmq.helpers import REJECTED, accepts_write, connected_queue, next_delivery
+from tests.servers.queue_rabbitmq.queue_operations import REJECTED, accepts_write, connected_queue, next_delivery
 from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
@@ -67,7 +66,7 @@ async def test_the_doctor_changes_nothing(settings: RabbitSettings) -> None:
         ({"password": Secret("wrong")}, "host", "queue.rabbitmq.password"),
         ({"virtual_host": "not-there"}, "host", "queue.rabbitmq.virtual_host"),
         ({"tls": True}, "host", "queue.rabbitmq.hosts"),
-        ({"tls": True, "ca_file": __file__}, "queue.rabbitmq.ca_file", "PEM"),
+        ({"tls": True, "tls_ca_file": __file__}, "queue.rabbitmq.tls_ca_file", "PEM"),
         ({"max_length": 7}, "queue", "queue.rabbitmq"),
     ],
     ids=str,
@@ -143,25 +142,24 @@ class TlsNode(RabbitCluster):
 
 
 @pytest.fixture(scope="module")
-def tls_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RabbitSettings]:
+def tls_settings(certificates: Path) -> Iterator[RabbitSettings]:
     """Yield valid settings for a node that only accepts TLS."""
-    folder = make_certificates(tmp_path_factory.mktemp("tls"))
-    with required(lambda: TlsNode(folder)) as node:
+    with required(lambda: TlsNode(certificates)) as node:
         yield RabbitSettings(
             hosts=(node.host,),
             username=node.username,
             password=Secret(node.password),
             replicas=1,
             tls=True,
-            ca_file=str(folder / "ca.crt"),
-            cert_file=str(folder / "client.crt"),
-            key_file=str(folder / "client.key"),
+            tls_ca_file=str(certificates / "ca.crt"),
+            tls_cert_file=str(certificates / "client.crt"),
+            tls_key_file=str(certificates / "client.key"),
         )
 
 
 def with_files(settings: RabbitSettings, changes: dict[str, str]) -> RabbitSettings:
     """Return settings with other certificate files."""
-    folder = Path(settings.ca_file).parent
+    folder = Path(settings.tls_ca_file).parent
     return msgspec.structs.replace(settings, **{name: file and str(folder / file) for name, file in changes.items()})
 
 
@@ -177,10 +175,10 @@ async def test_works_over_tls(tls_settings: RabbitSettings) -> None:
 @pytest.mark.parametrize(
     "changes",
     [
-        {"ca_file": "other.crt"},
-        {"ca_file": ""},
-        {"cert_file": "", "key_file": ""},
-        {"cert_file": "stranger.crt", "key_file": "stranger.key"},
+        {"tls_ca_file": "other.crt"},
+        {"tls_ca_file": ""},
+        {"tls_cert_file": "", "tls_key_file": ""},
+        {"tls_cert_file": "stranger.crt", "tls_key_file": "stranger.key"},
         {},
     ],
     ids=str,
@@ -196,28 +194,31 @@ async def test_needs_trust_in_both_directions(tls_settings: RabbitSettings, chan
         with pytest.raises(UnavailableError):
             await queue.ping()
     (finding,) = await problems(bad_settings, "host")
-    assert "queue.rabbitmq.c" in finding.remedy
+    assert "queue.rabbitmq.tls_c" in finding.remedy
 
 
-@pytest.mark.parametrize("changes", [{"key_file": "stranger.key"}, {"cert_file": ""}, {"ca_file": "missing"}], ids=str)
+@pytest.mark.parametrize(
+    "changes", [{"tls_key_file": "stranger.key"}, {"tls_cert_file": ""}, {"tls_ca_file": "missing"}], ids=str
+)
 async def test_refuses_files_that_do_not_fit(tls_settings: RabbitSettings, changes: dict[str, str]) -> None:
     """Opening fails if a key does not match, has no certificate, or if a file is missing."""
     bad_settings = with_files(tls_settings, changes)
-    with pytest.raises(SettingsError, match=r"queue\.rabbitmq\.c"):
+    with pytest.raises(SettingsError, match=r"queue\.rabbitmq\.tls_c"):
         async with FACTORY.open(bad_settings):
             pass
     assert await problems(bad_settings, "queue.rabbitmq.c")
 
 
-async def test_a_host_that_hangs_after_the_tls_handshake_is_left_in_time(tmp_path: Path) -> None:
+async def test_a_host_that_hangs_after_the_tls_handshake_is_left_in_time(certificates: Path) -> None:
     """Closing the connection does not wait for the host either."""
-    folder = make_certificates(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(folder / "server.crt", folder / "server.key")
+    context.load_cert_chain(certificates / "server.crt", certificates / "server.key")
     with context.wrap_socket(socket.create_server(("127.0.0.1", 0)), server_side=True) as server:
         accept_task = asyncio.create_task(asyncio.to_thread(server.accept))
         host = f"127.0.0.1:{server.getsockname()[1]}"
-        settings = RabbitSettings(hosts=(host,), tls=True, ca_file=str(folder / "ca.crt"), connect_timeout_s=1.0)
+        settings = RabbitSettings(
+            hosts=(host,), tls=True, tls_ca_file=str(certificates / "ca.crt"), connect_timeout_s=1.0
+        )
         started_at = time.monotonic()
         (finding,) = await problems(settings, "host")
         elapsed_s = time.monotonic() - started_at

@@ -18,7 +18,7 @@ from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
-from tests.servers.queue_rabbitmq.helpers import APPLIED, mutations
+from tests.servers.queue_rabbitmq.queue_operations import APPLIED, mutations
 
 pytestmark = pytest.mark.slow
 

@@ -9,9 +9,9 @@ import pamqp.exceptions
 import pytest
 
 from kvcore.errors import UnavailableError
-from kvcore_queue_rabbitmq.connection import translate_errors
+from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import pack, unpack
-from tests.servers.queue_rabbitmq.helpers import mutations
+from tests.servers.queue_rabbitmq.queue_operations import mutations
 
 
 def test_ignores_fields_of_a_later_release() -> None:

@@ -17,7 +17,7 @@ from kvcore_queue_rabbitmq import RabbitSettings, policies
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, pack
 from kvcore_queue_rabbitmq.queue import RabbitQueue
-from tests.servers.queue_rabbitmq.helpers import accepts_write, connected_queue, drain, mutations
+from tests.servers.queue_rabbitmq.queue_operations import accepts_write, connected_queue, drain, mutations
 
 pytestmark = pytest.mark.slow
 

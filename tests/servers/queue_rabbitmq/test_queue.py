@@ -28,7 +28,7 @@ from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.publisher import pack
 from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
-from tests.servers.queue_rabbitmq.helpers import (
+from tests.servers.queue_rabbitmq.queue_operations import (
     APPLIED,
     REJECTED,
     accepts_write,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import closing
@@ -61,10 +62,12 @@ async def store(test_db: CockroachSettings) -> AsyncIterator[CockroachStore]:
 
 
 @pytest.fixture(scope="session")
-async def shared_db(database: Database, make_settings: SettingsFactory) -> CockroachSettings:
+def shared_db(database: Database, make_settings: SettingsFactory) -> CockroachSettings:
     """Return the settings of a migrated database that tests share."""
     settings = make_settings(database.create_database())
-    await migrate(settings)
+    # An asynchronous session fixture would force its event loop on all later tests, also those in virtual time.
+    with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
+        runner.run(migrate(settings))
     return settings
 
 

@@ -90,6 +90,7 @@ async def noop() -> None:
 
 @pytest.mark.parametrize("expected", [None, ZERO, PRESENT, version(1)], ids=["always", "create", "present", "update"])
 @pytest.mark.parametrize("case", ["write", "overwritten write", "overwritten request"])
+@pytest.mark.sampled
 async def test_a_write_is_repeated_when_its_reply_is_lost(
     store: CockroachStore, lost_replies: dict[str, Any], expected: Version | None, case: str
 ) -> None:
@@ -139,7 +140,7 @@ async def test_the_outcome_is_unknown_if_the_repeat_reaches_no_server(
     async def disconnect() -> None:
         monkeypatch.setattr(pool, "connect_to_any", refuse)
 
-    async with open_cockroach(msgspec.structs.replace(test_db, connections=1)) as store:
+    async with open_cockroach(msgspec.structs.replace(test_db, max_connections=1)) as store:
         lost_replies["upsert"] = disconnect
         outcomes = []
         for _ in range(2):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from importlib import resources
 from typing import ClassVar
 
 import msgspec
 import pytest
 
-from deploy.servers import PostgresServer
+from deploy.servers import Database, PostgresServer
 from kvcore.backends import BackendFactory, Finding, RecordId, Store
 from kvcore.secret import Secret
 from kvcore.testing import eventually
@@ -113,6 +114,11 @@ async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, exe
     assert [finding.level for finding in await findings(test_db)] == ["error"]
 
 
+def _is_postgresql_only(name: str) -> bool:
+    folder = resources.files("kvcore_store_cockroach.sql")
+    return (folder / "postgresql" / f"{name}.sql").is_file() and not (folder / "cockroachdb" / f"{name}.sql").is_file()
+
+
 @postgresql_only
 class TestStatementsForCockroach(ChangeLogTests):
     """PostgreSQL can run them too, so they are tested on machines without CockroachDB."""
@@ -128,8 +134,21 @@ class TestStatementsForCockroach(ChangeLogTests):
         await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0006_lanes']} {scripts['0007_lane_rows']}")
         monkeypatch.setattr(
             "kvcore_store_cockroach.connection.statement",
-            lambda name, *_: statement(
-                name, "PostgreSQL" if name in ("session", "connection_limit", "writers") else "CockroachDB"
-            ),
+            lambda name, *_: statement(name, "PostgreSQL" if _is_postgresql_only(name) else "CockroachDB"),
         )
         return test_db
+
+    @pytest.fixture
+    async def replace_store(
+        self, database: Database, test_db: CockroachSettings
+    ) -> AsyncIterator[Callable[[], msgspec.Struct]]:
+        """Replace the database with a new one that has the table of partitions too."""
+        name = database.create_database()
+        settings = msgspec.structs.replace(test_db, database=name)
+        assert self.factory.migrate is not None
+        await self.factory.migrate(settings)
+        scripts = migrations(Server("CockroachDB", (21, 2)))
+        async with await connect(settings, settings.hosts[0]) as connection:
+            await connection.execute(scripts["0006_lanes"] + scripts["0007_lane_rows"])
+        yield lambda: settings
+        database.drop_database(name)

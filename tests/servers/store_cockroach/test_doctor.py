@@ -20,7 +20,6 @@ from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_cockroach
-from tests.servers.certificates import make_certificates
 from tests.servers.store_cockroach.calls import local_only
 from tests.support.fixtures import required
 
@@ -134,9 +133,8 @@ def test_recognises_supported_servers(version_string: str, name: str, is_support
 
 
 @pytest.fixture(scope="module")
-def tls_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CockroachSettings]:
+def tls_settings(certificates: Path) -> Iterator[CockroachSettings]:
     """Yield settings for a server with a certificate that the authority `ca` has signed."""
-    certificates = make_certificates(tmp_path_factory.mktemp("tls"))
     with required(PostgresServer) as server:
         data = server.nodes[0].folder / "data"
         for name in ("server.key", "server.crt"):
@@ -151,7 +149,7 @@ def tls_settings(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cockroach
             username=server.user,
             password=Secret(server.password),
             tls="verify-full",
-            ca_file=str(certificates / "ca.crt"),
+            tls_ca_file=str(certificates / "ca.crt"),
         )
 
 
@@ -162,7 +160,7 @@ async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings,
     for options in (
         "",
         "sslmode=require&channel_binding=require",
-        f"sslmode=verify-ca&sslrootcert={tls_settings.ca_file}",
+        f"sslmode=verify-ca&sslrootcert={tls_settings.tls_ca_file}",
     ):
         by_url = CockroachSettings(
             url=Secret(f"postgres://{tls_settings.hosts[0]}?{options}"), password=tls_settings.password
@@ -170,16 +168,16 @@ async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings,
         async with await connect(by_url, tls_settings.hosts[0]) as connection:
             assert connection.pgconn.ssl_in_use
     trusted = tmp_path / "trusted.crt"
-    shutil.copy(Path(tls_settings.ca_file or "").with_name("other.crt"), trusted)
-    other_authority = msgspec.structs.replace(tls_settings, ca_file=str(trusted))
+    shutil.copy(Path(tls_settings.tls_ca_file or "").with_name("other.crt"), trusted)
+    other_authority = msgspec.structs.replace(tls_settings, tls_ca_file=str(trusted))
     other_name = msgspec.structs.replace(tls_settings, hosts=(tls_settings.hosts[0].replace("127.0.0.1", "localhost"),))
-    assert "store.cockroach.ca_file" in (await problem(other_name)).remedy
-    assert "store.cockroach.ca_file" in (await problem(other_authority)).remedy
+    assert "store.cockroach.tls_ca_file" in (await problem(other_name)).remedy
+    assert "store.cockroach.tls_ca_file" in (await problem(other_authority)).remedy
     async with open_cockroach(other_name) as store:
         with pytest.raises(UnavailableError):
             await store.ping()
     async with open_cockroach(other_authority) as store:
         with pytest.raises(UnavailableError):
             await store.ping()
-        shutil.copy(tls_settings.ca_file or "", trusted)
+        shutil.copy(tls_settings.tls_ca_file or "", trusted)
         assert await store.ping()

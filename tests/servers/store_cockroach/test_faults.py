@@ -92,7 +92,7 @@ async def test_callers_can_give_up_while_the_servers_hang(servers: Database, tes
             tasks = [asyncio.ensure_future(call()) for call in calls(store)]
             await asyncio.wait(tasks, timeout=0.2)
             await cancel_all(tasks)
-        tasks = [asyncio.ensure_future(second_store.get(["key"])) for _ in range(test_db.connections)]
+        tasks = [asyncio.ensure_future(second_store.get(["key"])) for _ in range(test_db.max_connections)]
         await asyncio.wait(tasks, timeout=0.2)
         async with asyncio.timeout(30):
             await stack.aclose()
@@ -159,7 +159,7 @@ async def test_limits_connections_and_waiting_calls(
 ) -> None:
     """Calls share the allowed connections; those that find too many waiting are refused, and not applied."""
     monkeypatch.setattr(pool, "_MAX_WAITING", 3)
-    async with open_cockroach(msgspec.structs.replace(test_db, connections=1)) as store:
+    async with open_cockroach(msgspec.structs.replace(test_db, max_connections=1)) as store:
         await store.ping()
         keys = [f"key {number}" for number in range(6)]
         results = await asyncio.gather(*(store.apply([put(key)]) for key in keys), return_exceptions=True)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import ClassVar
 
 import msgspec
@@ -68,6 +68,11 @@ class TestPooledStore(StoreConformance):
     def settings(self, pooled_db: PostgresSettings) -> msgspec.Struct:
         """Return the settings of a migrated database."""
         return pooled_db
+
+    @pytest.fixture
+    def replace_store(self, pooled_db: PostgresSettings) -> Callable[[], msgspec.Struct]:
+        """Replace the schema with a new one."""
+        return lambda: msgspec.structs.replace(pooled_db, schema="replaced")
 
 
 async def test_other_clients_find_their_session_unchanged(database: Database) -> None:

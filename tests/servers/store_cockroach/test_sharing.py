@@ -120,7 +120,7 @@ async def test_a_conflict_is_certain_after_an_idle_connection_was_closed(
     async def was_dropped() -> bool:
         return connection.was_dropped
 
-    async with open_cockroach(replace(test_db, connections=1)) as store:
+    async with open_cockroach(replace(test_db, max_connections=1)) as store:
         await store.apply([put("key", 2)])
         (connection,) = store._database._connections
         if is_noticed:

@@ -35,7 +35,7 @@ def test_other_settings_fill_in_what_the_url_lacks() -> None:
     """The parameters of the URL reach the driver."""
     url = Secret("postgres://m%40e@db/shop?sslmode=verify-ca&channel_binding=require&connect_timeout=9")
     target = Target.from_settings(
-        PostgresSettings(url=url, username="other", password=Secret("word"), ca_file="ca.crt")
+        PostgresSettings(url=url, username="other", password=Secret("word"), tls_ca_file="ca.crt")
     )
     names = ("user", "password", "dbname", "sslmode", "sslrootcert", "channel_binding")
     assert [target.parameters[name] for name in names] == ["m@e", "word", "shop", "verify-ca", "ca.crt", "require"]

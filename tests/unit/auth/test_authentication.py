@@ -141,8 +141,10 @@ def test_a_plugin_replaces_the_tokens_of_kvcore() -> None:
 @pytest.mark.parametrize("name", ["none", "tokens", "mode", "file"])
 def test_a_plugin_cannot_redefine_a_mode_or_setting(name: str) -> None:
     """`auth.mode = "none"` always means the same."""
-    with pytest.raises(PluginError, match=f"'{name}'"):
-        describe(plugins(BadgePlugin(name)))
+    registry = plugins(BadgePlugin(name))
+    describe(registry)
+    with pytest.raises(PluginError, match=f"'{name}' is reserved"):
+        registry.choose("auth", name)
 
 
 @pytest.mark.parametrize(

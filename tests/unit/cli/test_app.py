@@ -80,7 +80,7 @@ class GreetingPlugin:
 
 def install(monkeypatch: pytest.MonkeyPatch, *instances: GreetingPlugin) -> None:
     """Let kvctl find these plugins."""
-    loaded = plugins.load_plugins([], extra=[(f"plugin-{index}", plugin) for index, plugin in enumerate(instances)])
+    loaded = plugins.PluginRegistry([], extra=[(f"plugin-{index}", plugin) for index, plugin in enumerate(instances)])
     monkeypatch.setattr(plugins, "load_plugins", lambda: loaded)
 
 
@@ -97,7 +97,9 @@ def test_a_plugin_with_wrong_commands_is_named(monkeypatch: pytest.MonkeyPatch, 
     install(monkeypatch, *map(GreetingPlugin, names))
     assert kvctl("--version").exit_code == 0
     result = kvctl("--help")
-    assert (result.exit_code, f"plugin-{len(names) - 1}" in result.stderr) == (1, True)
+    assert (result.exit_code, "plugin-0" in result.stderr) == (0, True)
+    install(monkeypatch, *map(GreetingPlugin, names))
+    assert [broken["name"] for broken in json.loads(kvctl("plugins", "--json").stdout)["broken"]] == ["plugin-0"]
 
 
 def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPatch) -> None:

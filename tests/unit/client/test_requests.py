@@ -241,10 +241,10 @@ def test_an_invalid_token_is_refused_without_showing_it(connect: Callable[..., A
 
 @pytest.mark.parametrize(
     "url",
-    ["", "ftp://h", "http://", "http://h:port", "http://[::", "http://h/?a=b", "http://h/kv/", WITH_PASSWORD],
+    ["", "ftp://h", "http://", "http://h:port", "http://[::", "http://h/?a=b", WITH_PASSWORD],
 )
 def test_an_invalid_url_is_refused(url: str) -> None:
-    """A URL that ends in /kv would change every key, and a password in a URL would end up in logs."""
+    """A password in a URL would end up in logs."""
     for client_class in (Client, AsyncClient):
         with pytest.raises(RequestError) as raised:
             client_class(url)

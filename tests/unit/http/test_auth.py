@@ -10,9 +10,12 @@ import pytest
 from kvcore.access import UNRESTRICTED, Grant
 from kvcore.config.settings import AuthSettings
 from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError
+from kvcore.http.app import _get_core_litestar
 from kvcore.http.auth import RequestAuthorizer, get_grant
-from kvcore.http.problems import InvalidRequestError
+from kvcore.http.routing import RouteTable
+from kvcore.validation.errors import InvalidRequestError
 
+ROUTES = RouteTable(_get_core_litestar())
 GRANTS = {
     "read": Grant("read", frozenset(("read",))),
     "write": Grant("write", frozenset(("write",))),
@@ -64,7 +67,7 @@ async def test_a_token_is_found(header: bytes) -> None:
     """The scheme may be written in any case and with any number of spaces."""
     scope = request("/kv", header)
     assert (
-        await RequestAuthorizer(AuthSettings(), FakeAuthenticator()).authorize(scope)
+        await RequestAuthorizer(ROUTES, AuthSettings(), FakeAuthenticator()).authorize(scope)
         is get_grant(scope)
         is GRANTS["read"]
     )
@@ -88,7 +91,7 @@ async def test_a_token_is_found(header: bytes) -> None:
 async def test_a_malformed_token_is_refused_like_a_wrong_one(headers: list[bytes]) -> None:
     """The refusal does not tell what was wrong, not even by the time that it takes."""
     authenticator = FakeAuthenticator()
-    authorizer = RequestAuthorizer(AuthSettings(), authenticator)
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), authenticator)
     messages = set()
     for authorization in (headers, [b"Bearer wrong"]):
         with pytest.raises(UnauthenticatedError) as exc_info:
@@ -100,7 +103,9 @@ async def test_a_malformed_token_is_refused_like_a_wrong_one(headers: list[bytes
 
 async def test_a_failure_of_the_authenticator_shows_no_token(caplog: pytest.LogCaptureFixture) -> None:
     """An unexpected exception gets a 503 and logged without its message, which may contain the token."""
-    authorizer = RequestAuthorizer(AuthSettings(), FakeAuthenticator(error=RuntimeError("cannot parse secret-token")))
+    authorizer = RequestAuthorizer(
+        ROUTES, AuthSettings(), FakeAuthenticator(error=RuntimeError("cannot parse secret-token"))
+    )
     with pytest.raises(UnavailableError) as exc_info:
         await authorizer.authorize(request("/kv", b"Bearer secret-token"))
     assert exc_info.value.outcome == "not-applied"
@@ -121,7 +126,7 @@ async def test_a_failure_of_the_authenticator_shows_no_token(caplog: pytest.LogC
         ("GET", "//admin//cache/", {"admin"}),
         ("GET", "/plugin", {"read"}),
         ("HEAD", "/kvx", {"read"}),
-        ("*", "/adminx", {"read"}),
+        ("OPTIONS", "/adminx", {"read"}),
         ("DELETE", "/health/x", {"write"}),
         ("BREW", "/docsx", {"write"}),
     ],
@@ -129,7 +134,7 @@ async def test_a_failure_of_the_authenticator_shows_no_token(caplog: pytest.LogC
 async def test_a_path_accepts_the_tokens_that_may_use_it(method: str, path: str, tokens: set[str]) -> None:
     """Key operations check each key themselves. Unknown paths, such as those of plugins, need a token for all keys."""
     closed = AuthSettings(open_health=False, open_metrics=False, open_docs=False, open_console=False)
-    assert await accepted_tokens(RequestAuthorizer(closed, FakeAuthenticator()), path, method) == tokens
+    assert await accepted_tokens(RequestAuthorizer(ROUTES, closed, FakeAuthenticator()), path, method) == tokens
 
 
 @pytest.mark.parametrize(
@@ -146,21 +151,29 @@ async def test_a_path_accepts_the_tokens_that_may_use_it(method: str, path: str,
 async def test_a_setting_closes_an_open_page(setting: str, path: str) -> None:
     """A closed page needs any valid token. An open page grants no rights."""
     overrides: dict[str, Any] = {setting: False}
-    assert await accepted_tokens(RequestAuthorizer(AuthSettings(**overrides), FakeAuthenticator()), path) == ANY_TOKEN
-    grant = await RequestAuthorizer(AuthSettings(), FakeAuthenticator()).authorize(request(path, b"Bearer admin"))
+    assert (
+        await accepted_tokens(RequestAuthorizer(ROUTES, AuthSettings(**overrides), FakeAuthenticator()), path)
+        == ANY_TOKEN
+    )
+    grant = await RequestAuthorizer(ROUTES, AuthSettings(), FakeAuthenticator()).authorize(
+        request(path, b"Bearer admin")
+    )
     assert grant.scopes == frozenset()
 
 
 async def test_without_an_authenticator_everybody_may_do_everything() -> None:
     """A token that is sent anyway is ignored."""
     for path in ("/kv", "/admin/cache", "/metrics"):
-        assert await RequestAuthorizer(AuthSettings(), None).authorize(request(path, b"Bearer wrong")) is UNRESTRICTED
+        assert (
+            await RequestAuthorizer(ROUTES, AuthSettings(), None).authorize(request(path, b"Bearer wrong"))
+            is UNRESTRICTED
+        )
 
 
 @pytest.mark.parametrize("names", [None, ()])
 async def test_host_is_required_once(names: tuple[str, ...] | None) -> None:
     """Two Host headers could be read differently by a proxy and the node. HTTP/1.0 needs none."""
-    authorizer = RequestAuthorizer(AuthSettings(), None, names)
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), None, names)
     for hosts in ((), (b"127.0.0.1", b"127.0.0.1"), (b"127.0.0.1", b"localhost")):
         with pytest.raises(InvalidRequestError, match="Host"):
             await authorizer.authorize(request("/kv", hosts=hosts))
@@ -172,7 +185,7 @@ async def test_host_is_required_once(names: tuple[str, ...] | None) -> None:
 )
 async def test_an_open_node_responds_to_its_own_names(host: str) -> None:
     """These are localhost, addresses, and the names in `http.hosts`, with any port."""
-    authorizer = RequestAuthorizer(AuthSettings(), None, ["KV.internal"])
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), None, ["KV.internal"])
     for _ in range(2):
         await authorizer.authorize(request("/kv", hosts=(host.encode(),)))
 
@@ -184,11 +197,11 @@ async def test_an_open_node_responds_to_its_own_names(host: str) -> None:
 )  # fmt: skip
 async def test_an_open_node_refuses_other_names(host: str) -> None:
     """Otherwise a web page could reach the node under a name that resolves to 127.0.0.1 (DNS rebinding)."""
-    authorizer = RequestAuthorizer(AuthSettings(), None, ["kv.internal"])
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), None, ["kv.internal"])
     for path in ("/kv", "/health/live"):
         with pytest.raises(InvalidRequestError, match=r"http\.hosts") as exc_info:
             await authorizer.authorize(request(path, hosts=(host.encode("latin-1"),)))
         assert exc_info.value.problem == "unknown-host"
-    await RequestAuthorizer(AuthSettings(), FakeAuthenticator()).authorize(
+    await RequestAuthorizer(ROUTES, AuthSettings(), FakeAuthenticator()).authorize(
         request("/kv", b"Bearer read", hosts=(host.encode("latin-1"),))
     )

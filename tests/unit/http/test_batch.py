@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from typing import Any
 
@@ -159,6 +160,7 @@ async def test_a_deletion_that_fails_says_what_happened(faults: list[Any], outco
     """If some keys of a page may have been deleted, the outcome is unknown."""
     async with serve_node(FakePlugin(), store__batch="1") as (node, client):
         store(node, make_keys(3))
+        await asyncio.sleep(0.01)  # virtual time: the purge at startup must not take a fault
         node.tiers["store"].backend.faults.planned.extend(faults)
         response = await client.delete("/keys?prefix=key")
         assert (response.status_code, response.json()["outcome"]) == (503, outcome)

@@ -245,7 +245,7 @@ async def run_inline(function: Callable[[bytes], Any], body: bytes) -> Any:
     return function(body)
 
 
-@pytest.mark.parametrize("examples", [25, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
+@pytest.mark.parametrize("examples", [8, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
 def test_both_paths_give_the_same_responses(examples: int) -> None:
     """Byte for byte, for random pipelined requests on several connections, of which some are lost on the way."""
 

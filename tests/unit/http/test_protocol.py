@@ -210,7 +210,7 @@ async def test_an_idle_connection_keeps_nothing_of_its_last_request() -> None:
     harness = ProtocolHarness()
     protocol, _ = harness.connect(b"GET /kv/" + b"a" * 200_000 + b" HTTP/1.1\r\nHost: a\r\n\r\n")
     await harness.finish_requests()
-    assert not any((protocol.url, protocol.headers, protocol.scope, protocol.cycle))
+    assert not any((protocol.url, protocol.headers, protocol.last_request))
 
 
 @pytest.mark.parametrize(("close_state", "responses"), [("", 3), ("lost", 0), ("closed", 0)])

@@ -10,8 +10,7 @@ from kvcore.access import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config import resolve
 from kvcore.errors import OverloadedError, RateLimitedError, SettingsError
 from kvcore.http import rate_limit
-from kvcore.http.addresses import ClientAddressResolver
-from kvcore.http.rate_limit import Limiter, RateLimit
+from kvcore.http.rate_limit import ClientAddressResolver, Limiter, RateLimit
 from kvcore.node.metrics import Metrics
 from kvcore.plugins import load_plugins
 from tests.unit.http.protocol_harness import limit_hit_once

@@ -12,15 +12,18 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.json import Decoder
 
 from kvcore.access import UNRESTRICTED, Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.http.headers import parse_write_headers
-from kvcore.http.problems import InvalidRequestError
-from kvcore.http.requests import check_json, parse_put, parse_query
-from kvcore.http.routes.batch import parse_batch
+from kvcore.http.requests import parse_many, parse_put, parse_query
+from kvcore.http.routes.batch import parse_operation
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
-from kvcore.node.service import Write, _idempotency_digest
+from kvcore.node.writes import Write, idempotency_digest
+from kvcore.validation.errors import InvalidRequestError
+from kvcore.validation.strict_json import check_json
+from kvcore.wire.batch import Batch
 from kvcore.wire.keys import ListQuery
 from kvcore.wire.kv import KeyReadQuery, NoQuery, RawPutQuery, WriteQuery
 
@@ -82,10 +85,10 @@ def test_a_json_error_in_a_batch_is_found_wherever_it_is(value: bytes) -> None:
     """Nothing of such a batch is done. Each value is checked by itself, and so are the members of the operations."""
     good = b'{"op": "put", "key": "a", "value": {"b": 1, "c": "1e999:"}}'
     batch = b'{"operations": [%s, {"op": "put", "key": "b", %s}]}'
-    assert len(parse_batch(batch % (good, b'"value": 1'), LimitSettings())) == 2
+    assert len(parse_many(batch % (good, b'"value": 1'), Decoder(Batch), LimitSettings(), parse_operation)) == 2
     for member in (b'"value": ' + value, b'"value": 1, "value": 2'):
         with pytest.raises(InvalidRequestError) as exc_info:
-            parse_batch(batch % (good, member), LimitSettings())
+            parse_many(batch % (good, member), Decoder(Batch), LimitSettings(), parse_operation)
         assert exc_info.value.problem == "invalid-json"
 
 
@@ -153,7 +156,7 @@ def compute_digest(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **par
     """Return the idempotency digest of a request with these headers."""
     parsed = parse_write_headers(headers)
     write = Write(expected=parsed.expected, idempotency_key=parsed.idempotency_key, **parts)
-    return _idempotency_digest(write, grant.name)
+    return idempotency_digest(write, grant.name)
 
 
 @pytest.mark.parametrize(
@@ -187,4 +190,6 @@ def test_a_batch_takes_the_deepest_value_of_a_put() -> None:
     """Otherwise the export of such a value could not be imported."""
     value = b"[" * 62 + b"]" * 62
     parse_put(b'{"data":{"key":"a","value":%s}}' % value)
-    parse_batch(b'{"operations":[{"op":"put","key":"a","value":%s}]}' % value, LimitSettings())
+    parse_many(
+        b'{"operations":[{"op":"put","key":"a","value":%s}]}' % value, Decoder(Batch), LimitSettings(), parse_operation
+    )

@@ -9,7 +9,7 @@ import pytest
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.apply import TtlPolicy, apply_all, build_refreshes
+from kvcore.node.apply import TtlPolicy, apply_all, build_refreshes, result_for_writer
 from tests.support.fakes import FakeStore
 
 TTL_POLICY = TtlPolicy(
@@ -139,3 +139,11 @@ def test_ttls_depend_on_what_is_cached() -> None:
     assert TTL_POLICY.entry_ms(Entry(ZERO)) == 2_200
     assert TTL_POLICY.pending_ms() == 110_000
     assert TTL_POLICY.lease_ms == 1_000
+
+
+@pytest.mark.parametrize("status", [ApplyStatus.CONFLICT, ApplyStatus.SUPERSEDED])
+def test_a_repeated_write_that_loses_is_unknown(status: ApplyStatus) -> None:
+    """Its first attempt may have been applied, and overwritten since."""
+    mutation, result = Mutation("key", Entry(ZERO)), ApplyResult(status)
+    assert result_for_writer(mutation, result, repeated=False).status is status
+    assert result_for_writer(mutation, result, repeated=True).status is ApplyStatus.UNKNOWN

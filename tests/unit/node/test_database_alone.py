@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Sequence
 
 import msgspec
@@ -43,10 +44,11 @@ def test_urls_choose_the_backends(flags: dict[str, str], expected: tuple[str, st
 @pytest.mark.parametrize(
     "environment", [STORE, {"KVCORE_STORE__BACKEND": "postgres", "KVCORE_STORE__POSTGRES__URL": "x"}]
 )
-def test_a_missing_plugin_says_how_to_install_it(environment: dict[str, str]) -> None:
+def test_a_missing_driver_says_how_to_install_it(environment: dict[str, str], monkeypatch: pytest.MonkeyPatch) -> None:
     """The message has the command."""
-    with pytest.raises(PluginError, match="pip install -e plugins/store_cockroach"):
-        resolve(fake_plugins(), environment=environment)
+    monkeypatch.setitem(sys.modules, "kvcore_store_cockroach.store", None)
+    with pytest.raises(PluginError, match=r"pip install (-e )?'\.\[postgres\]'"):
+        resolve(load_plugins(), environment=environment)
 
 
 @pytest.mark.parametrize("queue", ["none", "fake"])

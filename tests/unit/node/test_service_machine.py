@@ -15,8 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from kvcore.config.settings import WorkerSettings
 from kvcore.errors import ConditionFailedError, UnavailableError
-from kvcore.model import PRESENT, ZERO, Entry, Version, version_at, version_stamp
-from kvcore.node.service import Ack
+from kvcore.model import PRESENT, ZERO, Ack, Entry, Version, version_at, version_stamp
 from kvcore.slots import Slot
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import EPOCH_MS, Fault

@@ -21,6 +21,7 @@ from kvcore.backends import (
     InstallRequest,
     PoolStats,
     PurgeResult,
+    RecordId,
     RefreshRequest,
     ReserveRequest,
     ScanPage,
@@ -580,7 +581,18 @@ class _LogsHalfAVersion(MemoryStore):
         super()._append({key: version_base(version) for key, version in record.items()})
 
 
-@breaks("test_the_log_survives_reopening_or_gets_a_new_epoch")
+@breaks("test_returns_records_in_request_order")
+class _SortsRecords(MemoryStore):
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
+        return await super().log_records(sorted(ids))
+
+
+@breaks("test_reports_warnings_if_declared", "test_nodes_share_the_log_if_declared")
+class _DeclaresTooMuch(MemoryStore):
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.WARNINGS, Capability.SHARED}
+
+
+@breaks("test_the_log_survives_reopening_or_gets_a_new_epoch", "test_a_store_that_lost_its_data_has_a_new_epoch")
 class _KeepsItsEpoch(MemoryStore):
     def __init__(self) -> None:
         super().__init__()
@@ -645,23 +657,31 @@ def run_suites(pytester: pytest.Pytester, backends: Iterable[type[Any]], *option
     with pytest.MonkeyPatch.context() as patch:
         patch.delenv("CI", raising=False)  # with it, pytest computes a full diff for each expected failure
         # Schemathesis is loaded on each run otherwise, which takes a second.
-        return pytester.runpytest_inprocess("-p", "no:cacheprovider", "-p", "no:schemathesis", *options)
+        return pytester.runpytest_inprocess(
+            "-p", "no:cacheprovider", "-p", "no:schemathesis", "-p", "no:asyncio", *options
+        )
 
 
 @pytest.mark.parametrize(
-    "random_histories", [False, pytest.param(True, marks=[pytest.mark.slow, pytest.mark.timeout(3600)])]
+    ("step", "random_histories"),
+    [
+        pytest.param(10, False, id="sample"),
+        pytest.param(1, False, id="all", marks=pytest.mark.slow),
+        pytest.param(1, True, id="histories", marks=[pytest.mark.slow, pytest.mark.timeout(3600)]),
+    ],
 )
 def test_each_broken_backend_fails_the_tests_about_its_promise(
-    pytester: pytest.Pytester, random_histories: bool
+    pytester: pytest.Pytester, step: int, random_histories: bool
 ) -> None:
     """Tests with random histories find some of them too."""
+    backends = list(BROKEN)[::step]
     expected = {
         f"test_suites.py::Test{backend.__name__}::{test}"
-        for backend, tests in BROKEN.items()
-        for test in tests
+        for backend in backends
+        for test in BROKEN[backend]
         if test.endswith("_any_history") is random_histories
     }
-    result = run_suites(pytester, BROKEN, "--tb=no", "-rf", *expected)
+    result = run_suites(pytester, backends, "--tb=no", "-rf", *expected)
     failed = {line.split()[1].partition("[")[0] for line in result.outlines if line.startswith("FAILED")}
     assert failed == expected
     assert "errors" not in result.parseoutcomes()

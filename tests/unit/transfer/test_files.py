@@ -57,6 +57,7 @@ def test_a_damaged_file_is_noticed(compress: Compress) -> None:
 
 
 @pytest.mark.parametrize("compress", [gzip.compress, compress_zstd])
+@pytest.mark.slow
 def test_a_small_file_cannot_fill_the_memory(compress: Compress, monkeypatch: pytest.MonkeyPatch) -> None:
     """A hostile file of some kilobytes may decompress to gigabytes, so a line is never read as a whole."""
     monkeypatch.setattr(reader, "MAX_RECORD_CHARS", 1 << 20)

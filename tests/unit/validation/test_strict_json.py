@@ -11,7 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from kvcore.http.problems import InvalidRequestError
+from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_content, check_depth
 
 TEXTS = st.text(st.sampled_from('a:"\\[]{},é\U0001f600\u2028/'), max_size=6).map(json.dumps)
@@ -81,3 +81,10 @@ def test_garbage_collection_stays_enabled(body: bytes) -> None:
     """It is disabled only while a large body is parsed."""
     is_accepted(check_content, body)
     assert gc.isenabled()
+
+
+def test_the_max_depth_is_inclusive() -> None:
+    """The document has more brackets than levels, so counting them is not enough."""
+    check_depth(b"[[[]],[]]", 3)
+    with pytest.raises(InvalidRequestError):
+        check_depth(b"[[[]],[]]", 2)

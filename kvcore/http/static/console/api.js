@@ -94,6 +94,15 @@ export async function isValidToken(token) {
 }
 
 /**
+ * Return the URL of a path of the API. The node may be served below a path, as this page is.
+ *
+ * @param {string} target
+ */
+export function resolveUrl(target) {
+  return new URL(`.${target}`, location.href).href;
+}
+
+/**
  * @param {string} target
  * @param {Options} options
  * @param {string} token
@@ -104,7 +113,7 @@ async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT
   const requestHeaders = new Headers({ "Cache-Control": "max-age=0", ...headers });
   if (token) requestHeaders.set("Authorization", `Bearer ${token}`);
   try {
-    return await fetch(target, {
+    return await fetch(resolveUrl(target), {
       method,
       body,
       headers: requestHeaders,

@@ -3,7 +3,7 @@
  */
 
 import { buildKeysUrl } from "./address.js";
-import { Problem } from "./api.js";
+import { Problem, resolveUrl } from "./api.js";
 import { copy } from "./copy.js";
 import { button, byId, element, setChildren, setProperties, setText } from "./elements.js";
 import { deleteEntry, buildKeyPath, readEntry, writeEntry } from "./entries.js";
@@ -411,5 +411,5 @@ function download() {
 
 /** @param {string} key */
 function curlCommand(key) {
-  return `curl ${currentToken() ? '-H "Authorization: Bearer $KVCORE_TOKEN" ' : ""}'${location.origin}${buildKeyPath(key)}'`;
+  return `curl ${currentToken() ? '-H "Authorization: Bearer $KVCORE_TOKEN" ' : ""}'${resolveUrl(buildKeyPath(key))}'`;
 }

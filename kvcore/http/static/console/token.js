@@ -4,7 +4,8 @@
 
 import { byId } from "./elements.js";
 
-const STORAGE_KEY = "kvcore.token";
+// One host can serve several nodes, each below a path.
+const STORAGE_KEY = `kvcore.token:${location.pathname}`;
 
 /** @typedef {(token: string) => Promise<boolean>} IsValid */
 

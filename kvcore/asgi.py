@@ -1,0 +1,120 @@
+"""kvcore as an ASGI application, for any ASGI server or as a part of another application."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager
+from ipaddress import ip_address
+from typing import Any, Self
+
+from litestar.types import ASGIApp
+
+from kvcore.auth.authentication import is_open_by_default
+from kvcore.config import ResolvedSettings, resolve, resolve_mapping
+from kvcore.errors import ForbiddenError
+from kvcore.http.app import build_app
+from kvcore.http.mounting import serve_mounted
+from kvcore.http.problems import problem_response
+from kvcore.node.runtime import open_node
+from kvcore.plugins import PluginRegistry, load_plugins
+from kvcore.secret import redact
+
+__all__ = ("Application", "create_app")
+
+
+def create_app(settings: Mapping[str, Any] | None = None) -> Application:
+    """Return the ASGI application of a node. It opens its backends when its lifespan starts.
+
+    Args:
+        settings: The tables of a configuration file, such as `{"store": {"backend": "memory"}}`. They replace `kvcore.toml`
+            and the `KVCORE_*` variables, which are read by default.
+
+    Raises:
+        SettingsError: a setting is wrong.
+        PluginError: a chosen backend is not installed.
+    """
+    plugins = load_plugins()
+    return Application(resolve(plugins) if settings is None else resolve_mapping(plugins, settings), plugins)
+
+
+class Application:
+    """The ASGI application that `create_app` returns."""
+
+    def __init__(self, resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
+        self._resolved = resolved
+        self._plugins = plugins
+        self._app: ASGIApp | None = None
+        self._requests: set[asyncio.Future[None]] = set()
+
+    @asynccontextmanager
+    async def lifespan(self, _parent: object = None, /) -> AsyncIterator[None]:
+        """Open the node, and close it at the end. An application that mounts this one must add this to its own lifespan.
+
+        Raises:
+            PluginError: a plugin failed.
+            RuntimeError: the node is already open.
+            SettingsError: a backend cannot work with its settings.
+            UnavailableError: a backend cannot be opened now.
+        """
+        if self._app is not None:
+            raise RuntimeError("kvcore is already running")
+        async with open_node(self._resolved, self._plugins) as node:
+            self._app = build_app(node, self._plugins)
+            node.phase = "ready"
+            try:
+                yield
+            finally:
+                self._app = None
+                node.phase = "draining"
+                if node.feed is not None:
+                    node.feed.drain()
+                if self._requests:
+                    await asyncio.wait(self._requests, timeout=node.settings.http.shutdown_s)
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Serve a request, or the lifespan protocol."""
+        if scope["type"] == "lifespan":
+            await self._serve_lifespan(receive, send)
+        elif scope["type"] == "websocket":
+            await send({"type": "websocket.close"})
+        elif self._app is None:
+            raise RuntimeError("kvcore is not running: add its `lifespan` to that of the application that mounts it")
+        elif is_open_by_default(self._resolved) and _is_remote(scope):
+            # `kvctl serve` refuses to listen on a public address without tokens. Here the server chooses the address.
+            error = ForbiddenError(
+                'without tokens, this node serves only its own machine: add a token, or set auth.mode = "none"'
+            )
+            await problem_response(error)(scope, receive, send)
+        else:
+            # A task also keeps the request's context variables from the outer application.
+            request = asyncio.create_task(serve_mounted(self._app, scope, receive, send))
+            self._requests.add(request)
+            request.add_done_callback(self._requests.discard)
+            await request
+
+    def __deepcopy__(self, memo: object) -> Self:
+        # Litestar copies the handlers of a router, and nothing would start the copy.
+        return self
+
+    async def _serve_lifespan(self, receive: Any, send: Any) -> None:
+        event = await receive()
+        try:
+            async with self.lifespan():
+                await send({"type": "lifespan.startup.complete"})
+                event = await receive()
+        except Exception:
+            await send({"type": f"{event['type']}.failed", "message": redact(traceback.format_exc())})
+            raise
+        await send({"type": "lifespan.shutdown.complete"})
+
+
+def _is_remote(scope: Any) -> bool:
+    """Return True if a request comes from another machine."""
+    host, _ = scope.get("client") or ("", 0)
+    try:
+        address = ip_address(host)
+    except ValueError:  # a Unix socket or a test client
+        return False
+    return not (getattr(address, "ipv4_mapped", None) or address).is_loopback

@@ -1,0 +1,15 @@
+"""The delays between attempts."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+__all__ = ("exponential_delays",)
+
+
+def exponential_delays(initial_s: float, max_s: float) -> Iterator[float]:
+    """Yield delays in seconds without end. Each is twice the one before, up to `max_s`."""
+    delay_s = initial_s
+    while True:
+        yield delay_s
+        delay_s = min(2 * delay_s, max_s)

@@ -1,0 +1,168 @@
+"""Declares a route once: the signature of its handler defines the parsing, the response and the OpenAPI description.
+
+Litestar accepts unknown and repeated parameters, so the strict readers of `kvcore.http.requests` supply these arguments:
+
+    path     a Struct with one field: the rest of the path, percent-decoded
+    query    a Struct; a handler without it refuses all query parameters
+    data     a Struct: the JSON body
+    body     a `Body`, for a handler that checks permissions first or parses large bodies
+    request  Litestar's request
+
+Every other parameter is a dependency (`kvcore.http.dependencies`).
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Mapping
+from functools import cache
+from types import UnionType
+from typing import Any, Final, Generic, TypeAlias, TypeVar, get_args, get_type_hints
+
+import msgspec
+from litestar.di import NamedDependency
+from litestar.handlers import HTTPRouteHandler
+from litestar.types import ASGIApp, Method
+
+from kvcore.config.settings import LimitSettings
+from kvcore.http.auth import AccessRule, OpenSetting
+from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers, get_dependency
+from kvcore.http.large_bodies import BodyParser
+from kvcore.http.openapi import describe_operation
+from kvcore.http.requests import AnyRequest, parse_many, parse_path_suffix, parse_query, read_body
+from kvcore.http.responses import NO_STORE, json_response
+from kvcore.http.routing import DIRECT
+from kvcore.validation.strict_json import parse_json
+from kvcore.wire.kv import NoQuery
+from kvcore.wire.problems import ProblemName
+
+__all__ = ("Body", "endpoint")
+
+T = TypeVar("T")
+Item = TypeVar("Item")
+Handler = Callable[..., Awaitable[Any]]
+_Dependency: TypeAlias = NamedDependency[Any]
+
+_NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "return"))
+_get_decoder: Final[Callable[[Any], msgspec.json.Decoder[Any]]] = cache(msgspec.json.Decoder)
+
+
+class Body(Generic[T]):
+    """A request body of the type `T` that is not read yet. The methods raise `InvalidRequestError`."""
+
+    def __init__(self, request: AnyRequest, schema: type[T]) -> None:
+        self._request, self._schema = request, schema
+
+    async def read(self, max_bytes: int, *, too_large: ProblemName = "body-too-large") -> bytes:
+        """Return the bytes."""
+        return await read_body(self._request.receive, self._request.scope["headers"], max_bytes, too_large=too_large)
+
+    async def parse(self, limits: LimitSettings) -> T:
+        """Return the parsed JSON."""
+        data: T = parse_json(await self.read(limits.batch_bytes), _get_decoder(self._schema))
+        return data
+
+    async def parse_many(
+        self, parser: BodyParser, limits: LimitSettings, convert: Callable[[Any], Item]
+    ) -> dict[str, Item]:
+        """Return the converted operations or entries by key."""
+        return await parser(
+            parse_many, await self.read(limits.batch_bytes), _get_decoder(self._schema), limits, convert
+        )
+
+
+def endpoint(
+    method: Method,
+    path: str,
+    *,
+    operation_id: str,
+    access: AccessRule,
+    open_if: OpenSetting | None = None,
+    headers: type[msgspec.Struct] = NoQuery,
+    responses: Mapping[int, Any] | None = None,
+    cache_control: bytes = NO_STORE,
+    direct: bool = False,
+) -> Callable[[Handler], HTTPRouteHandler]:
+    """Turn a method of a controller into a route handler. It returns a Struct, sent as JSON with 200, or a response.
+
+    Args:
+        method: The HTTP method.
+        path: The whole path.
+        operation_id: The name in the OpenAPI document, the log and the metrics.
+        access: The token that a request needs.
+        open_if: A setting in `[auth]`. If it is true, a request needs no token.
+        headers: The headers that the handler reads, for the OpenAPI document.
+        responses: The type of the body for each status. The default is 200 with the first return type.
+        cache_control: The header that is sent with a Struct.
+        direct: Let the middleware call the handler. This saves Litestar's dispatch, and skips its guards and hooks.
+    """
+
+    def decorate(function: Handler) -> HTTPRouteHandler:
+        types = get_type_hints(function)
+        dependencies = tuple(name for name in types if name not in _NOT_DEPENDENCIES)
+        result = get_args(types["return"])[0] if isinstance(types["return"], UnionType) else types["return"]
+        operation = describe_operation(
+            responses or {200: result},
+            path=types.get("path", NoQuery),
+            query=types.get("query", NoQuery),
+            headers=headers,
+            body=_get_body_type(types),
+        )
+        handler = _wrap(function, path, types, cache_control, dependencies if direct else ())
+        injected = () if direct else dependencies
+        _set_signature(handler, function, injected)
+        return HTTPRouteHandler(
+            path,
+            http_method=method,
+            status_code=200,
+            operation_id=operation_id,
+            operation_class=operation,
+            dependencies=build_providers(set(injected) - PUBLIC_DEPENDENCIES),
+            opt={"access": access, "open_if": open_if, DIRECT: direct},
+        )(handler)
+
+    return decorate
+
+
+def _get_body_type(types: Mapping[str, Any]) -> Any:
+    return get_args(types["body"])[0] if "body" in types else types.get("data")
+
+
+def _wrap(
+    function: Handler, path: str, types: Mapping[str, Any], cache_control: bytes, direct_dependencies: tuple[str, ...]
+) -> Handler:
+    """Return a handler that parses the request, calls the function and encodes its result."""
+    prefix = path.partition("{")[0].encode()
+    query_type, body_type = types.get("query", NoQuery), _get_body_type(types)
+
+    async def handle(self: object, request: AnyRequest, **arguments: Any) -> Any:
+        scope = request.scope
+        for name in direct_dependencies:
+            arguments[name] = get_dependency(scope, name)
+        if "path" in types:
+            arguments["path"] = types["path"](parse_path_suffix(scope["raw_path"], prefix))
+        query = parse_query(scope["query_string"], query_type)
+        if "query" in types:
+            arguments["query"] = query
+        if "request" in types:
+            arguments["request"] = request
+        if "body" in types:
+            arguments["body"] = Body(request, body_type)
+        elif "data" in types:
+            arguments["data"] = await Body(request, body_type).parse(get_dependency(scope, "limits"))
+        result = await function(self, **arguments)
+        return result if callable(result) else json_response(result, cache_control)
+
+    return handle
+
+
+def _set_signature(handler: Any, function: Handler, dependencies: tuple[str, ...]) -> None:
+    """Show Litestar the name and docstring of the function, and only the parameters that Litestar supplies."""
+    for attribute in ("__module__", "__name__", "__qualname__", "__doc__"):
+        setattr(handler, attribute, getattr(function, attribute))
+    parameters: dict[str, Any] = {"request": AnyRequest, **dict.fromkeys(dependencies, _Dependency)}
+    handler.__annotations__ = parameters | {"return": ASGIApp}
+    handler.__signature__ = inspect.Signature(
+        [inspect.Parameter(name, inspect.Parameter.POSITIONAL_OR_KEYWORD) for name in ("self", *parameters)],
+        return_annotation=ASGIApp,
+    )

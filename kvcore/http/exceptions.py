@@ -1,0 +1,70 @@
+"""Turns the exceptions of Litestar handlers into problem documents."""
+
+from __future__ import annotations
+
+import logging
+from http.client import responses as status_phrases
+from typing import Any, Final
+
+from litestar import Response
+from litestar.exceptions import HTTPException, ImproperlyConfiguredException
+
+from kvcore.errors import KvcoreError
+from kvcore.http.auth import get_request_key
+from kvcore.http.middleware import internal_error
+from kvcore.http.problems import MEDIA_TYPE, problem_response
+from kvcore.http.requests import AnyRequest
+from kvcore.wire.problems import PROBLEMS
+
+__all__ = ("handle_exception",)
+
+logger = logging.getLogger(__name__)
+
+_PROBLEMS_BY_STATUS: Final = {
+    PROBLEMS[name].status: PROBLEMS[name]
+    for name in (
+        "invalid-request",
+        "unauthenticated",
+        "forbidden",
+        "no-such-resource",
+        "method-not-allowed",
+        "body-too-large",
+        "rate-limited",
+        "internal",
+    )
+}
+"""The types that say no more than their status. Other statuses get `about:blank` (RFC 9457, section 4.2.1)."""
+
+
+def handle_exception(request: AnyRequest, error: Exception) -> Any:
+    """Return the response to an exception. Register this for `Exception` only, so that the handlers of plugins win."""
+    if isinstance(error, KvcoreError):
+        return problem_response(error)
+    if isinstance(error, HTTPException) and not isinstance(error, ImproperlyConfiguredException):
+        return _http_exception_response(error)
+    # Litestar prefers a handler for Exception to a plugin's handler for the status 500.
+    route_handler: Any = request.scope.get("route_handler")  # missing if routing failed
+    if route_handler is not None and (fallback := route_handler.resolve_exception_handlers().get(500)):
+        return fallback(request, error)
+    return internal_error(get_request_key(request.scope), error)
+
+
+def _http_exception_response(error: HTTPException) -> Response[Any]:
+    """Return a response with the status, the detail and the headers of an exception."""
+    status, headers = error.status_code, dict(error.headers or {})
+    if status in (204, 304):
+        return Response(None, status_code=status, headers=headers)
+    if status == 413:
+        headers["connection"] = "close"  # the rest of the body is not read
+    elif status == 500:
+        logger.error("a route reported an internal error", exc_info=error)
+    problem_type = _PROBLEMS_BY_STATUS.get(status)
+    document: dict[str, Any] = {
+        "type": problem_type.uri if problem_type else "about:blank",
+        "title": problem_type.title if problem_type else status_phrases.get(status, "Error"),
+        "status": status,
+        "detail": error.detail,
+    }
+    if error.extra is not None:
+        document["extra"] = error.extra
+    return Response(document, status_code=status, headers=headers, media_type=MEDIA_TYPE.decode())

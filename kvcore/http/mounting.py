@@ -1,0 +1,71 @@
+"""Adapts requests and responses when another server or application runs kvcore, possibly below a path."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+from urllib.parse import quote, unquote
+
+from litestar.types import ASGIApp, Message, Receive, Send
+
+from kvcore.http.problems import problem
+from kvcore.http.responses import Response
+
+__all__ = ("serve_mounted",)
+
+_LITESTAR_KEYS: Final = frozenset(("app", "litestar_app", "path_params", "path_template", "route_handler", "state"))
+"""What an outer Litestar application has put into the scope. Ours would take it for its own."""
+
+
+async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) -> None:
+    """Pass an HTTP request to `app`, without the path that it is mounted at."""
+    # Litestar adds and merges slashes in `path`, which changes keys. Some test clients leave the query in `raw_path`.
+    full_path = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
+    prefix, raw_path = _split_path(scope, full_path)
+
+    async def receive_with_defaults() -> Any:
+        return {"body": b"", "more_body": False, **await receive()}
+
+    async def send_with_prefix(message: Message) -> None:
+        if message["type"] == "http.response.start":
+            message["headers"] = [
+                (name, _add_prefix(prefix, value) if name == b"location" else value)
+                for name, value in message["headers"]
+                if name != b"date"  # the server adds its own
+            ]
+        await send(message)
+
+    if raw_path is None:
+        await problem("no-such-resource", "there is nothing at this path")(scope, receive, send)
+    elif not raw_path:  # the relative URLs of the console need the slash
+        headers = b"location: ./%s/\r\ncontent-length: 0\r\n" % full_path.rpartition(b"/")[2]
+        await Response(307, headers)(scope, receive, send)
+    else:
+        inner_scope: Any = {name: value for name, value in scope.items() if name not in _LITESTAR_KEYS} | {
+            "path": unquote(raw_path),
+            "raw_path": raw_path,
+            "root_path": "",  # Litestar would remove it again, and route by another path than the authorized one
+            "app_root_path": quote(prefix),
+            "client": scope.get("client"),
+        }
+        await app(inner_scope, receive_with_defaults, send_with_prefix)
+
+
+def _split_path(scope: Any, full_path: bytes) -> tuple[str, bytes | None]:
+    """Return the path that kvcore is mounted at, and the rest of `full_path`: None if it is not below that path."""
+    root_path = scope.get("root_path", "").rstrip("/")
+    mount_paths = [""]
+    if handler := scope.get("route_handler"):
+        router_path = "".join(layer.path.rstrip("/") for layer in handler.ownership_layers[:-1])
+        mount_paths = [router_path + path.rstrip("/") for path in sorted(handler.paths, reverse=True)]
+    segments = full_path.split(b"/")
+    for mount_path in mount_paths:
+        for prefix in (root_path + mount_path, mount_path):  # not every server includes the root path
+            names = prefix.split("/")
+            if list(map(unquote, segments[: len(names)])) == names:
+                return root_path + mount_path, b"/".join((b"", *segments[len(names) :]))
+    return "", None
+
+
+def _add_prefix(prefix: str, location: bytes) -> bytes:
+    is_absolute_path = location.startswith(b"/") and not location.startswith(b"//")
+    return quote(prefix).encode() + location if is_absolute_path else location

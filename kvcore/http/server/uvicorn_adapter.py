@@ -1,0 +1,244 @@
+"""The only module that uses uvicorn's internals.
+
+uvicorn listens, handles signals, and speaks ASGI with the application. The classes for that are not part of its documented
+interface, so `tests/unit/http/test_uvicorn_adapter.py` tests each assumption about them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+from abc import ABC, abstractmethod
+from types import FrameType
+from typing import Any, Final, cast, final
+
+import uvicorn
+from litestar.types import ASGIApp
+from uvicorn.protocols.http.flow_control import HIGH_WATER_LIMIT, FlowControl
+from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
+from uvicorn.protocols.utils import get_local_addr, get_remote_addr
+from uvicorn.server import ServerState
+
+__all__ = ("AsgiRequest", "ServerState", "UvicornProtocol", "UvicornServer")
+
+_UVICORN_LOG: Final = logging.getLogger("uvicorn.error")
+_CHUNKED: Final = b"\r\ntransfer-encoding: chunked\r\n"
+
+
+class UvicornServer(uvicorn.Server):
+    """A server whose connections share `state`. Subclasses extend `startup`, `handle_exit` and `shutdown`."""
+
+    should_exit: bool
+    """Set it to stop the server."""
+    force_exit: bool
+    """The server stops without waiting for requests."""
+
+    def __init__(self, app: ASGIApp, protocol: type[UvicornProtocol], state: ServerState, shutdown_s: float) -> None:
+        _UVICORN_LOG.setLevel(logging.ERROR)
+        config = uvicorn.Config(
+            app,
+            http=protocol,
+            ws="none",
+            lifespan="off",  # the node is opened before the server, and closed after it
+            interface="asgi3",
+            log_config=None,
+            proxy_headers=False,
+            timeout_graceful_shutdown=max(1, round(shutdown_s)),
+        )
+        config.load()
+        super().__init__(config)
+        self.server_state = state
+        self._protocol = protocol
+
+    @property
+    def address(self) -> tuple[str, int]:
+        """The host and port on which the server listens."""
+        host, port = self.servers[0].sockets[0].getsockname()[:2]
+        return host, port
+
+    def stop_listening(self) -> None:
+        """Close the port. Connections stay open."""
+        for server in self.servers:
+            server.close()
+
+    async def serve_accepted(self, connection: socket.socket) -> None:
+        """Begin to serve a connection that the caller has accepted."""
+        await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: self._protocol(self.config, self.server_state, {}), connection
+        )
+
+    def handle_exit(self, sig: int, frame: FrameType | None) -> None:
+        """Begin to stop. A second signal stops the server at once."""
+        self.force_exit = self.should_exit
+        self.should_exit = True
+
+
+class UvicornProtocol(asyncio.Protocol, ABC):
+    """What uvicorn's server and requests need of a connection."""
+
+    transport: asyncio.Transport
+    flow: FlowControl
+    """Tells whether reading or writing is paused."""
+    client: tuple[str, int] | None
+
+    def __init__(
+        self,
+        config: uvicorn.Config,
+        server_state: ServerState,
+        app_state: dict[str, Any],
+        _loop: asyncio.AbstractEventLoop | None = None,
+    ) -> None:
+        self.loop = _loop or asyncio.get_running_loop()
+        self.server_state = server_state
+        self._app = config.loaded_app
+        self._app_state = app_state
+
+    @abstractmethod
+    def shutdown(self) -> None:
+        """Close after the pending responses. The server calls this when it stops."""
+
+    @abstractmethod
+    def on_response_complete(self) -> None:
+        """Continue with the next request."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connection when the client has read its last response."""
+
+    @abstractmethod
+    def is_closing(self) -> bool:
+        """Return True if nothing more can be written."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Register the connection with the server."""
+        self.server_state.connections.add(cast("Any", self))  # its type names only uvicorn's own protocols
+        self.transport = cast("asyncio.Transport", transport)
+        self.flow = FlowControl(self.transport)
+        self.client = get_remote_addr(self.transport)
+        self._local_address = get_local_addr(self.transport)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """Unregister the connection, and wake a response that waits to write."""
+        self.server_state.connections.discard(cast("Any", self))
+        self.flow.resume_writing()
+
+    def pause_writing(self) -> None:
+        """Make responses wait."""
+        self.flow.pause_writing()
+
+    def resume_writing(self) -> None:
+        """Let responses continue."""
+        self.flow.resume_writing()
+
+    def build_scope(self, method: str, http_version: str, headers: list[tuple[bytes, bytes]]) -> dict[str, Any]:
+        """Return the ASGI scope of a request, without its path and query."""
+        return {
+            "type": "http",
+            "asgi": {"version": "3.0", "spec_version": "2.3"},
+            "http_version": http_version,
+            "method": method,
+            "scheme": "http",
+            "root_path": "",
+            "headers": headers,
+            "client": self.client,
+            "server": self._local_address,
+            "state": self._app_state.copy(),
+        }
+
+    def start_request(self, request: AsgiRequest) -> None:
+        """Run the application in a task, which the server waits for when it stops."""
+        task = self.loop.create_task(request.run_asgi(self._app))
+        self.server_state.tasks.add(task)
+        task.add_done_callback(self.server_state.tasks.discard)
+
+
+@final
+class AsgiRequest(RequestResponseCycle):
+    """A request for the application. Other modules use only the attributes and methods that are declared here."""
+
+    scope: Any
+    keep_alive: bool
+    """If False, the connection closes after the response."""
+    more_body: bool
+    """The body is not complete yet."""
+    response_started: bool
+    disconnected: bool
+
+    def __init__(self, connection: UvicornProtocol, scope: Any, *, keep_alive: bool, expects_continue: bool) -> None:
+        super().__init__(
+            scope=scope,
+            transport=cast("asyncio.Transport", _ResponseTransport(connection, scope)),
+            flow=connection.flow,
+            logger=_UVICORN_LOG,
+            access_logger=_UVICORN_LOG,
+            access_log=False,
+            default_headers=[],  # uvicorn's Date is up to a second old: older than the Last-Modified of a new value
+            message_event=asyncio.Event(),
+            expect_100_continue=expects_continue,
+            keep_alive=keep_alive,
+            on_response=connection.on_response_complete,
+        )
+
+    def feed_body(self, data: bytes) -> None:
+        """Pass on a part of the body. Pause reading if the application falls behind."""
+        if not self.response_complete:
+            self.body += data
+            if len(self.body) > HIGH_WATER_LIMIT:
+                self.flow.pause_reading()
+            self.message_event.set()
+
+    def end_body(self) -> None:
+        """Tell the application that the body is complete."""
+        self.more_body = False
+        self.message_event.set()
+
+    def disconnect(self) -> None:
+        """Tell the application that the client is gone, and drop what it sends."""
+        self.disconnected = True
+        self.message_event.set()
+
+    def mark_responded(self) -> None:
+        """Record that the response is written without ASGI."""
+        self.response_started = self.response_complete = True
+
+
+class _ResponseTransport:
+    """The transport to which uvicorn writes one response.
+
+    The head waits for the body. So a node that is killed leaves no partial response, and a proxy can ask another node.
+    The head of a stream does not wait, because its first chunk may take long.
+    """
+
+    def __init__(self, connection: UvicornProtocol, scope: dict[str, Any]) -> None:
+        self.close = connection.close
+        self.is_closing = connection.is_closing
+        self._transport = connection.transport
+        self._has_body = scope["method"] != "HEAD"
+        self._is_http_10 = scope["http_version"] == "1.0"
+        self._strips_chunks = False
+        self._head: bytes | None = None
+
+    def write(self, data: bytes) -> None:
+        if self._head is None:
+            self._write_head(data)
+            return
+        if self._strips_chunks:
+            size, _, rest = data.partition(b"\r\n")
+            data = rest[: int(size or b"0", 16)]
+        if self._head or data:
+            self._transport.writelines((self._head, data))
+        self._head = b""
+
+    def _write_head(self, head: bytes) -> None:
+        # uvicorn always streams in chunks. HTTP/1.0 has none: a stream ends with the connection.
+        is_stream = _CHUNKED in head
+        if self._is_http_10 and is_stream:
+            head, self._strips_chunks = head.replace(_CHUNKED, b"\r\n"), True
+        if is_stream:
+            self._head = b""
+            self._transport.write(head)
+        elif self._has_body and not head.startswith(b"HTTP/1.1 100 "):
+            self._head = head
+        else:
+            self._transport.write(head)

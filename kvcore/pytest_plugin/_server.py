@@ -1,0 +1,70 @@
+"""One HTTP server in a thread, which serves the nodes of all tests."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from typing import Any
+
+import uvicorn
+from anyio.from_thread import BlockingPortal, start_blocking_portal
+
+from kvcore.asgi import Application
+from kvcore.config import resolve_mapping
+from kvcore.http.problems import problem
+from kvcore.plugins import load_plugins
+
+__all__ = ("BackgroundServer", "run_server")
+
+
+class BackgroundServer:
+    """Serves each node below a new path, so a client that outlives its test cannot reach the next node."""
+
+    def __init__(self, portal: BlockingPortal, port: int) -> None:
+        self._portal = portal
+        self._port = port
+        self._plugins = load_plugins()
+        self._numbers = itertools.count(1)
+        self._apps: dict[str, Application] = {}
+
+    def open_node(self, settings: Mapping[str, Any]) -> AbstractContextManager[str]:
+        """Return a context manager that opens a node and gives its URL."""
+        app = Application(resolve_mapping(self._plugins, settings), self._plugins)
+        return self._portal.wrap_async_context_manager(self._mount(app))
+
+    async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
+        """Pass a request to the node that its path names."""
+        path = "/".join(scope["path"].split("/")[:2])
+        app = self._apps.get(path) or problem("no-such-resource", "no running test has a node at this path")
+        await app(scope | {"root_path": path}, receive, send)
+
+    @asynccontextmanager
+    async def _mount(self, app: Application) -> AsyncIterator[str]:
+        path = f"/node-{next(self._numbers)}"
+        async with app.lifespan():
+            self._apps[path] = app
+            try:
+                yield f"http://127.0.0.1:{self._port}{path}"
+            finally:
+                del self._apps[path]
+
+
+class _Config(uvicorn.Config):
+    def configure_logging(self) -> None:
+        """Leave logging to the application under test."""
+
+
+@contextmanager
+def run_server() -> Iterator[BackgroundServer]:
+    """Start the server on a free loopback port, yield it, and stop it."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, start_blocking_portal() as portal:
+        app = BackgroundServer(portal, listener.getsockname()[1])
+        server = uvicorn.Server(_Config(app, lifespan="off", ws="none", workers=1, headers=[("connection", "close")]))
+        stopped = portal.start_task_soon(server.serve, [listener])
+        try:
+            yield app
+        finally:
+            server.should_exit = server.force_exit = True
+            stopped.result()

@@ -1,0 +1,122 @@
+"""What the errors of redis-py mean."""
+
+from __future__ import annotations
+
+import re
+import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from redis import exceptions
+
+from kvcore.errors import FailureOutcome, UnavailableError
+
+__all__ = ("DRIVER_ERRORS", "describe", "explain", "is_cluster", "is_forbidden", "translate_errors")
+
+DRIVER_ERRORS: Final[tuple[type[Exception], ...]] = (
+    exceptions.RedisError,
+    exceptions.RedisClusterException,
+    exceptions.ChildDeadlockedError,
+    exceptions.IncorrectPolicyType,
+    OSError,  # includes TimeoutError and ssl.SSLError
+)
+"""All exceptions that redis-py raises."""
+
+
+_LOGIN: Final = (
+    "it rejects the user or password",
+    "correct them in cache.redis.url, or cache.redis.username and cache.redis.password, or cache.redis.password_file;"
+    " for a Sentinel, cache.redis.sentinel_username and cache.redis.sentinel_password",
+)
+_REPLICA: Final = ("it is a replica", "set cache.redis.url to the master, or cache.redis.sentinels to find it")
+_TIMEOUT: Final = (
+    "it did not reply in time",
+    "check that it runs, its firewall, and whether it needs cache.redis.tls",
+)
+_UNREACHABLE: Final = ("the connection failed", "check that it runs, its address, and whether it needs cache.redis.tls")
+_CLUSTER: Final = (
+    "it runs in cluster mode, which is not supported, so nodes work without the cache",
+    "use a server with `cluster-enabled no`, alone or with Sentinels",
+)
+_FORBIDDEN: Final = (
+    "it forbids scripts, or a command or key that the cache needs",
+    "add the ACL rules `~<namespace>* +eval +evalsha +get +getrange +set +del +hget +hset +scan +pttl` to the user,"
+    " and do not rename these commands",
+)
+_DATABASE: Final = ("it refuses to select the database", "use database 0 in cache.redis.url and cache.redis.database")
+_NO_WRITES: Final = ("it refuses writes", "check its replicas (min-replicas-to-write) and its disk")
+
+# What an exception means, and what to do. One without an entry has the meaning of its base class.
+_EXPLANATIONS: Final[dict[type[BaseException], tuple[str, str]]] = {
+    exceptions.AuthenticationError: _LOGIN,
+    exceptions.AuthenticationWrongNumberOfArgsError: _LOGIN,
+    exceptions.BusyLoadingError: ("it is still loading its data", "wait"),
+    exceptions.ReadOnlyError: _REPLICA,
+    exceptions.MasterDownError: _REPLICA,
+    exceptions.OutOfMemoryError: (
+        "its memory is full, and its maxmemory-policy evicts nothing",
+        "set `maxmemory-policy volatile-ttl`",
+    ),
+    ssl.SSLCertVerificationError: (
+        "its certificate is not trusted",
+        "set cache.redis.tls_ca_file to the certificate of its authority",
+    ),
+    ssl.SSLError: ("the TLS handshake failed", "check cache.redis.tls, cache.redis.tls_cert_file, and its `tls-port`"),
+    exceptions.InvalidResponse: ("it does not speak the Redis protocol", "check its port, and cache.redis.tls"),
+    exceptions.ResponseError: ("it refused a command", "check its log, and that it is Redis 6.2 or later"),
+    exceptions.TimeoutError: _TIMEOUT,
+    TimeoutError: _TIMEOUT,
+    exceptions.ConnectionError: _UNREACHABLE,
+    OSError: _UNREACHABLE,
+    Exception: ("the Redis client failed", "report this as a bug in kvcore"),
+}
+
+
+def is_cluster(error: BaseException | None) -> bool:
+    """Return True if only a server in cluster mode causes this error."""
+    return isinstance(
+        error, exceptions.ClusterCrossSlotError | exceptions.ClusterDownError | exceptions.AskError
+    ) or _reply_matches(error, "in cluster mode|CROSSSLOT")
+
+
+def is_forbidden(error: BaseException | None) -> bool:
+    """Return True if the server does not allow or know a command, in a script or outside."""
+    return isinstance(error, exceptions.NoPermissionError) or _reply_matches(
+        error, "unknown .*command|user executing the script|ACL failure|not allowed"
+    )
+
+
+def _reply_matches(error: BaseException | None, pattern: str) -> bool:
+    return isinstance(error, exceptions.ResponseError) and bool(re.search(pattern, describe(error), re.IGNORECASE))
+
+
+def describe(error: Exception) -> str:
+    """Return the type and text of an error, without the arguments that Redis repeats: they may have a password."""
+    return f"{type(error).__name__}: {str(error).partition(', with args')[0]}"
+
+
+def explain(error: Exception) -> tuple[str, str]:
+    """Return what an exception of redis-py means, and what to do."""
+    if is_cluster(error):
+        return _CLUSTER
+    if _reply_matches(error, "['`]select['`]|DB index"):
+        return _DATABASE
+    if is_forbidden(error):
+        return _FORBIDDEN
+    if _reply_matches(error, "NOREPLICAS|MISCONF"):
+        return _NO_WRITES
+    # redis-py replaces TLS errors by its ConnectionError.
+    cause = error.__context__ if isinstance(error.__context__, ssl.SSLError) else error
+    return next(_EXPLANATIONS[kind] for kind in type(cause).__mro__ if kind in _EXPLANATIONS)
+
+
+@contextmanager
+def translate_errors(server: str, outcome: FailureOutcome) -> Iterator[None]:
+    """Turn exceptions of redis-py into `UnavailableError`, with the name of the server and the given outcome."""
+    try:
+        yield
+    except DRIVER_ERRORS as error:
+        explanation, _ = explain(error)
+        message = f"{server} is unavailable: {explanation} ({describe(error)})"
+        raise UnavailableError(message, outcome=outcome) from error

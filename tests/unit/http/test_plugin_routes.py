@@ -1,0 +1,180 @@
+"""The routes of plugins behave as in any Litestar application, behind kvcore's access rules."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from types import SimpleNamespace
+from typing import Any
+
+import httpx
+import pytest
+from litestar import Controller, Response, Router, asgi, get, head, post, route
+from litestar.di import NamedDependency, Provide
+from litestar.exceptions import HTTPException, PermissionDeniedException
+from litestar.params import FromPath, FromQuery
+from litestar.response import Redirect, Stream
+from litestar.types import Receive, Scope, Send
+
+from kvcore.access import Grant
+from kvcore.config import resolve
+from kvcore.errors import PluginError
+from kvcore.hookspecs import hookimpl
+from kvcore.http.app import build_app
+from kvcore.node.runtime import open_node
+from kvcore.node.service import KeyValueService, ReadResult
+from kvcore.plugins import load_plugins
+from tests.unit.http.test_auth import ANY_TOKEN, ANYONE, FakeAuthenticator
+
+OPEN = {"access": "open"}
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    """Use real time, because handlers run in threads."""
+    return "asyncio"
+
+
+@asynccontextmanager
+async def serve(*handlers: Any, tokens: bool = False) -> AsyncIterator[httpx.AsyncClient]:
+    """Yield a client of a node whose plugin has these routes."""
+    plugins = load_plugins(extra=[("routes", SimpleNamespace(kvcore_routes=hookimpl(lambda: list(handlers))))])
+    async with open_node(resolve(plugins, environment={}, flags={"profile": "memory"}), plugins) as node:
+        if tokens:
+            node.authenticator = FakeAuthenticator()
+        app: Any = build_app(node, plugins)
+        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
+            yield client
+
+
+def stub(decorator: Any) -> Any:
+    """Return a handler that does nothing."""
+
+    async def handler() -> None: ...
+
+    return decorator(handler)
+
+
+async def test_an_http_exception_keeps_its_status_detail_and_headers() -> None:
+    """It becomes a problem document, unless its status allows no body."""
+    headers = {"retry-after": "7", "www-authenticate": "Basic", "allow": "PUT", "location": "/x"}
+
+    @get("/refuse/{status:int}")
+    async def refuse(status: FromPath[int]) -> None:
+        raise HTTPException(status_code=status, detail="refused", headers=headers, extra={"a": 1})
+
+    async with serve(refuse) as client:
+        for status in (302, 304, 400, 401, 403, 404, 405, 409, 413, 422, 429, 499, 500, 502, 503):
+            response = await client.get(f"/refuse/{status}")
+            assert response.status_code == status
+            assert headers.items() <= response.headers.items()
+            if status == 304:
+                assert not response.content
+            else:
+                assert response.headers["content-type"] == "application/problem+json"
+                assert {"status": status, "detail": "refused", "extra": {"a": 1}}.items() <= response.json().items()
+        assert (await client.get("/refuse/x")).json()["type"] == "/problems/no-such-resource"
+
+
+def deny(*_: Any) -> None:
+    """Refuse a request."""
+    raise PermissionDeniedException
+
+
+class Features(Controller):
+    """One route for each feature of Litestar."""
+
+    @get("/read/{key:str}")
+    async def read(
+        self, key: FromPath[str], service: NamedDependency[KeyValueService], grant: NamedDependency[Grant]
+    ) -> bytes:
+        grant.check("read", key)
+        (result,) = await service.read([key])
+        assert isinstance(result, ReadResult)
+        return (result.entry and result.entry.value) or b""
+
+    @get("/sync", sync_to_thread=True, dependencies={"limits": Provide(lambda: "own ", sync_to_thread=False)})
+    def sync(self, limits: NamedDependency[str], node: FromQuery[str]) -> str:
+        return limits + node
+
+    @get("/redirect")
+    async def redirect(self) -> Redirect:
+        return Redirect("/x")
+
+    @get("/stream")
+    async def stream(self) -> Stream:
+        return Stream(iter([b"a", b"b"]))
+
+    @get("/guarded", guards=[deny])
+    async def guarded(self) -> None: ...
+
+    @get("/by-class", exception_handlers={KeyError: lambda *_: Response("class", status_code=418)})
+    async def by_class(self) -> None:
+        raise KeyError
+
+    @get("/by-status", exception_handlers={500: lambda *_: Response("status", status_code=418)})
+    async def by_status(self) -> None:
+        raise KeyError
+
+
+async def test_the_features_of_litestar_work() -> None:
+    """These are injection, threads, streams, redirects, guards, exception handlers, HEAD and OPTIONS."""
+    methods = stub(head("/head", status_code=202)), stub(route("/options", http_method="OPTIONS", status_code=202))
+    async with serve(Router("/p", route_handlers=[Features, *methods])) as client:
+        await client.put("/kv/a", content=b"value")
+        texts = {"read/a": "value", "sync?node=x": "own x", "stream": "ab", "by-class": "class", "by-status": "status"}
+        assert {path: (await client.get(f"/p/{path}")).text for path in texts} == texts
+        for method, path, status in (
+            ("GET", "redirect", 302),
+            ("GET", "guarded", 403),
+            ("GET", "sync", 400),
+            ("HEAD", "head", 202),
+            ("OPTIONS", "options", 202),
+            ("HEAD", "read/a", 200),
+            ("OPTIONS", "read/a", 204),
+            ("POST", "read/a", 405),
+        ):
+            assert (await client.request(method, f"/p/{path}")).status_code == status, (method, path)
+        assert "/p/read/{key}" in (await client.get("/docs/openapi.json")).json()["paths"]
+
+
+async def test_a_route_declares_its_access_rule() -> None:
+    """A rule covers one handler, so a route without a rule is strict even beside an open one."""
+    router = Router("/p", opt={"access": "token"}, route_handlers=[stub(get("/{id:int}"))])
+    handlers = map(stub, (get("/a", opt=OPEN), post("/a"), get("/docs/mine"), get("/admin/mine")))
+    async with serve(router, *handlers, tokens=True) as client:
+        for method, path, expected in (
+            ("GET", "/a", ANYONE),
+            ("HEAD", "/a/", ANYONE),
+            ("POST", "/a", {"write"}),
+            ("GET", "/p/1", ANY_TOKEN),
+            ("GET", "/docs/mine", {"read"}),
+            ("GET", "/admin/mine", {"admin"}),
+        ):
+            for token in ANYONE:
+                response = await client.request(method, path, headers={"authorization": f"Bearer {token}"})
+                assert response.is_success == (token in expected), (method, path, token)
+
+
+@asgi(["/a", "/k", "/admin"], is_mount=True, copy_scope=True, opt=OPEN)
+async def mount(scope: Scope, receive: Receive, send: Send) -> None:
+    """Respond to every path that begins like one of these."""
+    await send({"type": "http.response.start", "status": 200, "headers": []})
+    await send({"type": "http.response.body", "body": b"", "more_body": False})
+
+
+@pytest.mark.parametrize("handler", [stub(get(["/{rest:path}", "/admin/{name:str}"], opt=OPEN)), mount])
+async def test_the_rule_of_a_plugin_opens_no_core_route(handler: Any) -> None:
+    """Not even a route that matches every path does."""
+    async with serve(handler, tokens=True) as client:
+        assert (await client.get("/anything")).status_code == 200
+        for path in ("/kv?key=a", "/kv/a", "/keys/", "/changes", "/batch", "/admin/config", "/admin//config/"):
+            assert (await client.get(path)).status_code == 401, path
+
+
+@pytest.mark.parametrize("decorator", [get("/keys"), post("/kv"), get("/kv/mine"), get("/a", opt={"access": "opne"})])
+async def test_a_taken_path_or_an_unknown_rule_stops_the_node(decorator: Any) -> None:
+    """The route would otherwise be unreachable, or accept any token."""
+    with pytest.raises(PluginError):
+        async with serve(stub(decorator)):
+            pass
