@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from bench import changes, comparisons, goals, guard, report
+from bench import changes, comparisons, goals, guard, report, transactions
 from bench.context import BenchContext, progress
 from bench.measure import Sample
 from bench.results import FIGURES, Result, format_label, format_number
@@ -32,6 +32,7 @@ _PARTS: Final[dict[str, Callable[[BenchContext, ExitStack, range], Iterator[Samp
     "ycsb": comparisons.ycsb,
     "connections": comparisons.connections,
     "writes": comparisons.writes,
+    "transactions": transactions.transactions,
     "stores": comparisons.stores,
     "changes": changes.changes,
     "values": comparisons.values,  # last, because it leaves the backends with much to clean up
@@ -68,7 +69,7 @@ def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="./bench.sh",
         description=__doc__,
-        epilog="parts and commands:\n" + "\n".join(f"  {name:13}{text}" for name, text in descriptions.items()),
+        epilog="parts and commands:\n" + "\n".join(f"  {name:14}{text}" for name, text in descriptions.items()),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument

@@ -63,7 +63,7 @@ def _align_columns(rows: list[list[str]]) -> list[str]:
 
 
 def _section(result: Result, folder: Path, link: str) -> str:
-    if result.part in ("goals", "writes", "changes") or not result.samples:
+    if result.part in ("goals", "writes", "transactions", "changes") or not result.samples:
         return table(result)
     draw(result, folder / f"{result.part}.svg")
     summary = f"Table and notes ({sum(sample.errors for sample in result.samples):,} errors)"

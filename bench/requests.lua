@@ -1,9 +1,10 @@
 -- A script for wrk that visits all keys in a scattered order, checks each status, and prints a summary as JSON.
--- Arguments: a file with a request in which ######## stands for the key's number, the expected status, the number of keys,
+-- Arguments: a file with a request in which each ######## stands for the key's number, the expected status, the number of keys,
 -- and the number of the first key.
 
 local STEP = 15485863 -- a prime, so no key repeats before all others were used
-local head, tail, expected, keys, number, worker
+local parts = {}
+local expected, keys, number, worker
 wrong = 0 -- global, so that done() can read it from the thread
 
 function setup(thread)
@@ -11,13 +12,14 @@ function setup(thread)
 end
 
 function init(arguments)
-  head, tail = assert(io.open(arguments[1], "rb")):read("*a"):match("^(.-)########(.*)$")
+  local template = assert(io.open(arguments[1], "rb")):read("*a")
+  for part in (template .. "########"):gmatch("(.-)########") do table.insert(parts, part) end
   expected, keys, number = tonumber(arguments[2]), tonumber(arguments[3]), tonumber(arguments[4])
 end
 
 function request()
   number = (number + STEP) % keys
-  return head .. string.format("%08d", number) .. tail
+  return table.concat(parts, string.format("%08d", number))
 end
 
 function response(status)

@@ -5,11 +5,14 @@
     KvcoreError
     ├── SettingsError               correct the configuration (at the start)
     ├── PluginError                 install, remove or repair a plugin (at the start)
-    ├── RequestError                correct the request: it can never succeed
+    ├── RequestError                correct the request: sending it again does not help
     │   ├── InvalidKeyError
     │   ├── KeyTooLongError
     │   ├── ValueTooLargeError
     │   ├── ResponseTooLargeError   read fewer keys at once
+    │   ├── KeyNotFoundError        the expiry of a missing key cannot be changed
+    │   ├── WrongTypeError          the value is not a counter, or not JSON
+    │   ├── CounterOverflowError    the result does not fit into 64 bits
     │   ├── RejectedError           the store refuses this write
     │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
@@ -17,6 +20,8 @@
     │   └── ForbiddenError          the token does not allow this
     ├── ConditionFailedError        the key has another version: read it again
     ├── CursorExpiredError          the change feed cannot continue: start from the beginning
+    ├── LockTimeoutError            another holder has the lock: try again later
+    ├── LockLostError               the lock did not protect all of the work
     └── UnavailableError            wait and send the request again
         ├── OverloadedError         too many requests are waiting
         ├── RateLimitedError        this client sends too many requests
@@ -38,18 +43,25 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import ClassVar, Literal, Self, TypeVar
 
+import msgspec
+
 __all__ = (
     "AccessError",
     "BackendError",
     "CircuitOpenError",
     "ClockSkewError",
     "ConditionFailedError",
+    "CounterOverflowError",
     "CursorExpiredError",
     "DiskFullError",
+    "FailedCondition",
     "ForbiddenError",
     "InvalidKeyError",
+    "KeyNotFoundError",
     "KeyTooLongError",
     "KvcoreError",
+    "LockLostError",
+    "LockTimeoutError",
     "OverloadedError",
     "PluginError",
     "RateLimitedError",
@@ -63,6 +75,7 @@ __all__ = (
     "UnsupportedError",
     "ValueTooLargeError",
     "VersionNotReachedError",
+    "WrongTypeError",
     "copy_error",
     "read_only_call",
     "unwrap",
@@ -117,6 +130,18 @@ class ResponseTooLargeError(RequestError):
     """The values of one request are too large together. This one was left out."""
 
 
+class KeyNotFoundError(RequestError):
+    """The operation needs a key that does not exist. Nothing was changed."""
+
+
+class WrongTypeError(RequestError):
+    """An increment needs an integer, and a merge needs JSON, but the key has another value. Nothing was changed."""
+
+
+class CounterOverflowError(RequestError):
+    """The result of an increment does not fit into a signed 64-bit integer. Nothing was changed."""
+
+
 class RejectedError(RequestError):
     """The store refuses the write, and always will."""
 
@@ -137,19 +162,42 @@ class ForbiddenError(AccessError):
     """The token does not have the scope, or not for this key."""
 
 
-class ConditionFailedError(KvcoreError):
-    """A conditional write found the key at another version.
+class FailedCondition(msgspec.Struct, frozen=True):
+    """An operation of a transaction whose condition failed.
 
-    `version` is the current version, or None if the key does not exist.
+    `index` counts from 0. `version` is the stored version of the key, if the key exists.
     """
 
-    def __init__(self, message: str, *, version: str | None = None) -> None:
+    index: int
+    key: str
+    version: str | None
+
+
+class ConditionFailedError(KvcoreError):
+    """A condition of a write or a transaction does not hold. Nothing was changed.
+
+    For one key, `version` is the current version, or None if the key does not exist. For a transaction, `operations` has
+    all operations that failed.
+    """
+
+    def __init__(
+        self, message: str, *, version: str | None = None, operations: tuple[FailedCondition, ...] = ()
+    ) -> None:
         super().__init__(message)
         self.version = version
+        self.operations = operations
 
 
 class CursorExpiredError(KvcoreError):
     """The change feed cannot continue from this cursor without a gap. Start again from the beginning."""
+
+
+class LockTimeoutError(KvcoreError):
+    """A client did not get a lock in time."""
+
+
+class LockLostError(KvcoreError):
+    """A client lost a lock before it released it. Another holder may have had it since."""
 
 
 class UnavailableError(KvcoreError):

@@ -96,7 +96,7 @@ ERROR_PAGES: Final = (
         "@method_not_allowed",
         "method-not-allowed",
         "no path supports this method",
-        ('Allow "GET, HEAD, PUT, POST, DELETE, OPTIONS"',),
+        ('Allow "GET, HEAD, PUT, PATCH, POST, DELETE, OPTIONS"',),
     ),
 )
 

@@ -36,6 +36,7 @@ from kvcore.backends.changelog import (
     build_change_record,
 )
 from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, Kind, LazyImport, require
+from kvcore.backends.key_range import KeyRange
 from kvcore.backends.queue import Channel, DeadLetter, DeadLetters, Delivery, Message, Queue, QueueStats
 from kvcore.backends.store import (
     MAX_KEY_BYTES,
@@ -48,6 +49,7 @@ from kvcore.backends.store import (
     Store,
     StoreStats,
 )
+from kvcore.backends.transactions import Commit, Snapshot, Transaction, Transactions
 from kvcore.model import Limits
 
 __all__ = (
@@ -62,6 +64,7 @@ __all__ = (
     "ChangeRecord",
     "ChangeRecordHeader",
     "Channel",
+    "Commit",
     "DeadLetter",
     "DeadLetters",
     "Delivery",
@@ -71,6 +74,7 @@ __all__ = (
     "HighWatermarks",
     "InstallRequest",
     "KeyMetadata",
+    "KeyRange",
     "Kind",
     "LazyImport",
     "Limits",
@@ -86,8 +90,11 @@ __all__ = (
     "RefreshRequest",
     "ReserveRequest",
     "ScanPage",
+    "Snapshot",
     "Store",
     "StoreStats",
+    "Transaction",
+    "Transactions",
     "Warnings",
     "build_change_record",
     "require",

@@ -8,6 +8,7 @@ from typing import ClassVar, Final, Protocol
 import msgspec
 
 from kvcore.backends.capabilities import Capability
+from kvcore.backends.key_range import KeyRange
 from kvcore.model import ApplyResult, Entry, Limits, Mutation, Version
 
 MAX_KEY_BYTES: Final = 65_536
@@ -31,7 +32,7 @@ class KeyMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScanPage(msgspec.Struct, frozen=True, gc=False):
-    """A page of a listing. `after` is the argument for the next page. None: this is the last one."""
+    """A page of a listing. `after` is the last key that was read, even a deleted one. None: this is the last page."""
 
     items: Sequence[KeyMetadata]
     after: str | None
@@ -119,11 +120,11 @@ class Store(Protocol):
 class Listing(Protocol):
     """The capability LISTING of a store."""
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        """Return up to `limit` existing keys that begin with `prefix` and come after `after`, in byte order of UTF-8.
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        """Return the first `limit` existing keys of a range in byte order of UTF-8, descending if it is `reverse`.
 
         A call takes a fraction of a second at most. If there are many tombstones, it may return fewer keys, or none, and where to
-        continue.
+        continue. The cost must not depend on the size of the range: the core makes a small call for each folder.
         """
         ...
 
@@ -138,7 +139,7 @@ class Fences(Protocol):
         """Durably add a fence for the keys that begin with `prefix`. It changes no entry. Adding it again does nothing.
 
         `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`. When this returns, every concurrent `apply` has
-        either committed or will see the fence. No two fences have the same version.
+        either committed or will see the fence. So has every transaction. No two fences have the same version.
 
         Raises:
             ClockSkewError: the version is far ahead of the server's clock, so the fence would stop future writes.

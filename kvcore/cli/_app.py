@@ -14,11 +14,11 @@ import typer
 from typer.core import TyperGroup
 
 from kvcore import __version__
-from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _node, _token, _top, _transfer, _watch
+from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _lock, _node, _patches, _token, _top, _transfer, _watch
 from kvcore.cli._arguments import FreeTextCommand
 from kvcore.cli._output import AsJson, ExitCode, print_message, show
 from kvcore.environment import get_kvcore_variables
-from kvcore.errors import ConditionFailedError, KvcoreError, copy_error
+from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, copy_error
 from kvcore.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
@@ -52,6 +52,8 @@ class RootGroup(TyperGroup):
             return super().main(*args, **kwargs)
         except KvcoreError as error:
             print_message(str(error))
+            if isinstance(error, KeyNotFoundError):
+                sys.exit(ExitCode.NOT_FOUND)
             sys.exit(ExitCode.CONDITION_FAILED if isinstance(error, ConditionFailedError) else ExitCode.FAILED)
         except UnicodeEncodeError as error:
             print_message(f"{error.object!r} is not valid UTF-8")
@@ -99,7 +101,7 @@ app = typer.Typer(
     help="""Run kvcore, and read and write its keys.
 
     Results go to stdout, all other messages to stderr. Exit codes: 0 success, 1 failure, 2 wrong usage, 3 the key does not
-    exist, 4 a condition is not met.
+    exist, 4 a condition is not met, 5 a lock was lost.
 
     \b
     kvctl serve                          run a node at 127.0.0.1:8000
@@ -119,9 +121,13 @@ app.command()(_node.worker)
 app.command(cls=FreeTextCommand)(_keys.get)
 app.command(cls=FreeTextCommand)(_keys.put)
 app.command(cls=FreeTextCommand)(_keys.delete)
+app.command(cls=FreeTextCommand)(_patches.increment)
+app.command(cls=FreeTextCommand)(_patches.merge)
+app.command(cls=FreeTextCommand)(_patches.expire)
 app.command("list", cls=FreeTextCommand)(_keys.list_keys)
 app.command(cls=FreeTextCommand)(_watch.watch)
 app.command()(_batch.batch)
+app.command()(_lock.lock)
 app.command()(_transfer.export)
 app.command("import")(_transfer.import_keys)
 app.command()(_admin.health)

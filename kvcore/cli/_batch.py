@@ -11,7 +11,7 @@ import typer
 from msgspec import UNSET
 
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
-from kvcore.cli._keys import Ack, NoCache
+from kvcore.cli._keys import Ack, IdempotencyKey, NoCache, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
@@ -19,17 +19,20 @@ from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, Unava
 if TYPE_CHECKING:
     from kvcore.client import Operation, Result
     from kvcore.transfer.reader import Record
+    from kvcore.wire.batch import PatchOperation
 
 __all__ = ("batch",)
 
 _BATCH_SIZE: Final = 1000
 _UNKNOWN_OUTCOME_HINT: Final = (
-    f"{RETRY_HINT}, except for conditional operations without an idempotency_key: read their keys first"
+    f"{RETRY_HINT}, except for patches and conditional operations without an idempotency_key: read their keys first"
 )
 
 
 def batch(
     file: Annotated[str, typer.Argument(metavar="FILE", show_default=False, help="The file, or '-' for stdin.")],
+    atomic: Annotated[bool, typer.Option("--atomic", help="Run all lines as one transaction.")] = False,
+    idempotency_key: IdempotencyKey = None,
     ack: Ack = None,
     no_cache: NoCache = False,
     url: Url = LOCAL_URL,
@@ -37,19 +40,32 @@ def batch(
 ) -> None:
     """Run many operations from a file.
 
-    Each line is a JSON object in the form of POST /batch: "op" is "put", "get" or "delete", and "key" is the key. A put has
+    Each line is a JSON object in the form of POST /batch: "op" is "put", "get", "delete" or "patch", and "key" is the key. A put has
     "value" or "value_base64", and optionally "media_type", "ttl", "if_match", "if_none_match" and "idempotency_key". A
-    delete has optionally "if_match" and "idempotency_key". The file may be compressed with gzip or zstd.
+    delete has optionally "if_match" and "idempotency_key". A patch has "increment", "merge" or "ttl", and optionally
+    the conditions and "idempotency_key". The file may be compressed with gzip or zstd.
 
     Results are printed as JSON lines. The operations are sent 1,000 at a time and are not atomic. If a line is not valid,
     kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
 
+    With --atomic, up to 1,000 operations succeed or fail together. "op" can also be "check", with "if_match",
+    "if_none_match", "value" or "value_base64". If a condition is not met, nothing changes and the exit code is 4.
+
     \b
     kvctl batch operations.jsonl
+    kvctl batch operations.jsonl --atomic
     echo '{"op": "put", "key": "greeting", "value": "hello"}' | kvctl batch -
     """
     from kvcore.transfer.reader import Source, read_lines
 
+    if atomic:
+        if ack == "accepted":
+            raise typer.BadParameter("a transaction is always stored", param_hint="--ack")
+        with Source(file) as source:
+            _run_transaction(list(read_lines(source.text)), idempotency_key, url, token_file)
+        return
+    if idempotency_key is not None:
+        raise typer.BadParameter("it needs --atomic", param_hint="--idempotency-key")
     failures = total = last_line = 0
     with (
         Source(file) as source,
@@ -74,6 +90,24 @@ def batch(
         raise typer.Exit(ExitCode.FAILED)
 
 
+def _run_transaction(records: list[Record], idempotency_key: str | None, url: str, token_file: TokenFile) -> None:
+    from kvcore.client import Check, Get
+
+    operations = [_parse_operation(record) for record in records]
+    is_write = any(not isinstance(operation, Get | Check) for operation in operations)
+    effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=is_write)
+    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+        try:
+            results = client.transaction(operations, idempotency_key=effective_key or False)
+        except ConditionFailedError as error:
+            for failure in error.operations:
+                state = f"has version {failure.version}" if failure.version else "does not exist"
+                print_message(f"line {records[failure.index].number}: the key {failure.key!r} {state}")
+            raise
+    for operation, result in zip(operations, results, strict=True):
+        show(_result_to_dict(operation, result), "", as_json=True)
+
+
 def _parse_operation(record: Record) -> Operation:
     """Return the operation on a line.
 
@@ -91,12 +125,19 @@ def _parse_operation(record: Record) -> Operation:
             return client.Get(operation.key)
         if isinstance(operation, wire.DeleteOperation):
             return client.Delete(operation.key, operation.if_match, operation.idempotency_key)
+        if isinstance(operation, wire.PatchOperation):
+            return _parse_patch(operation)
         has_json = operation.json_value is not UNSET
+        value = operation.json_value if has_json else operation.binary_value
+        if isinstance(operation, wire.CheckOperation):
+            if has_json and operation.binary_value is not UNSET:
+                raise RequestError("a check cannot have both value and value_base64")
+            return client.Check(operation.key, operation.if_match, operation.if_none_match is not None, value)
         if has_json == (operation.binary_value is not UNSET):
             raise RequestError("a put needs either value or value_base64")
         return client.Put(
             operation.key,
-            operation.json_value if has_json else operation.binary_value,
+            value,
             media_type=operation.media_type,
             ttl_s=operation.ttl,
             if_match=operation.if_match,
@@ -108,20 +149,37 @@ def _parse_operation(record: Record) -> Operation:
         raise RequestError(message) from None
 
 
+def _parse_patch(patch: PatchOperation) -> Operation:
+    from kvcore.client import Expire, Increment, Merge
+
+    if_absent = patch.if_none_match is not None
+    options = (None if patch.ttl is UNSET else patch.ttl, patch.if_match, if_absent, patch.idempotency_key)
+    if patch.increment is not UNSET:
+        if patch.merge is not UNSET:
+            raise RequestError("a patch cannot have both increment and merge")
+        return Increment(patch.key, patch.increment, *options)
+    if patch.merge is not UNSET:
+        return Merge(patch.key, patch.merge, *options)
+    if patch.ttl is UNSET or if_absent:
+        raise RequestError("a patch needs increment, merge, or ttl without if_none_match")
+    return Expire(patch.key, patch.ttl, patch.if_match, patch.idempotency_key)
+
+
 def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
     """Return the result of an operation as members of a JSON document."""
-    from kvcore.client import Value, Written
+    from kvcore.client import Check, Expire, Increment, Merge, Value, Written
 
-    members: dict[str, Any] = {"op": type(operation).__name__.lower(), "key": operation.key}
+    is_patch = isinstance(operation, Increment | Merge | Expire)
+    members: dict[str, Any] = {"op": "patch" if is_patch else type(operation).__name__.lower(), "key": operation.key}
     if isinstance(result, Written):
         members |= {"version": result.version, "detail": "stored" if result.stored else "queued"}
         return members | ({"created": True} if result.created else {})
     if isinstance(result, Value):
         return members | value_to_dict(result)
     if result is None:
-        return members | {"detail": "the key does not exist"}
+        return members | {"detail": "passed" if isinstance(operation, Check) else "the key does not exist"}
     is_conditional = getattr(operation, "if_match", None) is not None or getattr(operation, "if_absent", False)
-    is_idempotent = not is_conditional or getattr(operation, "idempotency_key", None)
+    is_idempotent = not (is_conditional or is_patch) or getattr(operation, "idempotency_key", None)
     members["error"] = format_error(result, unknown_outcome_hint=RETRY_HINT if is_idempotent else READ_FIRST_HINT)
     if isinstance(result, UnavailableError):
         members["outcome"] = result.outcome

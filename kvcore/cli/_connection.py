@@ -37,7 +37,7 @@ TokenFile = Annotated[
 ]
 
 RETRY_HINT: Final = "it is safe to send it again"
-READ_FIRST_HINT: Final = "read the key before you write again, because the condition may now fail due to this write"
+READ_FIRST_HINT: Final = "read the key before you write again, because a repeat can have another result"
 """What to do if a conditional write without an idempotency key has an unknown outcome."""
 
 

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
 import shlex
 import sys
+from collections.abc import Iterable
+from itertools import islice
+from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 from uuid import uuid4
@@ -30,7 +34,20 @@ from kvcore.environment import LOCAL_URL
 if TYPE_CHECKING:
     from kvcore.client import ListedKey, Value, Written
 
-__all__ = ("Ack", "NoCache", "delete", "get", "list_keys", "put")
+__all__ = (
+    "Ack",
+    "IdempotencyKey",
+    "IfMatch",
+    "IfNoneMatch",
+    "Key",
+    "NoCache",
+    "delete",
+    "get",
+    "list_keys",
+    "parse_ttl",
+    "put",
+    "resolve_idempotency_key",
+)
 
 T = TypeVar("T")
 
@@ -50,8 +67,9 @@ def _check_version_or_wildcard(text: str | None) -> str | None:
     return text if text == "*" else _check_version(text)
 
 
-def _parse_ttl(text: str) -> int:
-    seconds = parse_duration(text)
+def parse_ttl(text: str | int) -> int:
+    """Return the seconds of a time to live. Typer also passes the default of an option."""
+    seconds = parse_duration(str(text))
     if seconds is None:
         raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 30m, 12h or 90d")
     return seconds
@@ -76,13 +94,14 @@ IfMatch = Annotated[
         help="Write only if the key has this version, or if it is '*', only if the key exists.",
     ),
 ]
+IfNoneMatch = Annotated[bool, typer.Option("--if-none-match", help="Write only if the key does not exist.")]
 IdempotencyKey = Annotated[
     str | None,
     typer.Option(
         "--idempotency-key",
         metavar="TEXT",
-        help="Makes a conditional write safe to repeat: with the same string, it is applied once and has the same result."
-        " Default: a random string, which is printed if the outcome is unknown. '' turns it off.",
+        help="Makes a conditional write, patch or transaction safe to repeat: with the same string, it is applied once and"
+        " has the same result. Default: a random string, which is printed if the outcome is unknown. '' turns it off.",
     ),
 ]
 
@@ -157,14 +176,12 @@ def put(
     ttl: Annotated[
         int | None,
         typer.Option(
-            metavar="TIME", parser=_parse_ttl, help="Delete the key after this time: 3600, 45s, 30m, 12h or 90d."
+            metavar="TIME", parser=parse_ttl, help="Delete the key after this time: 3600, 45s, 30m, 12h or 90d."
         ),
     ] = None,
     ack: Ack = None,
     if_match: IfMatch = None,
-    if_none_match: Annotated[
-        bool, typer.Option("--if-none-match", help="Write only if the key does not exist.")
-    ] = False,
+    if_none_match: IfNoneMatch = False,
     idempotency_key: IdempotencyKey = None,
     url: Url = LOCAL_URL,
     token_file: TokenFile = None,
@@ -191,8 +208,8 @@ def put(
     if if_match is not None and if_none_match:
         raise typer.BadParameter("it cannot be used with --if-none-match", param_hint="--if-match")
     data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
-    effective_key, unknown_outcome_hint = _resolve_idempotency_key(
-        idempotency_key, is_conditional=if_match is not None or if_none_match
+    effective_key, unknown_outcome_hint = resolve_idempotency_key(
+        idempotency_key, is_needed=if_match is not None or if_none_match
     )
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.put(
@@ -241,7 +258,7 @@ def delete(
             deleted = client.delete_prefix(prefix, ack=ack, progress=update_progress)
         show({"deleted": deleted}, f"deleted {deleted}", as_json=as_json)
         return
-    effective_key, unknown_outcome_hint = _resolve_idempotency_key(idempotency_key, is_conditional=if_match is not None)
+    effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=if_match is not None)
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.delete(key or "", ack=ack, if_match=if_match, idempotency_key=effective_key or False)
     _show_write_result(result, "deleted", as_json=as_json)
@@ -251,7 +268,13 @@ def list_keys(
     prefix: Annotated[
         str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
     ] = "",
-    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Print at most N keys.")] = None,
+    start: Annotated[str | None, typer.Option(metavar="KEY", help="List only this key and higher ones.")] = None,
+    end: Annotated[str | None, typer.Option(metavar="KEY", help="List only keys below this one.")] = None,
+    reverse: Annotated[bool, typer.Option("--reverse", help="List in descending order.")] = False,
+    delimiter: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Print folders that end with TEXT instead of the keys in them.")
+    ] = None,
+    limit: Annotated[int | None, typer.Option(metavar="N", min=1, help="Print at most N keys and folders.")] = None,
     cursor: Annotated[
         str | None, typer.Option(metavar="TEXT", help="Continue a listing that --limit has ended.")
     ] = None,
@@ -264,10 +287,13 @@ def list_keys(
 
     A key is printed as a JSON string if it contains control characters or begins with a quote. If --limit ends the
     listing early, the cursor is printed on stderr, or with --json as the member "cursor" of the last line.
+    With --json, a folder has the member "prefix" instead of "key".
 
     \b
     kvctl list
     kvctl list session/ --limit 10
+    kvctl list --delimiter /
+    kvctl list log/ --start log/2026-03 --end log/2026-04 --reverse
     kvctl list session/ --values --json | jq .value
     """
     if values and not as_json:
@@ -275,19 +301,31 @@ def list_keys(
     with open_client(url, token_file) as client:
         remaining = limit or sys.maxsize
         while remaining > 0:
-            page = client.page(prefix, values=values, limit=min(remaining, _PAGE_SIZE), cursor=cursor)
+            page = client.page(
+                prefix,
+                start=start,
+                end=end,
+                reverse=reverse,
+                delimiter=delimiter,
+                values=values,
+                limit=min(remaining, _PAGE_SIZE),
+                cursor=cursor,
+            )
             cursor = page.cursor
-            for entry in page.items[:remaining]:
+            keys = [(item.key, item) for item in page.items]
+            folders = [(folder, {"prefix": folder}) for folder in page.prefixes]
+            lines: Iterable[tuple[str, object]] = heapq.merge(keys, folders, key=itemgetter(0), reverse=reverse)
+            for name, entry in islice(lines, remaining):
                 remaining -= 1
                 members = _with_cursor(entry, cursor) if cursor and not remaining else entry
-                show(members, format_key(entry.key), as_json=as_json)
+                show(members, format_key(name), as_json=as_json)
             if cursor is None:
                 return
     if not as_json:
         print_message(f"there may be more keys: continue with --cursor={cursor}")
 
 
-def _with_cursor(entry: ListedKey, cursor: str) -> dict[str, object]:
+def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
     import msgspec
 
     return {**msgspec.json.decode(msgspec.json.encode(entry), type=dict[str, msgspec.Raw]), "cursor": cursor}
@@ -302,12 +340,12 @@ def _show_write_result(result: Written, stored_label: str, *, as_json: bool) -> 
     show(members, f"{stored_label if result.stored else detail} {result.version}", as_json=as_json)
 
 
-def _resolve_idempotency_key(idempotency_key: str | None, *, is_conditional: bool) -> tuple[str, str]:
+def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> tuple[str, str]:
     """Return the idempotency key to send, or "", and what to do if the outcome is unknown."""
-    effective_key = uuid4().hex if idempotency_key is None and is_conditional else idempotency_key or ""
+    effective_key = uuid4().hex if idempotency_key is None and is_needed else idempotency_key or ""
     if effective_key:
         return effective_key, f"repeat the command with --idempotency-key {shlex.quote(effective_key)}"
-    return "", READ_FIRST_HINT if is_conditional else RETRY_HINT
+    return "", READ_FIRST_HINT if is_needed else RETRY_HINT
 
 
 def _exit_if_missing(key: str, result: T | None) -> T:

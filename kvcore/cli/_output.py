@@ -53,6 +53,7 @@ class ExitCode(IntEnum):
     USAGE = 2
     NOT_FOUND = 3
     CONDITION_FAILED = 4
+    LOCK_LOST = 5
 
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print the result as JSON.")]

@@ -24,7 +24,7 @@ from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, Unavai
 if TYPE_CHECKING:
     from kvcore.client import Change, ChangePage, Client
 
-__all__ = ("watch",)
+__all__ = ("signal_handler", "watch")
 
 
 def watch(
@@ -69,7 +69,7 @@ def watch(
     if command is not None and not command.strip():
         raise typer.BadParameter("the command is empty", param_hint="--exec")
     position = _Position(cursor_file, after)
-    with _signal_handler(signal.SIGTERM, _exit), open_client(url, token_file) as client:
+    with signal_handler(signal.SIGTERM, _exit), open_client(url, token_file) as client:
         threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
         # Unlike a watch, this request gives up if the URL is wrong.
         now = client.changes(prefix).cursor
@@ -170,7 +170,8 @@ def _exit(*_: object) -> None:
 
 
 @contextmanager
-def _signal_handler(signum: signal.Signals, handler: Callable[[int, object], None]) -> Iterator[None]:
+def signal_handler(signum: signal.Signals, handler: Callable[[int, object], None]) -> Iterator[None]:
+    """Handle a signal inside the context."""
     previous_handler = signal.signal(signum, handler)
     try:
         yield
@@ -186,7 +187,7 @@ def _defer_signals() -> Iterator[None]:
     def delay(signum: int, _: object) -> None:
         received.append(signum)
 
-    with _signal_handler(signal.SIGINT, delay), _signal_handler(signal.SIGTERM, delay):
+    with signal_handler(signal.SIGINT, delay), signal_handler(signal.SIGTERM, delay):
         yield
     for signum in received:
         signal.raise_signal(signum)

@@ -15,8 +15,20 @@ Errors are those of `kvcore.errors`.
 from __future__ import annotations
 
 from kvcore.client._admin import Admin, AsyncAdmin, Restore, Restored
-from kvcore.client._batches import Delete, Get, Operation, Put, Result, Written
+from kvcore.client._batch_operations import (
+    Check,
+    Delete,
+    Expire,
+    Get,
+    Increment,
+    Merge,
+    Operation,
+    Put,
+    Result,
+    Written,
+)
 from kvcore.client._clients import AsyncClient, Client
+from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._retry import Retries
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
@@ -32,19 +44,25 @@ __all__ = (
     "Admin",
     "AsyncAdmin",
     "AsyncClient",
+    "AsyncLock",
     "Backend",
     "BrokenPlugin",
     "CacheStats",
     "Change",
     "ChangePage",
     "Channel",
+    "Check",
     "Client",
     "DeadLetter",
     "Delete",
+    "Expire",
     "Get",
     "Health",
+    "Increment",
     "Limits",
     "ListedKey",
+    "Lock",
+    "Merge",
     "NodeCacheStats",
     "Operation",
     "Page",

@@ -4,13 +4,24 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from functools import partial
+from uuid import uuid4
 
-import httpx
-import msgspec
+from msgspec.structs import replace
 
-from kvcore.client._arguments import build_embedded_value, build_query, check_type, encode_body
-from kvcore.client._responses import SeenVersions, parse_json, raise_for_status, unexpected_response_error
+from kvcore.client._arguments import build_query
+from kvcore.client._batch_operations import (
+    Check,
+    Get,
+    Operation,
+    Patch,
+    Put,
+    Result,
+    Written,
+    encode_operation,
+    parse_results,
+)
+from kvcore.client._responses import SeenVersions
 from kvcore.client._retry import Call, Retrier, Steps
 from kvcore.errors import (
     AccessError,
@@ -22,55 +33,9 @@ from kvcore.errors import (
     ValueTooLargeError,
 )
 from kvcore.model import JSON, Ack
-from kvcore.wire.batch import BatchResult, BatchResults, DeleteOperation, GetOperation, PutOperation
 from kvcore.wire.kv import Value
-from kvcore.wire.problems import Problem, build_error
 
-__all__ = ("BatchRunner", "Delete", "Get", "Operation", "Put", "Result", "Written")
-
-
-class Written(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a write or delete.
-
-    `stored` is True if the store has it, and False if a durable queue has it. `created` is True for a write with `if_absent`.
-    """
-
-    key: str
-    version: str
-    stored: bool
-    created: bool = False
-
-
-class Put(msgspec.Struct, frozen=True):
-    """Write a value, as `Client.put` does. `idempotency_key` is not created for you."""
-
-    key: str
-    value: Any
-    media_type: str | None = None
-    ttl_s: int | None = None
-    if_match: str | None = None
-    if_absent: bool = False
-    idempotency_key: str | None = None
-
-
-class Get(msgspec.Struct, frozen=True):
-    """Read a value, as `Client.get` does."""
-
-    key: str
-
-
-class Delete(msgspec.Struct, frozen=True):
-    """Delete a key, as `Client.delete` does. `idempotency_key` is not created for you."""
-
-    key: str
-    if_match: str | None = None
-    idempotency_key: str | None = None
-
-
-Operation = Put | Get | Delete
-
-Result = Written | Value | KvcoreError | None
-"""A write returns `Written`. A read returns the value, or None if the key does not exist. Both can return an error."""
+__all__ = ("BatchRunner",)
 
 Chunk = list[tuple[Operation, bytes]]
 """The operations of one request, each with its JSON."""
@@ -163,14 +128,6 @@ class BatchRunner:
 
     def _build_call(self, chunk: Chunk) -> Call[list[Result]]:
         operations = [operation for operation, _ in chunk]
-
-        def parse(response: httpx.Response) -> list[Result]:
-            raise_for_status(response)
-            results = parse_json(response, BatchResults).data
-            if len(results) != len(chunk):
-                raise unexpected_response_error(response)
-            return list(map(_parse_result, results))
-
         return Call(
             method="POST",
             target=self._target,
@@ -178,7 +135,7 @@ class BatchRunner:
             body=b'{"operations":[%s]}' % b",".join(payload for _, payload in chunk),
             is_write=any(not isinstance(operation, Get) for operation in operations),
             idempotent=all(map(_is_idempotent, operations)),
-            parse=parse,
+            parse=partial(parse_results, operations),
         )
 
     def _needs_single_read(self, key: str, result: Result) -> bool:
@@ -193,8 +150,8 @@ def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max
     chunk: Chunk = []
     keys: set[str] = set()
     size = 0
-    for operation in operations:
-        payload = _encode_operation(operation)
+    for operation in map(_prepare, operations):
+        payload = encode_operation(operation)
         if chunk and (len(chunk) == max_operations or size + len(payload) > max_bytes or operation.key in keys):
             yield chunk
             chunk, keys, size = [], set(), 0
@@ -205,54 +162,17 @@ def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max
         yield chunk
 
 
-def _encode_operation(operation: Operation) -> bytes:
-    check_type("key", operation.key, str)
-    wire_operation: PutOperation | GetOperation | DeleteOperation
-    if isinstance(operation, Put):
-        wire_operation = _build_put(operation)
-    elif isinstance(operation, Delete):
-        check_type("if_match", operation.if_match, str | None)
-        wire_operation = DeleteOperation(
-            key=operation.key, if_match=operation.if_match, idempotency_key=operation.idempotency_key
-        )
-    else:
-        wire_operation = GetOperation(key=operation.key)
-    try:
-        return msgspec.json.encode(wire_operation)
-    except UnicodeEncodeError:
-        raise RequestError(f"the key {operation.key!r} is not valid Unicode") from None
-
-
-def _build_put(put: Put) -> PutOperation:
-    check_type("ttl_s", put.ttl_s, int | None)
-    check_type("if_match", put.if_match, str | None)
-    body, media_type = encode_body(put.value, put.media_type)
-    value = build_embedded_value(put.key, body, media_type)
-    return PutOperation(
-        key=put.key,
-        media_type=media_type if "binary_value" in value else None,
-        ttl=put.ttl_s,
-        if_match=put.if_match,
-        if_none_match="*" if put.if_absent else None,
-        idempotency_key=put.idempotency_key,
-        **value,
-    )
-
-
-def _parse_result(item: BatchResult) -> Result:
-    if item.problem:
-        problem = msgspec.json.decode(item.problem, type=Problem)
-        if problem.type == "/problems/key-not-found":
-            return None
-        return build_error(problem)
-    version = item.version or ""
-    if item.detail:
-        return Written(key=item.key, version=version, stored=item.detail == "stored", created=item.status == 201)
-    return item.to_value(item.media_type or "", version, item.expires_at or None)
+def _prepare(operation: Operation) -> Operation:
+    """Give a patch an idempotency key, so that its retries count once."""
+    if isinstance(operation, Check):
+        raise RequestError("a check works only in a transaction")
+    if isinstance(operation, Patch) and not operation.idempotency_key:
+        return replace(operation, idempotency_key=uuid4().hex)
+    return operation
 
 
 def _is_idempotent(operation: Operation) -> bool:
-    if isinstance(operation, Get) or operation.idempotency_key:
+    if isinstance(operation, Get | Check) or operation.idempotency_key:
         return True
     return operation.if_match is None and not (isinstance(operation, Put) and operation.if_absent)
 

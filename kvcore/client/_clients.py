@@ -6,12 +6,15 @@ import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from copy import copy
+from threading import Semaphore
 from types import TracebackType
 from typing import Any, ClassVar, Final, Generic, Self, TypeVar
 
 import httpx
 
 from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
+from kvcore.client._lock_state import LockState
+from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._operations import Operations
 from kvcore.client._responses import SeenVersions
 from kvcore.client._retry import Attempt, Retrier, Retries, Steps, async_method, sync_method
@@ -29,6 +32,9 @@ T = TypeVar("T")
 Http = TypeVar("Http", httpx.Client, httpx.AsyncClient)
 
 DEFAULT_WAIT_S: Final = 20
+DEFAULT_LOCK_TTL_S: Final = 15
+_MAX_LOCK_WATCHES: Final = 50
+"""Half of httpx's connections, so that waiters leave enough for renewals and releases."""
 
 
 class _BaseClient(Generic[Http]):
@@ -53,6 +59,8 @@ class _BaseClient(Generic[Http]):
         self._http: Http = http or self._make_http(**self._endpoint.client_kwargs())
         self._owns_http = http is None
         self._sleep = sleep
+        self._clock = clock
+        self._lock_watches = Semaphore(_MAX_LOCK_WATCHES)
 
     def session(self, *, max_keys: int = 10_000) -> Self:
         """Return a client that reads its own writes, and never an older version of a key than it has already seen.
@@ -64,6 +72,17 @@ class _BaseClient(Generic[Http]):
         session._operations = Operations(self._retrier, SeenVersions(max_keys))  # noqa: SLF001 - the same class
         session._owns_http = False  # noqa: SLF001 - the same class
         return session
+
+    def _build_lock_state(self, name: str, ttl_s: int, timeout_s: float | None) -> LockState:
+        return LockState(
+            name,
+            ttl_s,
+            timeout_s,
+            retrier=self._retrier,
+            retries=self._retries,
+            clock=self._clock,
+            watch_slots=self._lock_watches,
+        )
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self._endpoint.url!r})"
@@ -81,7 +100,7 @@ class Client(_BaseClient[httpx.Client]):
 
     * `UnavailableError`: the node did not respond, or cannot do this now. If `outcome` is "not-applied", nothing was changed.
       If it is "unknown", the write may have happened, or may still happen. You can safely call the method again, except for
-      a conditional write. For that, pass the same `idempotency_key` both times, or read the key first.
+      conditional writes, patches and transactions. For these, pass the same `idempotency_key` both times.
     * `RateLimitedError`, an `UnavailableError`: this token or address has sent too many requests.
     * `RequestError`: the request is invalid.
     * `UnauthenticatedError`, `ForbiddenError`: the token is missing, unknown, or does not allow this.
@@ -95,7 +114,11 @@ class Client(_BaseClient[httpx.Client]):
     head = sync_method(Operations.head)
     put = sync_method(Operations.put)
     delete = sync_method(Operations.delete)
+    increment = sync_method(Operations.increment)
+    merge = sync_method(Operations.merge)
+    expire = sync_method(Operations.expire)
     batch = sync_method(Operations.batch)
+    transaction = sync_method(Operations.transaction)
     page = sync_method(Operations.page)
     delete_prefix = sync_method(Operations.delete_prefix)
     changes = sync_method(Operations.changes)
@@ -104,14 +127,26 @@ class Client(_BaseClient[httpx.Client]):
     metrics = sync_method(Operations.metrics)
     cache_stats = sync_method(Operations.cache_stats)
 
-    def keys(self, prefix: str = "", *, values: bool = False, page_size: int = 1000) -> Iterator[ListedKey]:
+    def keys(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        values: bool = False,
+        page_size: int = 1000,
+    ) -> Iterator[ListedKey]:
         """Yield the keys that begin with a prefix, in the order of their bytes.
 
         The client requests a page when it needs it. A key that exists the whole time is yielded exactly once.
+        See `page` for `start`, `end` and `reverse`, and for listing folders.
         """
         cursor = None
         while True:
-            page = self.page(prefix, values=values, limit=page_size, cursor=cursor)
+            page = self.page(
+                prefix, start=start, end=end, reverse=reverse, values=values, limit=page_size, cursor=cursor
+            )
             yield from page.items
             cursor = page.cursor
             if cursor is None:
@@ -155,6 +190,18 @@ class Client(_BaseClient[httpx.Client]):
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
         while True:
             yield self._run_steps(watch.next_page())
+
+    def lock(self, name: str, *, ttl_s: int = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
+        """Return a lock on the key `name`, for one `with` block. The block waits for the lock, renews it, and releases it.
+
+        `ttl_s`: the lock expires this many seconds after its last renewal.
+        `timeout_s`: how long to wait for it. 0 tries once, and None waits without a limit.
+
+        Raises:
+            LockTimeoutError: on entering the block, if another holder has kept the lock.
+            LockLostError: on leaving the block, if the lock was lost and the block has raised no error of its own.
+        """
+        return Lock(self._build_lock_state(name, ttl_s, timeout_s), self._run_steps)
 
     @property
     def admin(self) -> Admin:
@@ -204,7 +251,11 @@ class AsyncClient(_BaseClient[httpx.AsyncClient]):
     head = async_method(Operations.head)
     put = async_method(Operations.put)
     delete = async_method(Operations.delete)
+    increment = async_method(Operations.increment)
+    merge = async_method(Operations.merge)
+    expire = async_method(Operations.expire)
     batch = async_method(Operations.batch)
+    transaction = async_method(Operations.transaction)
     page = async_method(Operations.page)
     delete_prefix = async_method(Operations.delete_prefix)
     changes = async_method(Operations.changes)
@@ -213,11 +264,22 @@ class AsyncClient(_BaseClient[httpx.AsyncClient]):
     metrics = async_method(Operations.metrics)
     cache_stats = async_method(Operations.cache_stats)
 
-    async def keys(self, prefix: str = "", *, values: bool = False, page_size: int = 1000) -> AsyncIterator[ListedKey]:
+    async def keys(
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        values: bool = False,
+        page_size: int = 1000,
+    ) -> AsyncIterator[ListedKey]:
         """Yield the keys that begin with a prefix. See `Client.keys`."""
         cursor = None
         while True:
-            page = await self.page(prefix, values=values, limit=page_size, cursor=cursor)
+            page = await self.page(
+                prefix, start=start, end=end, reverse=reverse, values=values, limit=page_size, cursor=cursor
+            )
             for entry in page.items:
                 yield entry
             cursor = page.cursor
@@ -251,6 +313,10 @@ class AsyncClient(_BaseClient[httpx.AsyncClient]):
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
         while True:
             yield await self._run_steps(watch.next_page())
+
+    def lock(self, name: str, *, ttl_s: int = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> AsyncLock:
+        """Return a lock for one `async with` block. See `Client.lock`."""
+        return AsyncLock(self._build_lock_state(name, ttl_s, timeout_s), self._run_steps)
 
     @property
     def admin(self) -> AsyncAdmin:

@@ -9,7 +9,22 @@ from uuid import uuid4
 import httpx
 
 from kvcore.client._arguments import build_headers, build_key_path, build_query, check_type, encode_body
-from kvcore.client._batches import BatchRunner, Operation, Result, Written
+from kvcore.client._batch_operations import (
+    Check,
+    Expire,
+    Get,
+    Increment,
+    Merge,
+    Operation,
+    Patch,
+    Result,
+    Written,
+    build_patch,
+    encode_json,
+    encode_operation,
+    parse_results,
+)
+from kvcore.client._batches import BatchRunner
 from kvcore.client._responses import (
     SeenVersions,
     get_media_type,
@@ -24,12 +39,12 @@ from kvcore.client._responses import (
 )
 from kvcore.client._retry import Attempt, Call, Retrier, Steps
 from kvcore.client._watch import build_changes_call
-from kvcore.errors import ConditionFailedError, RequestError, UnavailableError
+from kvcore.errors import ConditionFailedError, RequestError, UnavailableError, unwrap
 from kvcore.model import JSON, Ack
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.health import CacheStats, Health, Ready
 from kvcore.wire.keys import DeletedPage, KeyPage, ListedKey
-from kvcore.wire.kv import Value, WriteResponse
+from kvcore.wire.kv import PatchResponse, Value, WriteResponse
 
 __all__ = ("Operations",)
 
@@ -171,6 +186,59 @@ class Operations:
         """Delete a key. Deleting a key that does not exist succeeds. The parameters are those of `put`."""
         return self._write("DELETE", key, build_query(ack=ack), {}, if_match, idempotency_key, None)
 
+    def increment(
+        self,
+        key: str,
+        by: int = 1,
+        *,
+        ttl_s: int | None = None,
+        if_match: str | None = None,
+        if_absent: bool = False,
+        idempotency_key: str | bool = True,
+    ) -> Steps[Value]:
+        """Add to a counter, and return its new value. A counter is a signed 64-bit integer, and starts at 0.
+
+        `ttl_s` applies only if this creates the key. The other parameters are those of `put`, but `idempotency_key` needs no
+        condition. So an increment counts once, even if the client retries it.
+
+        Raises:
+            WrongTypeError: the value is not a JSON integer.
+            CounterOverflowError: the result does not fit into 64 bits.
+            ConditionFailedError: the key has another version.
+        """
+        return self._patch(Increment(key, by, ttl_s, if_match), idempotency_key, if_absent=if_absent)
+
+    def merge(
+        self,
+        key: str,
+        patch: Any,
+        *,
+        ttl_s: int | None = None,
+        if_match: str | None = None,
+        if_absent: bool = False,
+        idempotency_key: str | bool = True,
+    ) -> Steps[Value]:
+        """Apply a JSON merge patch (RFC 7396), and return the new value. A member that is None is removed.
+
+        A missing key is created. The other parameters are those of `increment`.
+
+        Raises:
+            WrongTypeError: the value is not JSON.
+            ConditionFailedError: the key has another version.
+        """
+        return self._patch(Merge(key, patch, ttl_s, if_match), idempotency_key, if_absent=if_absent)
+
+    def expire(
+        self, key: str, ttl_s: int | None, *, if_match: str | None = None, idempotency_key: str | bool = True
+    ) -> Steps[Value]:
+        """Let a key expire `ttl_s` seconds from now, or never if that is None. Return its value, which has a new version.
+
+        Raises:
+            KeyNotFoundError: the key does not exist.
+            ConditionFailedError: the key has another version.
+        """
+        return self._patch(Expire(key, ttl_s, if_match), idempotency_key, if_absent=False)
+
     # --- many keys ----------------------------------------------------------------------------------------------------
 
     def batch(
@@ -202,16 +270,85 @@ class Operations:
         runner = BatchRunner(self._retrier, self._seen_versions, read, ack=ack, from_store=from_store)
         return runner.run(operations, max_operations, max_bytes)
 
+    def transaction(
+        self, operations: Iterable[Operation], *, idempotency_key: str | bool = True
+    ) -> Steps[list[Written | Value | None]]:
+        """Do up to 1,000 operations in one request, all or none. Return the result of each, in the same order.
+
+        The operations run in order on one snapshot of the store, and see the writes before them.
+
+        `idempotency_key` covers the whole transaction, so the operations must not have their own. True creates one if the
+        transaction writes, and False sends none. Pass your own to repeat the transaction in another call.
+
+        Raises:
+            ConditionFailedError: nothing was changed. `operations` lists the conditions that failed.
+            RequestError: an operation failed, or the transaction is too large. Nothing was changed.
+            UnsupportedError: the store does not support transactions.
+        """
+        operation_list = list(operations)
+        if not operation_list:
+            return []
+        is_write = any(not isinstance(operation, Get | Check) for operation in operation_list)
+        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_write)
+
+        def parse(response: httpx.Response) -> list[Written | Value | None]:
+            try:
+                results = parse_results(operation_list, response)
+            except ConditionFailedError as error:
+                for failure in error.operations:
+                    if failure.version:
+                        self._seen_versions.record(failure.key, failure.version)
+                raise
+            for operation, result in zip(operation_list, results, strict=True):
+                if isinstance(result, Written | Value):
+                    self._seen_versions.record(operation.key, result.version)
+            return [unwrap(result) for result in results]
+
+        call = Call(
+            method="POST",
+            target="/batch",
+            headers=build_headers({"Content-Type": JSON, "Idempotency-Key": effective_key}),
+            body=b'{"atomic":true,"operations":[%s]}' % b",".join(map(encode_operation, operation_list)),
+            is_write=is_write,
+            idempotent=not is_write or effective_key is not None,
+            parse=parse,
+        )
+        return (yield from self._retrier.run(call))
+
     def page(
-        self, prefix: str = "", *, values: bool = False, limit: int = 1000, cursor: str | None = None
+        self,
+        prefix: str = "",
+        *,
+        start: str | None = None,
+        end: str | None = None,
+        reverse: bool = False,
+        delimiter: str | None = None,
+        values: bool = False,
+        limit: int = 1000,
+        cursor: str | None = None,
     ) -> Steps[KeyPage]:
         """Return a page of the keys that begin with a prefix, in the order of their bytes.
+
+        `start`, `end`: only keys with `start <= key < end`, also with `reverse`, which lists in descending order.
+        `delimiter`: keys that have it after the prefix are left out, and their folders are in the `prefixes` of the page.
 
         Pass the `cursor` of a page to get the next one. It is None on the last page, works on every node, and does not
         expire. A page can be empty and not be the last.
         """
         check_type("prefix", prefix, str)
-        query = build_query(prefix=prefix, limit=limit, cursor=cursor, values="true" if values else None)
+        for name, text in (("start", start), ("end", end), ("delimiter", delimiter)):
+            if text is not None:
+                check_type(name, text, str)
+        query = build_query(
+            prefix=prefix,
+            start=start,
+            end=end,
+            reverse="true" if reverse else None,
+            delimiter=delimiter,
+            limit=limit,
+            cursor=cursor,
+            values="true" if values else None,
+        )
         return self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=json_parser(KeyPage)))
 
     def delete_prefix(
@@ -344,19 +481,12 @@ class Operations:
         idempotency_key: str | bool,
         body: bytes | None,
     ) -> Steps[Written]:
-        check_type("if_match", if_match, str | None)
-        headers["If-Match"] = if_match if if_match in (None, "*") else f'"{if_match}"'
+        headers["If-Match"] = _format_if_match(if_match)
         is_conditional = if_match is not None or headers.get("If-None-Match") is not None
-        effective_key = uuid4().hex if is_conditional and idempotency_key is True else idempotency_key
-        headers["Idempotency-Key"] = effective_key if isinstance(effective_key, str) else None
+        headers["Idempotency-Key"] = effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_conditional)
 
         def parse(response: httpx.Response) -> Written:
-            try:
-                raise_for_status(response)
-            except ConditionFailedError as error:
-                if error.version is not None:
-                    self._seen_versions.record(key, error.version)  # the next read must see it
-                raise
+            self._raise_for_write(key, response)
             result = parse_json(response, WriteResponse)
             self._seen_versions.record(key, result.data.version)
             return Written(
@@ -376,3 +506,52 @@ class Operations:
             parse=parse,
         )
         return self._retrier.run(call)
+
+    def _patch(self, patch: Patch, idempotency_key: str | bool, *, if_absent: bool) -> Steps[Value]:
+        check_type("key", patch.key, str)
+        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)
+        headers = {
+            "Content-Type": JSON,
+            "If-Match": _format_if_match(patch.if_match),
+            "If-None-Match": "*" if if_absent else None,
+            "Idempotency-Key": effective_key,
+        }
+
+        def parse(response: httpx.Response) -> Value:
+            self._raise_for_write(patch.key, response)
+            data = parse_json(response, PatchResponse).data
+            value = data.to_value(data.media_type, data.version, data.expires_at)
+            if value is None:
+                raise unexpected_response_error(response)
+            self._seen_versions.record(patch.key, value.version)
+            return value
+
+        call = Call(
+            method="PATCH",
+            target="/kv",
+            headers=build_headers(headers),
+            body=encode_json(patch.key, {"data": {"key": patch.key, **build_patch(patch)}}),
+            is_write=True,
+            idempotent=effective_key is not None,
+            parse=parse,
+        )
+        return self._retrier.run(call)
+
+    def _raise_for_write(self, key: str, response: httpx.Response) -> None:
+        try:
+            raise_for_status(response)
+        except ConditionFailedError as error:
+            if error.version is not None:
+                self._seen_versions.record(key, error.version)  # the next read must see it
+            raise
+
+
+def _format_if_match(if_match: str | None) -> str | None:
+    check_type("if_match", if_match, str | None)
+    return if_match if if_match in (None, "*") else f'"{if_match}"'
+
+
+def _resolve_idempotency_key(idempotency_key: str | bool, *, is_needed: bool) -> str | None:
+    if isinstance(idempotency_key, str):
+        return idempotency_key
+    return uuid4().hex if idempotency_key and is_needed else None

@@ -128,6 +128,10 @@ class Retrier:
         self._retries = retries
         self._clock = clock
 
+    def with_retries(self, retries: Retries) -> Retrier:
+        """Return a copy with other limits. It checks the URL unless this one already has."""
+        return Retrier(retries, self._clock, self._url_check)
+
     def begin(self, call: Call[object], *, extra_s: float = 0.0) -> RetryState:
         """Start to count the attempts of a call and their time. `extra_s` extends the deadline."""
         return RetryState(call, self._retries, self._clock, extra_s)

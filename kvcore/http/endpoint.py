@@ -65,7 +65,7 @@ class Body(Generic[T]):
     async def parse_many(
         self, parser: BodyParser, limits: LimitSettings, convert: Callable[[Any], Item]
     ) -> dict[str, Item]:
-        """Return the converted operations or entries by key."""
+        """Return the converted entries by key."""
         return await parser(
             parse_many, await self.read(limits.batch_bytes), _get_decoder(self._schema), limits, convert
         )

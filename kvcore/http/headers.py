@@ -20,6 +20,7 @@ __all__ = (
     "WriteHeaders",
     "bypasses_cache",
     "check_json_headers",
+    "check_json_type",
     "http_date",
     "is_idempotency_key",
     "parse_read_headers",
@@ -91,7 +92,7 @@ _SINGLETON_HEADERS: Final = frozenset(
 OPTION_HEADERS: Final = (_WRITE_ONLY_HEADERS | _SINGLETON_HEADERS | {b"cache-control", b"content-range"}) - {
     b"content-type"
 }
-"""The headers that change what a read or a write does. The fast path leaves requests with these to the handlers."""
+"""The headers that change what a read or a write does. The fast path leaves a GET or PUT with these to the handlers."""
 _IDEMPOTENCY_KEY: Final = re.compile(r"[!#-~]{1,255}")
 
 
@@ -180,7 +181,12 @@ def check_json_headers(headers: RawHeaders, subject: str) -> None:
     """
     parsed = parse_write_headers(headers)
     parsed.refuse_condition(subject)
-    if not _ANY_JSON_TYPE.fullmatch(parsed.content_type):
+    check_json_type(parsed.content_type)
+
+
+def check_json_type(content_type: bytes) -> None:
+    """Raise InvalidRequestError unless a Content-Type is JSON."""
+    if not _ANY_JSON_TYPE.fullmatch(content_type):
         raise InvalidRequestError(f"send this request with Content-Type: {JSON}", problem="unsupported-media-type")
 
 

@@ -22,7 +22,7 @@ from litestar.router import Router
 
 from kvcore import __version__
 from kvcore.model import JSON
-from kvcore.wire.kv import Data, NoQuery
+from kvcore.wire.kv import MERGE_PATCH, Data, NoQuery
 from kvcore.wire.problems import Problem
 
 __all__ = ("DOCS_ACCESS", "describe_operation", "openapi_config")
@@ -44,7 +44,7 @@ Every request can have the headers `X-Request-Id` (up to 128 visible ASCII chara
 _TAGS: Final = {
     "keys": "JSON values.",
     "raw values": "Values of any media type. The key is in the path, percent-encoded.",
-    "many keys": "Batches, and all keys that begin with a prefix.",
+    "many keys": "Batches, transactions, and all keys that begin with a prefix.",
     "operations": "The state of the node.",
     "administration": "For operators. These need a token with the scope `admin` for all keys.",
 }
@@ -70,7 +70,8 @@ def describe_operation(
     """Return the description of an operation, for the parameter `operation_class` of its handler.
 
     `responses` has the type of the body for each status, other than problems: a Struct (sent as JSON), bytes, str, or None
-    for no body. `body` is the type of the request body. The first line of the handler's docstring becomes the summary.
+    for no body. `body` is the type of the request body; `Raw` is a JSON merge patch.
+    The first line of the handler's docstring becomes the summary.
     """
     parts: Schema = {
         "parameters": [*_parameters(path, "path"), *_parameters(query, "query"), *_parameters(headers, "header")],
@@ -78,7 +79,8 @@ def describe_operation(
         | {"default": {"description": "Any error", "content": _PROBLEM}},
     }
     if body is not None:
-        content = {"application/octet-stream": _BYTES} if body is bytes else {JSON: {"schema": _schema(body)}}
+        media_type = MERGE_PATCH if body is msgspec.Raw else JSON
+        content = {"application/octet-stream": _BYTES} if body is bytes else {media_type: {"schema": _schema(body)}}
         parts["requestBody"] = {"required": True, "content": content}
 
     @dataclass
@@ -127,8 +129,8 @@ def _components(types: Iterable[Any]) -> Components:
     for schema in schemas.values():
         if "description" in schema:
             schema["description"] = inspect.cleandoc(schema["description"])
-        if "value_base64" in schema.get("properties", ()) and schema.get("additionalProperties") is False:
-            schema |= _EXACTLY_ONE_VALUE
+        if schema.get("additionalProperties") is False:
+            _complete_request_schema(schema)
 
     @dataclass
     class DescribedComponents(Components):
@@ -138,6 +140,16 @@ def _components(types: Iterable[Any]) -> Components:
 
     token = SecurityScheme(type="http", scheme="bearer", description="A token from `kvctl token create`.")
     return DescribedComponents(security_schemes={_BEARER: token})
+
+
+def _complete_request_schema(schema: Schema) -> None:
+    """Require a value where one is written, and keep flags optional."""
+    properties = schema["properties"]
+    if {"value_base64", "media_type"} <= properties.keys():
+        schema |= _EXACTLY_ONE_VALUE
+    for member in properties.values():
+        if member.get("default") is False:
+            del member["default"]  # else openapi-typescript makes it required
 
 
 def _parameters(type_: type[msgspec.Struct], location: str) -> list[Schema]:

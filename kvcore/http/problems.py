@@ -70,6 +70,8 @@ def problem_response(error: KvcoreError) -> Response:
         members["limit_bytes"] = error.limit_bytes
         if isinstance(error, BodyTooLargeError):
             headers = CLOSE
+    elif isinstance(error, ConditionFailedError) and error.operations:
+        members["operations"] = error.operations
     elif isinstance(error, ConditionFailedError) and error.version is not None:
         members["version"] = error.version  # a batch has no ETag for each operation
         headers = b'etag: "%s"\r\n' % error.version.encode()

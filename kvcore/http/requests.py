@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from binascii import a2b_qp
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, TypeVar
 
@@ -19,15 +19,18 @@ from kvcore.http.problems import BodyTooLargeError
 from kvcore.validation.errors import InvalidRequestError, truncate_message
 from kvcore.validation.json_errors import describe_invalid_utf8
 from kvcore.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body
-from kvcore.wire.kv import PutBody, PutData
+from kvcore.wire.kv import PatchBody, PatchData, PutBody, PutData
 from kvcore.wire.problems import ProblemName
 
 __all__ = (
     "RAW_PREFIX",
     "AnyRequest",
     "body_limit",
+    "convert_many",
+    "decode_many",
     "decode_query_component",
     "parse_many",
+    "parse_patch",
     "parse_path_suffix",
     "parse_put",
     "parse_query",
@@ -89,8 +92,9 @@ def _describe_query_error(
     fields = schema.__struct_fields__
     if unknown := next((name for name in parameters if name not in fields), None):
         message = f"the query parameter {_quote_truncated(unknown)} does not exist here; there is {', '.join(fields) or 'none'}"
-        is_in_body = unknown in PutData.__struct_fields__
-        return f"{message}; PUT /kv has {unknown} in its body, in data" if is_in_body else message
+        if unknown in PutData.__struct_fields__:
+            return f"{message}; PUT /kv has {unknown} in its body, in data"
+        return f"{message}; send {unknown} in the body" if unknown in ("atomic", "increment", "merge") else message
     if match := _ERROR_PARAMETER.search(str(error)):
         return _describe_requirement(schema, match[1])
     return f"in the query: {truncate_message(error)}"
@@ -160,10 +164,20 @@ def _quote_truncated(text: str) -> str:
 
 
 _PUT_DECODER: Final = msgspec.json.Decoder(PutBody)
+_PATCH_DECODER: Final = msgspec.json.Decoder(PatchBody)
 _SMALL_BODY_BYTES: Final = 4096
 """Shorter bodies are checked as a whole, which is faster."""
-_PUT_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, dict[str, msgspec.Raw]])
-_BATCH_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]]])
+_DATA_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, dict[str, msgspec.Raw]])
+_BATCH_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]] | bool])
+_HINTS: Final = (
+    (r"\.increment`$", "increment must be a signed 64-bit integer, such as 5 or -1, without quotes or a decimal point"),
+    (r"\]\.op`$", 'op must be get, put, delete, check or patch, as in {"op": "patch", "key": "a", "increment": 1}'),
+    (r"unknown field `(increment|merge)` - at", 'only PATCH /kv and "op": "patch" have it'),
+    (r"unknown field `value` - at `\$\.data`$", "a patch has increment, merge or ttl; PUT /kv replaces the value"),
+    (r"unknown field `(key|value|increment|merge|ttl)`$", '/kv needs it inside data: {"data": {"key": …}}'),
+    (r"unknown field `(if_match|if_none_match|idempotency_key)`( - at `\$\.data`)?$", "send it as a header"),
+)
+"""Patterns for the decoder's messages about likely mistakes, each with its hint."""
 
 
 def body_limit(limits: Limits) -> int:
@@ -201,39 +215,85 @@ def parse_put(body: bytes) -> PutData:
     Raises:
         InvalidRequestError: the body is invalid.
     """
-    data = decode_body(body, _PUT_DECODER, MAX_DEPTH).data
+    return _decode_data(body, _PUT_DECODER).data
+
+
+def parse_patch(body: bytes) -> PatchData:
+    """Parse the body of `PATCH /kv`.
+
+    Raises:
+        InvalidRequestError: the body is invalid.
+    """
+    return _decode_data(body, _PATCH_DECODER).data
+
+
+def _decode_data(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+    try:
+        document = decode_body(body, decoder, MAX_DEPTH)
+    except InvalidRequestError as error:
+        raise _add_hint(error) from None
     if len(body) < _SMALL_BODY_BYTES:
         check_content(body)
     else:
-        check_parts(body, _PUT_PARTS_DECODER.decode(body).values(), len(body))
-    return data
+        check_parts(body, _DATA_PARTS_DECODER.decode(body).values(), len(body))
+    return document
+
+
+def _add_hint(error: InvalidRequestError) -> InvalidRequestError:
+    hint = next((hint for pattern, hint in _HINTS if re.search(pattern, str(error))), None)
+    return error.with_message(f"{error}: {hint}") if hint else error
 
 
 def parse_many(
     body: bytes, decoder: msgspec.json.Decoder[Any], limits: LimitSettings, convert: Callable[[Any], T]
 ) -> dict[str, T]:
-    """Parse a body whose only member is a list of operations or entries, and convert each. Return the results by key.
+    """Parse a body whose only member is a list of entries, and convert each. Return the results by key.
 
     Raises:
-        InvalidRequestError: the body is invalid, has a key twice, or has too many operations or entries.
+        InvalidRequestError: the body is invalid, has a key twice, or has too many entries.
     """
-    ((name, items),) = msgspec.structs.asdict(decode_body(body, decoder, _MAX_BATCH_DEPTH)).items()
-    if len(items) > limits.batch_operations:
+    ((name, items),) = msgspec.structs.asdict(decode_many(body, decoder, limits)).items()
+    return dict(zip((item.key for item in items), convert_many(name, items, convert, unique_keys=True), strict=True))
+
+
+def decode_many(body: bytes, decoder: msgspec.json.Decoder[Q], limits: LimitSettings) -> Q:
+    """Decode a body into a Struct whose first field is a list of operations or entries.
+
+    Raises:
+        InvalidRequestError: the body is invalid, or has too many operations or entries.
+    """
+    try:
+        document = decode_body(body, decoder, _MAX_BATCH_DEPTH)
+    except InvalidRequestError as error:
+        raise _add_hint(error) from None
+    name = document.__struct_fields__[0]
+    if (count := len(getattr(document, name))) > limits.batch_operations:
         raise InvalidRequestError(
-            f"the body has {len(items)} {name}, and at most {limits.batch_operations} are allowed: send several requests",
+            f"the body has {count} {name}, and at most {limits.batch_operations} are allowed: send several requests",
             problem="too-many-operations",
         )
     if len(body) <= limits.max_value_bytes:
         check_content(body)
     else:  # in parts, so that the event loop never waits longer than for one value
-        check_parts(body, _BATCH_PARTS_DECODER.decode(body)[name], limits.max_value_bytes)
-    converted: dict[str, T] = {}
+        members: dict[str, Any] = _BATCH_PARTS_DECODER.decode(body)
+        check_parts(body, members[name], limits.max_value_bytes, len(members))
+    return document
+
+
+def convert_many(name: str, items: Sequence[Any], convert: Callable[[Any], T], *, unique_keys: bool) -> list[T]:
+    """Convert the operations or entries in the member `name` of a body.
+
+    Raises:
+        InvalidRequestError: an item is invalid. The message has its position.
+    """
+    converted: list[T] = []
+    keys: set[str] = set()
     for item in items:
         try:
-            if item.key in converted:
+            if unique_keys and item.key in keys:
                 raise InvalidRequestError("a request can have each key only once")
-            converted[item.key] = convert(item)
+            keys.add(item.key)
+            converted.append(convert(item))
         except InvalidRequestError as error:
-            json_path = f"$.{name}[{len(converted)}]"
-            raise InvalidRequestError(f"in the body: {error} - at `{json_path}`", problem=error.problem) from None
+            raise error.with_message(f"in the body: {error} - at `$.{name}[{len(converted)}]`") from None
     return converted

@@ -50,9 +50,9 @@ def make_response(body: bytes, media_type: bytes, headers: bytes = b"", *, statu
     return Response(status, b"%scontent-type: %s\r\ncontent-length: %d\r\n" % (headers, media_type, len(body)), body)
 
 
-def json_response(body: msgspec.Struct, cache_control: bytes, *, status: int = 200) -> Response:
-    """Return a Struct as a JSON response. `cache_control` is `NO_CACHE` or `NO_STORE`."""
-    return make_response(_encode(body), b"application/json", cache_control, status=status)
+def json_response(body: msgspec.Struct, headers: bytes, *, status: int = 200) -> Response:
+    """Return a Struct as a JSON response. `headers` are lines such as `NO_CACHE`."""
+    return make_response(_encode(body), b"application/json", headers, status=status)
 
 
 def asgi_headers(headers: bytes) -> list[tuple[bytes, bytes]]:

@@ -17,6 +17,7 @@ from kvcore.model import Version, version_base, version_ms, version_stamp
 __all__ = ("HybridClock",)
 
 _COUNTER_BITS = 16
+_FORK_TAGS = 16**7
 _SKEW_REPORT_WINDOW_MS = 60_000
 
 
@@ -38,6 +39,7 @@ class HybridClock:
         self.tag = secrets.token_hex(4) if tag is None else tag
         # Milliseconds and counter in one integer: one comparison orders both, and a full counter carries over.
         self._last = 0
+        self._fork_count = 0
         self._refused_ms = self._refused_at_ms = 0
 
     def now_ms(self) -> int:
@@ -71,6 +73,24 @@ class HybridClock:
         if timestamp > self._last:
             self._check_skew(timestamp >> _COUNTER_BITS, self._now_ms())
             self._last = timestamp
+
+    def fork(self) -> HybridClock:
+        """Return a clock for another thread, which starts where this one is. Pass it to `absorb` afterwards.
+
+        Both may stamp the same time, so each fork has its own tag. That ends in 0, as `kvcore.model.Version` requires
+        of a write that depends on what it replaces.
+        """
+        self._fork_count = self._fork_count % (_FORK_TAGS - 1) + 1
+        tag = f"{(int(self.tag[:-1], 16) + self._fork_count) % _FORK_TAGS:07x}0"
+        fork = HybridClock(max_ahead_ms=self._max_ahead_ms, now_ms=self._now_ms, tag=tag)
+        fork._last = self._last
+        return fork
+
+    def absorb(self, fork: HybridClock) -> None:
+        """Stamp higher versions than a fork from now on, and report the skew that it has seen."""
+        self._last = max(self._last, fork._last)
+        if fork._refused_at_ms:
+            self._refused_ms, self._refused_at_ms = fork._refused_ms, fork._refused_at_ms
 
     def is_own_version(self, version: Version) -> bool:
         """Return True if this clock stamped the base of the version."""

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Mapping, Sequence
 from operator import attrgetter
 
-from kvcore.backends import Cache, Store
+from kvcore.backends import Cache, RefreshRequest, Store
 from kvcore.config.settings import NO_CACHE
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, read_only_call, unwrap
 from kvcore.model import ApplyResult, Mutation, Version, version_stamp
@@ -78,11 +78,13 @@ class DirectWriter:
                     stored_versions[write.key] = unwrap(result).version
         return stored_versions
 
-    async def refresh_and_report(self, writes: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
-        """Finish a store call that succeeded: refresh the cache, then count and report the results."""
+    async def refresh_and_report(
+        self, writes: Sequence[Mutation], results: Sequence[ApplyResult], unwritten: Sequence[RefreshRequest] = ()
+    ) -> None:
+        """Finish a store call that succeeded: refresh the cache, also for `unwritten` keys, then report the results."""
         try:
             if self._has_cache:
-                await self._refresh(build_refreshes(writes, results, self._ttl_policy))
+                await self._refresh([*build_refreshes(writes, results, self._ttl_policy), *unwritten])
         except UnavailableError:
             self._invalidator.distrust_cache()
         self._metrics.by_destination["store"].inc(len(writes))

@@ -7,7 +7,7 @@ import logging
 import math
 import platform
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Literal, get_args
 
@@ -18,9 +18,11 @@ from prometheus_client.process_collector import ProcessCollector
 
 from kvcore import __version__
 from kvcore.backends import Capability, Channel, Kind, Pooled, QueueStats, require
+from kvcore.errors import ConditionFailedError, RequestError
 from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
 from kvcore.node.circuit_breaker import BreakerState
 from kvcore.node.metric_types import Counter, MetricFamilies, MetricInfo
+from kvcore.node.operations import TransactionResult
 from kvcore.node.tier import CallOutcome, Tier
 
 __all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
@@ -130,8 +132,8 @@ class HttpMetrics:
         ).initialize_labels()
         self.batch_operations = families.counter(
             "kvcore_batch_operations_total",
-            "Operations in batches. The batch itself always has status 200.",
-            operation=("get", "put", "delete"),
+            "Operations in batches and committed transactions. The request itself has status 200.",
+            operation=("get", "put", "delete", "patch", "check"),
             status="the status of the operation, such as `200`",
         )
 
@@ -212,6 +214,22 @@ class WriteMetrics:
             " condition failed; rejected: the store refused it (a dead letter, if it came from the queue).",
             apply_status=tuple(ApplyStatus),
         ).initialize_labels()
+        self._transactions = families.counter(
+            "kvcore_transactions_total",
+            "Transactions and patches, by result. conflict: a condition failed; refused: another error of the request, such as a"
+            " wrong type; unavailable: status 503. A retry counts again.",
+            result=("committed", "conflict", "refused", "unavailable"),
+        ).initialize_labels()
+
+    def count_transactions(self, results: Sequence[TransactionResult]) -> None:
+        """Count the results of transactions and patches."""
+        errors = [result for result in results if not isinstance(result, list)]
+        self._transactions.labels("committed").inc(len(results) - len(errors))
+        for error in errors:
+            if isinstance(error, ConditionFailedError):
+                self._transactions.labels("conflict").inc()
+            else:
+                self._transactions.labels("refused" if isinstance(error, RequestError) else "unavailable").inc()
 
     def count(self, results: Iterable[ApplyResult]) -> None:
         """Count the results of mutations."""

@@ -6,11 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from kvcore.backends import Cache, CachePage, Capability, Fences, Listing, ScanPage, Store, require
+from kvcore.backends import Cache, CachePage, Capability, Fences, KeyRange, Listing, ScanPage, Store, require
 from kvcore.errors import UnavailableError, read_only_call, unwrap
 from kvcore.model import Ack, Version
 from kvcore.node.clock import HybridClock
 from kvcore.node.direct_writes import DirectWriter
+from kvcore.node.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.read_path import ReadPath
 from kvcore.node.tier import Tier
 from kvcore.node.write_path import WritePath
@@ -56,11 +57,17 @@ class PrefixOperations:
             "scan", lambda page: cache.backend.scan(*page), deadline_s=_PREFIX_TIMEOUT_S, bypass_breaker=True
         )
 
-    async def scan(self, prefix: str, *, after: str | None, limit: int) -> ScanPage:
+    async def scan(self, prefix: str, key_range: KeyRange, *, after: str | None, limit: int) -> ScanPage:
         """Return a page of keys. See `KeyValueService.scan`."""
         self._check_prefix(prefix)
         with read_only_call():
-            return await self._scan((prefix, after, limit))
+            return await self._scan((key_range.with_prefix(prefix).after(after), limit))
+
+    async def scan_folder(self, request: FolderRequest) -> FolderPage:
+        """Return a page of keys and folders. See `KeyValueService.scan_folder`."""
+        self._check_prefix(request.prefix)
+        with read_only_call():
+            return await scan_folder(lambda key_range, limit: self._scan((key_range, limit)), request)
 
     async def delete(self, prefix: str, *, after: str | None, limit: int, ack: Ack) -> ScanPage:
         """Delete a page of keys, and return it. See `KeyValueService.delete_prefix`."""
@@ -69,7 +76,7 @@ class PrefixOperations:
         if may_have_applied:
             await self._fence(prefix)
         try:
-            page = await self.scan(prefix, after=after, limit=limit)
+            page = await self.scan(prefix, KeyRange(), after=after, limit=limit)
             self._read_path.observe_versions(metadata.version for metadata in page.items)
             results = await self._write_path.write([Write(metadata.key) for metadata in page.items], ack=ack)
             may_have_applied |= any(
@@ -86,7 +93,7 @@ class PrefixOperations:
         if prefix:
             self._validator.check_key(prefix)
 
-    async def _scan_store(self, arguments: tuple[str, str | None, int]) -> ScanPage:
+    async def _scan_store(self, arguments: tuple[KeyRange, int]) -> ScanPage:
         listing: Listing = require(self._store, Capability.LISTING)
         return await listing.scan(*arguments)
 

@@ -13,25 +13,40 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
+from typing import cast
 
-from kvcore.backends import Cache, Capability, Queue, ScanPage, Store
+from kvcore.backends import Cache, Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError
+from kvcore.errors import KvcoreError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Mutation, Version
 from kvcore.node.apply import TtlPolicy, WriteReporter
 from kvcore.node.clock import HybridClock
 from kvcore.node.direct_writes import DirectWriter
+from kvcore.node.folders import FolderPage, FolderRequest
 from kvcore.node.invalidator import Invalidator
 from kvcore.node.metrics import Metrics
+from kvcore.node.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
 from kvcore.node.prefixes import PrefixOperations
 from kvcore.node.queued_writes import QueuedWriter
 from kvcore.node.read_path import EntryCallback, ReadPath, ReadResult
 from kvcore.node.tier import Tier
+from kvcore.node.transactions import TransactionPath
 from kvcore.node.write_path import WritePath
 from kvcore.node.writes import EarlyResultCallback, RestoreStatus, Write, WriteResult
 from kvcore.validation.entries import EntryValidator
 
-__all__ = ("KeyValueService", "ReadResult", "RestoreStatus", "Write", "WriteResult")
+__all__ = (
+    "Check",
+    "Get",
+    "KeyValueService",
+    "Operation",
+    "Patch",
+    "ReadResult",
+    "RestoreStatus",
+    "TransactionRequest",
+    "Write",
+    "WriteResult",
+)
 
 
 class KeyValueService:
@@ -109,6 +124,18 @@ class KeyValueService:
             new_token=new_token,
             metrics=metrics,
         )
+        self._transactions = TransactionPath(
+            settings,
+            clock=clock,
+            store=store,
+            validator=self.validator,
+            read_path=self._read_path,
+            write_path=self._write_path,
+            direct_writer=direct_writer,
+            ttl_policy=ttl_policy,
+            new_token=new_token,
+            metrics=metrics,
+        )
         self._prefixes = PrefixOperations(
             cache,
             store,
@@ -122,6 +149,7 @@ class KeyValueService:
 
     async def aclose(self) -> None:
         """Wait for running calls."""
+        await self._transactions.aclose()
         await self._read_path.aclose()
         await self._write_path.aclose()
 
@@ -170,15 +198,23 @@ class KeyValueService:
             keys, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry
         )
 
-    async def scan(self, prefix: str, *, after: str | None = None, limit: int) -> ScanPage:
+    async def scan(
+        self, prefix: str, *, key_range: KeyRange | None = None, after: str | None = None, limit: int
+    ) -> ScanPage:
         """List keys as the store has them (see `kvcore.backends.Listing`), without writes that only the queue has.
+
+        `key_range` narrows the listing and sets its direction. `after` is that of the page before.
 
         Raises:
             RequestError: the prefix is not a valid beginning of a key.
             UnsupportedError: the store cannot list keys.
             UnavailableError: the store does not respond.
         """
-        return await self._prefixes.scan(prefix, after=after, limit=limit)
+        return await self._prefixes.scan(prefix, key_range or KeyRange(), after=after, limit=limit)
+
+    async def scan_folder(self, request: FolderRequest) -> FolderPage:
+        """List the keys and folders directly below a prefix. It sees the same keys as `scan`, and raises the same errors."""
+        return await self._prefixes.scan_folder(request)
 
     async def write(
         self,
@@ -200,6 +236,32 @@ class KeyValueService:
         return await self._write_path.write(
             writes, ack=ack or self.default_ack, caller=caller, on_early_result=on_early_result
         )
+
+    async def transact(
+        self, operations: Sequence[Operation], *, idempotency_key: bytes = b"", caller: str = ""
+    ) -> list[Entry | None]:
+        """Run operations in order on one snapshot, and store all their writes or none.
+
+        Returns the entry after each operation, or None for a `Get` or `Check` of a missing key. The entry of a `Write` or
+        `Check` has only a version. With an `idempotency_key`, the same request of the same `caller` gets its first result.
+
+        Raises:
+            ConditionFailedError: `operations` has the conditions that failed.
+            RequestError: an operation is not valid or not possible, or the store has no transactions (`UnsupportedError`).
+            UnavailableError: `outcome` says whether the transaction may have been committed.
+        """
+        (result,) = await self.transact_many([TransactionRequest(operations, idempotency_key, caller)])
+        return unwrap(result)
+
+    async def transact_many(self, requests: Sequence[TransactionRequest]) -> list[TransactionResult]:
+        """Run independent transactions. Return for each what `transact` would return or raise."""
+        return await self._transactions.run(requests, is_batch=True)
+
+    async def patch(self, patches: Iterable[Patch], *, caller: str = "") -> list[Entry | KvcoreError]:
+        """Update keys, each in its own transaction. Return the new entry of each, or an error of `transact`."""
+        requests = [TransactionRequest((patch,), patch.idempotency_key, caller) for patch in patches]
+        results = await self._transactions.run(requests, is_batch=False)
+        return [cast("Entry", result[0]) if isinstance(result, list) else result for result in results]
 
     async def delete_prefix(
         self, prefix: str, *, after: str | None = None, limit: int, ack: Ack | None = None

@@ -15,7 +15,6 @@ from kvcore.config.settings import NO_CACHE, Settings
 from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError, UnsupportedError
 from kvcore.model import (
     FENCED,
-    MAX_TTL_S,
     NEVER,
     PRESENT,
     ZERO,
@@ -44,6 +43,7 @@ from kvcore.node.writes import (
     WriteResult,
     build_final_result,
     build_write_error,
+    check_ttl,
     idempotency_digest,
 )
 from kvcore.slots import TAKEN, Reservation
@@ -92,7 +92,7 @@ class WritePath:
         self._has_cache = cache.settings.backend != NO_CACHE
         self._store = store.backend
         self._metrics = metrics.writes
-        self._cache_may_be_ahead = queued_writer is not None or Capability.SHARED in cache.backend.capabilities
+        self.cache_may_be_ahead = queued_writer is not None or Capability.SHARED in cache.backend.capabilities
         # Other nodes still read the cache while this node's circuit breaker is open.
         self._reserve = cache.batcher(
             cache.guarded("reserve", check_result_count(cache.backend.reserve), bypass_breaker=True),
@@ -181,8 +181,7 @@ class WritePath:
         self._validator.check_key(write.key)
         if write.value is not None:
             self._validator.check_value(write.value)
-        if write.ttl_s is not None and not 1 <= write.ttl_s <= MAX_TTL_S:
-            raise RequestError(f"the ttl must be from 1 to {MAX_TTL_S} whole seconds")
+        check_ttl(write.ttl_s)
         if write.idempotency_key:
             if write.expected is None:
                 raise RequestError("Idempotency-Key needs a condition: a plain write can be sent again without it")
@@ -266,7 +265,7 @@ class WritePath:
 
     async def _prepare_conditions(self, writes: list[PendingWrite], deadline_at: float) -> None:
         """Bring the store up to date, so that conditions see accepted writes. If that fails, the writes get an error."""
-        if not self._cache_may_be_ahead:
+        if not self.cache_may_be_ahead:
             for pending in writes:
                 pending.stored_version = max(pending.stored_version, pending.cached_version)
             return
@@ -316,7 +315,7 @@ class WritePath:
             # Until the store remembers a response for the idempotency key, a delayed copy of the request can still succeed.
             pending.in_doubt = bool(mutation.idempotency_digest)
             may_arrive = (
-                result.status is ApplyStatus.CONFLICT and self._cache_may_be_ahead and not pending.store_was_behind
+                result.status is ApplyStatus.CONFLICT and self.cache_may_be_ahead and not pending.store_was_behind
             )
             if result.status is ApplyStatus.CONFLICT:
                 pending.store_was_behind, pending.condition_failed = True, not may_arrive

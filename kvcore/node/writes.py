@@ -8,8 +8,8 @@ from typing import Literal
 
 import msgspec
 
-from kvcore.errors import ConditionFailedError, KvcoreError, RejectedError, UnavailableError
-from kvcore.model import JSON, ZERO, ApplyResult, ApplyStatus, Mutation, Version
+from kvcore.errors import ConditionFailedError, KvcoreError, RejectedError, RequestError, UnavailableError
+from kvcore.model import JSON, MAX_TTL_S, ZERO, ApplyResult, ApplyStatus, Mutation, Version
 
 __all__ = (
     "EarlyResultCallback",
@@ -19,6 +19,8 @@ __all__ = (
     "WriteResult",
     "build_final_result",
     "build_write_error",
+    "check_ttl",
+    "condition_failed_error",
     "idempotency_digest",
 )
 
@@ -80,6 +82,12 @@ class PendingWrite(msgspec.Struct, gc=False):
     in_doubt: bool = False
 
 
+def check_ttl(ttl_s: int | None) -> None:
+    """Raise `RequestError` if a TTL is out of range."""
+    if ttl_s is not None and not 1 <= ttl_s <= MAX_TTL_S:
+        raise RequestError(f"the ttl must be from 1 to {MAX_TTL_S} whole seconds")
+
+
 def idempotency_digest(write: Write, caller: str) -> bytes:
     """Return a digest that is the same for the same request, whenever and to whichever node it is sent."""
     if not write.idempotency_key:
@@ -94,7 +102,7 @@ def build_final_result(mutation: Mutation, result: ApplyResult, expected: Versio
     if result.status is ApplyStatus.CONFLICT:
         # A store that lags behind the cache may have the expected version: it is not the one to go on with.
         is_known = result.exists and result.version != expected
-        return _condition_failed_error(result.version if is_known else None)
+        return condition_failed_error(result.version if is_known else None)
     if result.status is ApplyStatus.REJECTED:
         return RejectedError(f"the store refuses this write: {result.reason}")
     if result.status is ApplyStatus.UNKNOWN:
@@ -102,7 +110,7 @@ def build_final_result(mutation: Mutation, result: ApplyResult, expected: Versio
     return WriteResult(mutation.version, stored=True)  # a concurrent write has replaced it
 
 
-def _condition_failed_error(version: Version | None) -> ConditionFailedError:
+def condition_failed_error(version: str | None) -> ConditionFailedError:
     """Return the error for a failed condition. None: the key does not exist, or its version is not known."""
     detail = f"the key has version {version}" if version else "Key not found, or no longer at the expected version"
     return ConditionFailedError(f"the condition does not hold: {detail}", version=version)

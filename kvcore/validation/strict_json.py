@@ -147,15 +147,18 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
         raise invalid_json(describe_number_overflow(full_body or body))
 
 
-def check_parts(body: bytes, parts: Iterable[Mapping[str, msgspec.Raw]], max_bytes: int) -> None:
+def check_parts(
+    body: bytes, parts: Iterable[Mapping[str, msgspec.Raw]], max_bytes: int, outer_members: int = 1
+) -> None:
     """Check `{"name": {...}}` or `{"name": [{...}, ...]}` member by member. `parts` has the members of the inner objects.
 
-    Members with more than `max_bytes` are not checked, because they will be refused anyway.
+    Members with more than `max_bytes` are not checked, because they will be refused anyway. `outer_members` is the
+    number of members of the outer object, which can also have booleans.
 
     Raises:
         InvalidRequestError: see `check_content`.
     """
-    colon_count = 1
+    colon_count = outer_members
     for members in parts:
         colon_count += len(members)
         for raw in members.values():

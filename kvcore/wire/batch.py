@@ -6,33 +6,51 @@ from collections.abc import Sequence
 from typing import Annotated, Final, Literal
 
 import msgspec
-from msgspec import UNSET, Meta, UnsetType
+from msgspec import UNSET, Meta, UnsetType, field
 
-from kvcore.wire.kv import ISSUED_VERSION_PATTERN, EmbeddedValue, KeyVersion, MediaType, Timestamp, Ttl
+from kvcore.wire.kv import (
+    ISSUED_VERSION_PATTERN,
+    EmbeddedValue,
+    IdempotencyKeyHeader,
+    KeyVersion,
+    MediaType,
+    PatchFields,
+    ReadHeaders,
+    Timestamp,
+    Ttl,
+)
 from kvcore.wire.problems import EncodedProblem
 
 __all__ = (
     "Batch",
+    "BatchHeaders",
     "BatchKey",
     "BatchResult",
     "BatchResults",
+    "CheckOperation",
     "DeleteOperation",
     "GetOperation",
     "Operation",
+    "PatchOperation",
     "PutOperation",
 )
 
 BatchKey = Annotated[
-    str, Meta(description="The key: 1 to 65,536 bytes of UTF-8 without NUL. A request has each key only once.")
+    str, Meta(description="The key: 1 to 65,536 bytes of UTF-8 without NUL. Only a transaction can have a key twice.")
 ]
 """It has no pattern: an invalid key fails alone, not the whole request."""
 IfMatch = Annotated[
     Annotated[str, Meta(extra_json_schema={"pattern": rf"^(\*|{ISSUED_VERSION_PATTERN})$"})] | None,
-    Meta(description="A version: write only if the key has it. `*`: write only if the key exists."),
+    Meta(description="A version: the key must have it. `*`: the key must exist."),
+]
+IfNoneMatch = Annotated[
+    Annotated[str, Meta(pattern=r"^\*$", max_length=1)] | None, Meta(description="`*`: the key must not exist.")
 ]
 IdempotencyKey = Annotated[
     Annotated[str, Meta(extra_json_schema={"pattern": "^[!#-~]{1,255}$", "maxLength": 255})] | None,
-    Meta(description="The same as the header `Idempotency-Key`. Only with a condition."),
+    Meta(
+        description="The same as the header `Idempotency-Key`. For a patch, or with a condition. Not in a transaction."
+    ),
 ]
 
 
@@ -45,10 +63,7 @@ class PutOperation(
     media_type: MediaType = None
     ttl: Ttl = None
     if_match: IfMatch = None
-    if_none_match: Annotated[
-        Annotated[str, Meta(pattern=r"^\*$", max_length=1)] | None,
-        Meta(description="`*`: write only if the key does not exist."),
-    ] = None
+    if_none_match: IfNoneMatch = None
     idempotency_key: IdempotencyKey = None
 
 
@@ -74,7 +89,30 @@ class DeleteOperation(
     idempotency_key: IdempotencyKey = None
 
 
-Operation = Annotated[PutOperation | GetOperation | DeleteOperation, Meta(title="BatchOperation")]
+class PatchOperation(
+    PatchFields, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag_field="op", tag="patch"
+):
+    """Update a key with `increment`, `merge` or `ttl`."""
+
+    key: BatchKey
+    if_match: IfMatch = None
+    if_none_match: IfNoneMatch = None
+    idempotency_key: IdempotencyKey = None
+
+
+class CheckOperation(
+    EmbeddedValue, frozen=True, forbid_unknown_fields=True, omit_defaults=True, tag_field="op", tag="check"
+):
+    """Abort the transaction unless one condition holds: `if_match`, `if_none_match`, `value` or `value_base64`."""
+
+    key: BatchKey
+    if_match: IfMatch = None
+    if_none_match: IfNoneMatch = None
+
+
+Operation = Annotated[
+    PutOperation | GetOperation | DeleteOperation | PatchOperation | CheckOperation, Meta(title="BatchOperation")
+]
 
 
 _EXAMPLE: Final = [
@@ -84,17 +122,26 @@ _EXAMPLE: Final = [
 ]
 
 
-class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class BatchHeaders(ReadHeaders, frozen=True):
+    """The headers of `POST /batch`."""
+
+    idempotency_key: IdempotencyKeyHeader = field(name="Idempotency-Key", default=None)
+
+
+class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, omit_defaults=True):
     """The body of `POST /batch`."""
 
     operations: Annotated[list[Operation], Meta(min_length=1, examples=[_EXAMPLE])]
+    atomic: Annotated[
+        bool, Meta(description="Run the operations in order, as one transaction. Default: false.", examples=[False])
+    ] = False
 
 
 class BatchResult(EmbeddedValue, frozen=True):
     """The result of an operation. `status` is the status that the operation would have had alone.
 
-    A write has `version` and `detail`. A read has `version`, `media_type`, `expires_at` and the value. An operation that
-    failed has only `problem`.
+    A write has `version` and `detail`. A read has `version`, `media_type`, `expires_at` and the value. A patch has all of
+    these. A check has `version` if the key exists. An operation that failed has only `problem`.
     """
 
     status: int

@@ -15,10 +15,15 @@ __all__ = ("DeletePageQuery", "DeletedCount", "DeletedPage", "KeyPage", "ListQue
 Prefix = Annotated[
     str, Meta(description="The beginning of the keys. Empty: all keys.", extra_json_schema={"pattern": r"^[^\x00]*$"})
 ]
-Limit = Annotated[int, Meta(ge=1, le=1000, description="The maximum number of keys on this page.")]
+_Bound = Annotated[str, Meta(pattern=r"^[^\x00]*$")]
+_Delimiter = Annotated[str, Meta(pattern=r"^[^\x00]+$")]
+Limit = Annotated[int, Meta(ge=1, le=1000, description="The maximum number of keys and folders on this page.")]
 Cursor = Annotated[
     str | None,
-    Meta(description="The `cursor` of the page before, with the same `prefix`.", extra_json_schema={"minLength": 8}),
+    Meta(
+        description="The `cursor` of the page before, with the same parameters. `limit` and `values` may change.",
+        extra_json_schema={"minLength": 8},
+    ),
 ]
 
 
@@ -26,6 +31,12 @@ class ListQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     """Which keys to list, and what to return of them."""
 
     prefix: Prefix = ""
+    start: Annotated[_Bound, Meta(description="List only this key and higher ones, also with `reverse`.")] = ""
+    end: Annotated[_Bound | None, Meta(description="List only keys below this one, also with `reverse`.")] = None
+    reverse: Annotated[bool, Meta(description="Whether to list in descending order.")] = False
+    delimiter: Annotated[
+        _Delimiter | None, Meta(description="Non-empty text. Keys that have it after the prefix form folders.")
+    ] = None
     limit: Limit = 100
     cursor: Cursor = None
     values: Annotated[bool, Meta(description="Whether to return the values too.")] = False
@@ -54,11 +65,14 @@ class ListedKey(EmbeddedValue, frozen=True):
         return self.to_value(self.media_type, self.version, self.expires_at)
 
 
-class KeyPage(msgspec.Struct, frozen=True):
+class KeyPage(msgspec.Struct, frozen=True, omit_defaults=True):
     """A page of a listing. `cursor` is null on the last page."""
 
     items: Sequence[ListedKey] = field(name="data")
     cursor: str | None
+    prefixes: Annotated[
+        Sequence[str], Meta(description="Only with `delimiter`: the folders, each with the prefix and the delimiter.")
+    ] = ()
 
 
 class DeletedCount(msgspec.Struct, frozen=True):

@@ -13,8 +13,10 @@ from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 __all__ = (
     "EXAMPLE_VERSION",
     "ISSUED_VERSION_PATTERN",
+    "MERGE_PATCH",
     "Data",
     "EmbeddedValue",
+    "IdempotencyKeyHeader",
     "Key",
     "KeyPath",
     "KeyReadQuery",
@@ -22,6 +24,11 @@ __all__ = (
     "KeyWriteQuery",
     "MediaType",
     "NoQuery",
+    "PatchBody",
+    "PatchData",
+    "PatchFields",
+    "PatchResponse",
+    "PatchedValue",
     "PutBody",
     "PutData",
     "RawPutQuery",
@@ -43,6 +50,7 @@ T = TypeVar("T")
 
 # --- members ----------------------------------------------------------------------------------------------------------
 
+MERGE_PATCH: Final = "application/merge-patch+json"
 EXAMPLE_VERSION: Final = "019ab3f2c4d80000a1b2c3d4"
 ISSUED_VERSION_PATTERN: Final = "(0[1-9a-f]|[1-9a-f][0-9a-f])[0-9a-f]{22}([0-9a-f]{24})?"
 """The pattern of the versions that nodes create. They begin with a time, and 00 would be before 2005."""
@@ -148,7 +156,8 @@ class WriteQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_onl
         Ack | None,
         Meta(
             description="When to respond: `accepted` as soon as a durable queue has the write, `stored` when the store has it."
-            " Default: `accepted` if the queue is durable, otherwise `stored`. Conditional writes are always `stored`."
+            " Default: `accepted` if the queue is durable, otherwise `stored`. Conditional writes, patches and"
+            " transactions are always `stored`."
         ),
     ] = None
 
@@ -191,6 +200,15 @@ class KeyPath(msgspec.Struct, frozen=True):
     key: Key
 
 
+IdempotencyKeyHeader = Annotated[
+    Annotated[str, Meta(pattern="^[!#-~]{1,255}$")] | None,
+    Meta(
+        description="Makes a conditional write, a patch or a transaction safe to repeat: the same request with the same key"
+        " gets the first response again. 1 to 255 visible ASCII characters."
+    ),
+]
+
+
 class WriteConditions(msgspec.Struct, frozen=True):
     """The headers of a conditional write."""
 
@@ -202,13 +220,7 @@ class WriteConditions(msgspec.Struct, frozen=True):
         Annotated[str, Meta(pattern=r"^\*$")] | None,
         Meta(description="`*`: write only if the key does not exist. Not together with `If-Match`."),
     ] = field(name="If-None-Match", default=None)
-    idempotency_key: Annotated[
-        Annotated[str, Meta(pattern="^[!#-~]{1,255}$")] | None,
-        Meta(
-            description="Makes a conditional write safe to repeat: the same request with the same key gets the first response"
-            " again. 1 to 255 visible ASCII characters."
-        ),
-    ] = field(name="Idempotency-Key", default=None)
+    idempotency_key: IdempotencyKeyHeader = field(name="Idempotency-Key", default=None)
 
 
 CacheControl = Annotated[str | None, Meta(description="`no-cache`: read from the store, not from the cache.")]
@@ -246,6 +258,44 @@ class PutBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=T
     data: PutData
 
 
+class PatchFields(msgspec.Struct, frozen=True, kw_only=True):
+    """How to update a key."""
+
+    increment: (
+        Annotated[
+            int,
+            Meta(
+                ge=-(2**63),
+                le=2**63 - 1,
+                description="Add this to a counter. It can be negative. A missing key counts as 0.",
+            ),
+        ]
+        | UnsetType
+    ) = UNSET
+    merge: Annotated[
+        Raw | UnsetType, Meta(description="A JSON merge patch (RFC 7396). A member that is `null` is removed.")
+    ] = UNSET
+    ttl: Annotated[
+        Annotated[int, Meta(ge=1, le=MAX_TTL_S)] | UnsetType | None,
+        Meta(
+            description="The number of seconds until the key expires. `null` removes the expiry. With `increment` or"
+            " `merge`, it applies only if they create the key."
+        ),
+    ] = UNSET
+
+
+class PatchData(PatchFields, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """A key and its update: `increment`, `merge` or `ttl`."""
+
+    key: Key
+
+
+class PatchBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The body of `PATCH /kv`."""
+
+    data: Annotated[PatchData, Meta(examples=[{"key": "visits", "increment": 1}])]
+
+
 # --- responses ----------------------------------------------------------------------------------------------------------
 
 
@@ -261,6 +311,22 @@ class WriteResponse(msgspec.Struct, frozen=True):
 
     data: WrittenVersion
     detail: Literal["stored", "queued"]
+
+
+class PatchedValue(EmbeddedValue, frozen=True):
+    """A key after an update."""
+
+    key: str
+    version: KeyVersion
+    media_type: str
+    expires_at: Timestamp | None
+
+
+class PatchResponse(msgspec.Struct, frozen=True):
+    """The response to `PATCH`."""
+
+    data: PatchedValue
+    detail: Literal["stored"]
 
 
 class ValueData(msgspec.Struct, frozen=True):

@@ -10,10 +10,13 @@ from msgspec import UNSET, Meta, Raw, UnsetType
 from kvcore.errors import (
     ClockSkewError,
     ConditionFailedError,
+    CounterOverflowError,
     CursorExpiredError,
+    FailedCondition,
     FailureOutcome,
     ForbiddenError,
     InvalidKeyError,
+    KeyNotFoundError,
     KeyTooLongError,
     KvcoreError,
     OverloadedError,
@@ -26,6 +29,7 @@ from kvcore.errors import (
     UnsupportedError,
     ValueTooLargeError,
     VersionNotReachedError,
+    WrongTypeError,
 )
 
 __all__ = ("PROBLEMS", "EncodedProblem", "Problem", "ProblemName", "ProblemType", "build_error", "get_problem_name")
@@ -83,7 +87,13 @@ _TYPES: Final = (
     ProblemType(
         "forbidden", 403, "Forbidden", "The token does not have the required scope or key prefix.", ForbiddenError
     ),
-    ProblemType("key-not-found", 404, "Key not found", "The key was never written, was deleted, or has expired."),
+    ProblemType(
+        "key-not-found",
+        404,
+        "Key not found",
+        "The key was never written, was deleted, or has expired.",
+        KeyNotFoundError,
+    ),
     ProblemType(
         "no-such-dead-letter",
         404,
@@ -105,6 +115,20 @@ _TYPES: Final = (
         "The request took too long to arrive. The node closes the connection.",
     ),
     ProblemType(
+        "wrong-type",
+        409,
+        "Wrong type",
+        "`increment` needs a key whose value is a JSON integer, and `merge` needs a JSON value. Nothing was changed.",
+        WrongTypeError,
+    ),
+    ProblemType(
+        "counter-overflow",
+        409,
+        "Counter overflow",
+        "The result of an increment does not fit into a signed 64-bit integer. Nothing was changed.",
+        CounterOverflowError,
+    ),
+    ProblemType(
         "cursor-expired",
         410,
         "Cursor expired",
@@ -117,7 +141,8 @@ _TYPES: Final = (
         412,
         "Condition failed",
         "The key does not have the version that `If-Match` or `If-None-Match` asks for. Nothing was changed. `ETag` and"
-        " `version` have the current version, if the key exists.",
+        " `version` have the current version, if the key exists. For a transaction, `operations` lists the operations"
+        " that failed.",
         ConditionFailedError,
     ),
     # If several types have the same error, the node uses the first.
@@ -155,7 +180,10 @@ _TYPES: Final = (
         "Send the body without `Content-Encoding`, and JSON as UTF-8.",
     ),
     ProblemType(
-        "unsupported-media-type", 415, "Unsupported media type", "Send the body with `Content-Type: application/json`."
+        "unsupported-media-type",
+        415,
+        "Unsupported media type",
+        "Send the body with `Content-Type: application/json`. `PATCH /kv/{key}` needs `application/merge-patch+json`.",
     ),
     ProblemType(
         "unknown-host",
@@ -187,8 +215,8 @@ _TYPES: Final = (
         "Unavailable",
         "The cache, queue or store that this needs is not available. Send the request again after `Retry-After`. `outcome`"
         " is `not-applied` if the write will never happen, and `unknown` if it may have happened or may still happen."
-        " In that case, read the key"
-        " before you repeat a conditional write without `Idempotency-Key`. Everything else is safe to repeat.",
+        " In that case, repeat a conditional write, a patch or a transaction only with its `Idempotency-Key`, or read the"
+        " keys first. Everything else is safe to repeat.",
         UnavailableError,
     ),
     ProblemType(
@@ -255,6 +283,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     outcome: FailureOutcome | UnsetType = UNSET
     limit_bytes: int | UnsetType = UNSET
     version: str | UnsetType = UNSET
+    operations: tuple[FailedCondition, ...] | UnsetType = UNSET
 
 
 EncodedProblem = Annotated[Raw | UnsetType, Meta(extra_json_schema={"$ref": "#/components/schemas/Problem"})]
@@ -278,7 +307,7 @@ def build_error(problem: Problem, *, version: str | None = None, retry_after_s: 
     if issubclass(error_class, UnavailableError):
         attributes = {"outcome": problem.outcome or "unknown", "retry_after_s": retry_after_s}
     elif issubclass(error_class, ConditionFailedError):
-        attributes = {"version": problem.version or version}
+        attributes = {"version": problem.version or version, "operations": problem.operations or ()}
     elif issubclass(error_class, KeyTooLongError | ValueTooLargeError):
         attributes = {"limit_bytes": problem.limit_bytes or 0}
     return error_class(problem.detail, **attributes)

@@ -5,6 +5,7 @@ Requests that break these rules are valid by the schema, and are refused all the
 
 from __future__ import annotations
 
+import re
 from typing import Any
 
 import schemathesis
@@ -23,11 +24,23 @@ EXPECTED_REJECTIONS = {
         # Parameters that exclude or need each other.
         "a write can have either If-Match or If-None-Match",
         "Idempotency-Key needs a condition",
-        "in the body: a put can have either if_match or if_none_match",
+        "in the body: an operation can have either if_match or if_none_match",
         "in the body: an idempotency_key needs a condition",
+        "patches and transactions are always stored",
+        'Idempotency-Key needs "atomic"',
+        "in the body: a transaction has one idempotency key",
+        "in the body: a check needs",
+        "in the body: there must be either value or value_base64",
+        "a patch needs",
+        "a patch can have either",
+        "in the body: a patch needs",
+        "in the body: a patch can have either",
+        # In other batches, an invalid key fails alone.
+        "a key must have at least 1 byte",
         # JSON Schema compares only whole members of a list, and accepts 60.0 as an integer.
         "in the body: a request can have each key only once",
         "in the body: Expected `int | null`, got `float`",
+        "in the body: Expected `int`, got `float`",
         # The grammar of media types is only described in words.
         "in the body: media_type",
     ),
@@ -53,4 +66,7 @@ def filter_failure(
         return True
     if "0" in (case.headers.get("If-Match"), case.headers.get("If-None-Match")):
         return False  # schemathesis takes this for valid, although the patterns exclude it
-    return not response.json()["detail"].startswith(EXPECTED_REJECTIONS.get(response.status_code, ()))
+    detail = re.sub(r"^operation \d+: ", "", response.json()["detail"])
+    return "operations" not in response.json() and not detail.startswith(
+        EXPECTED_REJECTIONS.get(response.status_code, ())
+    )

@@ -149,3 +149,13 @@ async def test_concurrent_increments_are_all_counted(node: Endpoint, key: str) -
             for _ in range(5):
                 group.create_task(increment())
         assert parse_json(await client.get(key, from_store=True)) == 15
+
+
+async def test_both_clients_list_ranges(node: Endpoint, key: str) -> None:
+    """The range and the direction apply to every page."""
+    options: dict[str, Any] = {"start": f"{key}b", "end": f"{key}d", "reverse": True, "page_size": 1}
+    with Client(node.url) as client:
+        client.batch([Put(key + name, 1) for name in "abcd"], ack="stored")
+        assert [item.key for item in client.keys(key, **options)] == [f"{key}c", f"{key}b"]
+    async with AsyncClient(node.url) as async_client:
+        assert [item.key async for item in async_client.keys(key, **options)] == [f"{key}c", f"{key}b"]

@@ -48,6 +48,13 @@ def test_the_commands_of_the_readme_work_in_their_order(embedded: NodeProcess) -
     assert "hello" in output
 
 
+def test_the_commands_of_the_transaction_guide_work(embedded: NodeProcess) -> None:
+    """Each command succeeds."""
+    guide = (ROOT / "docs" / "transactions.md").read_text("utf-8").replace(ADDRESS, embedded.url)
+    for block in re.findall(r"```console\n(.*?)```", guide, re.DOTALL):
+        run_command(embedded, ["sh", "-ec", block.replace("curl ", "curl --fail-with-body ")])
+
+
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_a_documented_program_runs(embedded: NodeProcess, program: str) -> None:
     """It succeeds without warnings, and can be run again."""

@@ -131,3 +131,43 @@ def test_top_measures_each_node(queue_node: PoisonNode, embedded: NodeProcess) -
     assert (first["queue_depth"], second["queue_depth"]) == (0, None)
     result = kvctl("top", *urls, "--url", "http://127.0.0.1:1")
     assert (result.exit_code, "unreachable" in result.stdout) == (1, True)
+
+
+def test_folders_and_ranges_are_listed(embedded: NodeProcess, key: str) -> None:
+    """Keys and folders are printed in one order, and a listing continues after a folder."""
+    with Client(embedded.url) as client:
+        for name in ("a", "b/1", "b/2", "c", "d/1", "e"):
+            client.put(key + name, 1, ack="stored")
+    command = ("list", key, "--delimiter", "/", "--url", embedded.url)
+    assert kvctl(*command).stdout.splitlines() == [key + name for name in ("a", "b/", "c", "d/", "e")]
+    options = ("--reverse", "--start", f"{key}b", "--end", f"{key}e")
+    first = kvctl_json(*command, *options, "--limit", "1")
+    assert first["prefix"] == f"{key}d/"
+    assert kvctl(*command, *options, f"--cursor={first['cursor']}").stdout.splitlines() == [f"{key}c", f"{key}b/"]
+
+
+def test_keys_are_patched(embedded: NodeProcess, key: str) -> None:
+    """Each command prints the new state, and large numbers stay exact."""
+    url = ("--url", embedded.url)
+    assert kvctl("expire", key, "1h", *url).exit_code == 3
+    assert kvctl_json("increment", key, "--ttl", "1h", *url)["expires_at"]
+    for _ in range(2):
+        assert kvctl("increment", key, "-5", "--idempotency-key", "once", *url).stdout == "-4\n"
+    assert kvctl("expire", key, "never", *url).stdout == "never expires\n"
+    assert kvctl_json("merge", key, json.dumps({"a": 10**30 + 1, "b": None}), *url)["value"] == {"a": 10**30 + 1}
+    assert kvctl("merge", key, "{", *url).exit_code == 2
+    assert kvctl("increment", key, *url).exit_code == 1
+
+
+def test_an_atomic_batch_is_all_or_nothing(embedded: NodeProcess, key: str) -> None:
+    """A failed condition is reported with its line."""
+    operations: list[dict[str, object]] = [
+        {"op": "patch", "increment": 2},
+        {"op": "check", "value": 2},
+        {"op": "patch", "ttl": 60},
+    ]
+    lines = "\n".join(json.dumps(operation | {"key": key}) for operation in operations).encode()
+    first, second = (kvctl("batch", "-", "--atomic", "--url", embedded.url, stdin=lines) for _ in range(2))
+    assert [json.loads(line).get("value") for line in first.stdout.splitlines()] == [2, None, 2]
+    assert (second.exit_code, second.stdout, "line 2" in second.stderr) == (4, "", True)
+    assert kvctl("get", key, "--url", embedded.url).stdout == "2\n"

@@ -20,7 +20,7 @@ def allowed_methods(client: httpx.Client) -> dict[str, set[str]]:
     paths = {
         path.format(key="a//b/", id="x"): {method.upper() for method in item} for path, item in documented_paths.items()
     }
-    assert paths["/kv/a//b/"] == {"GET", "PUT", "DELETE"}
+    assert paths["/kv/a//b/"] == {"GET", "PUT", "PATCH", "DELETE"}
     return {
         path: methods | {"OPTIONS"} | ({"HEAD"} if "GET" in methods else set())
         for path, methods in (paths | PAGES).items()

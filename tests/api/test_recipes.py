@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
-from kvcore.client import Client, Put
+from kvcore.client import Client, Lock, Put
 from tests.support.fake_node import kvctl
 
 pytestmark = pytest.mark.slow
@@ -147,3 +148,70 @@ def test_a_recipe_follows_the_store(name: str, embedded: NodeProcess, tmp_path: 
             assert kvctl("sqlite", "restore", backup, "--path", path).exit_code == 0
             with running_node(settings) as recipes.node:
                 expect(read, a="old", b="old", c="old")
+
+
+def read_values(client: Client, prefix: str) -> dict[str, Any]:
+    """Return the JSON values under a prefix, by the rest of their keys."""
+    return {
+        item.key.removeprefix(prefix): item.value and item.value.json() for item in client.keys(prefix, values=True)
+    }
+
+
+def test_money_moves_once_and_is_not_overdrawn(embedded: NodeProcess) -> None:
+    """Six transfers, each sent twice, compete for money that covers three."""
+    transfer = load_recipe("Transfer money")["transfer"]
+    with Client(embedded.url) as client, ThreadPoolExecutor(6) as pool:
+        client.put("balances/a", 100)
+        calls = [pool.submit(transfer, client, number // 2, "balances/a", "balances/b", 30) for number in range(12)]
+        assert [str(call.exception()) for call in calls if call.exception()] == ["not enough money"] * 6
+        assert read_values(client, "balances/") == {"a": 10, "b": 90}
+
+
+def test_an_email_has_one_user(embedded: NodeProcess) -> None:
+    """Concurrent changes leave no old address in the index."""
+    set_email = load_recipe("Keep a unique index")["set_email"]
+    with Client(embedded.url) as client, ThreadPoolExecutor(4) as pool:
+        assert sum(pool.map(lambda user: set_email(client, user, "first"), "abcd")) == 1
+        [winner] = read_values(client, "users/")
+        assert all(pool.map(lambda email: set_email(client, winner, email), "wxyz"))
+        assert read_values(client, "emails/") == {read_values(client, "users/")[winner]["email"]: winner}
+
+
+def test_a_rate_is_limited_for_one_window(embedded: NodeProcess) -> None:
+    """Refused calls do not extend it."""
+    is_allowed = load_recipe("Limit a rate")["is_allowed"]
+    with Client(embedded.url) as client, ThreadPoolExecutor(4) as pool:
+        assert sum(pool.map(lambda _: is_allowed(client, "a", 3), range(8))) == 3
+        assert is_allowed(client, "b", 1, 1)
+        wait_until(lambda: is_allowed(client, "b", 1, 1), timeout_s=20, what="the next window")
+
+
+def test_a_session_slides(embedded: NodeProcess) -> None:
+    """A used session outlives an idle one, but not a logout."""
+    recipe = load_recipe("Keep a sliding session")
+    with Client(embedded.url) as client:
+        used, idle = (recipe["log_in"](client, "ada", 2) for _ in range(2))
+        recipe["load_session"](client, used)
+        wait_until(lambda: client.get(f"sessions/{idle}") is None, timeout_s=20, what="the expiry")
+        assert [recipe["load_session"](client, session) for session in (used, idle)] == ["ada", None]
+        recipe["log_out"](client, used)
+        assert recipe["load_session"](client, used) is None
+
+
+def test_a_deposed_leader_is_replaced(embedded: NodeProcess) -> None:
+    """It cannot commit, and becomes a candidate again."""
+    lead = load_recipe("Elect a leader")["lead"]
+    tokens: list[str] = []
+
+    def work(lock: Lock) -> None:
+        tokens.append(lock.token)
+        if len(tokens) == 1:
+            client.delete("leaders/test")
+        client.transaction([lock.check(), Put(f"terms/{lock.token}", 1)])
+        raise StoppedError
+
+    with Client(embedded.url) as client, ThreadPoolExecutor(2) as pool:
+        for call in [pool.submit(lead, client, "test", work, interval_s=0.01) for _ in range(2)]:
+            assert isinstance(call.exception(30), StoppedError)
+        assert len(tokens) == 3
+        assert list(read_values(client, "terms/")) == tokens[1:]

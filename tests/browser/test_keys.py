@@ -76,7 +76,7 @@ def test_a_key_is_deleted_only_after_confirmation(console: Console, client: Clie
 
 
 def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, client: Client, key: str) -> None:
-    """Each of the large folders costs one request, although it has several pages of keys."""
+    """One request lists the folders, although each has several pages of keys."""
     names = [f"{key}/{folder}/{number:03}" for folder in "abc" for number in range(250)]
     client.batch([Put(name, 1) for name in [*names, f"{key}/b", f"{key}/c0"]], ack="stored")
     urls: list[str] = []
@@ -88,7 +88,8 @@ def test_a_folder_is_listed_without_reading_the_folders_in_it(console: Console, 
     console.page.on("request", on_request)
     console.find(f"{key}/")
     expect(console.tree.get_by_role("treeitem")).to_have_text(["a/", "b", "b/", "c/", "c0"])
-    assert len(urls) <= 4
+    assert len(set(urls)) == 1
+    assert len(urls) <= 2  # the writes may arrive from the change feed, and cause a reload
 
     console.item("b/").click()
     more = console.tree.get_by_role("treeitem", name="Show more")

@@ -39,11 +39,12 @@ def _search(seeds: range) -> bool:
         counts.update(
             f"{item.mode} reads" if isinstance(item, Read) else f"{item.result} writes" for item in run.history
         )
+        counts.update(run.transactions)
         staleness_s = max(staleness_s, run.longest_staleness_s)
         if run.violations:
             failed += 1
             _print(f"seed {seed} {run.faults}:", run.violations[0])
-    _print(", ".join(f"{count} {name}" for name, count in counts.most_common()))
+    _print("\n".join(f"{count:10,}  {name}" for name, count in sorted(counts.items())))
     _print(f"longest staleness: {staleness_s:.2f} s of {MAX_STALENESS_S:g} s allowed")
     _print(f"{failed} of {len(seeds)} seeds failed, in {time.process_time() - started_at:.0f} s of CPU time")
     return not failed

@@ -4,7 +4,8 @@ The operations on a key must have one order in which each read returns the last 
 result that its client saw. A refused write is not in this order. A write with an unknown outcome is anywhere after its
 start, or nowhere. An operation comes after all that ended before it began (linearizability), with only these exceptions:
 
-1. No-cache reads may miss an accepted write. With faults, conditions may too. Plain writes and final reads may not.
+1. No-cache reads may miss an accepted write. With faults, conditions and snapshots may too. Plain writes and final
+   reads may not.
 2. An accepted write may change places with an operation that is at most `skew_s` away. If the key stays cached, it may not
    change places with a write.
 3. A cached read may be ahead of later reads and conditions, and of plain writes that begin within `skew_s`.
@@ -17,6 +18,8 @@ To record a history:
 
 * Start with keys that do not exist, take all times from one clock, and put each value only once.
 * Record all attempts with one idempotency key as one write, and a deletion by prefix as a delete of each key.
+* Record a transaction key by key. Its reads are snapshots. A write that depends on the old value, such as a patch, has at
+  least the condition "any", which always holds.
 * Leave out reads that failed. End with a final read of each key, when the queue is empty.
 * Move on to new keys after about 10,000 operations on each, since the memory grows with the square of that number.
 """
@@ -35,8 +38,8 @@ from typing import Literal
 __all__ = ("Condition", "Operation", "Read", "ReadMode", "Report", "Result", "Write", "check")
 
 Result = Literal["ok", "condition-failed", "not-applied", "unknown"]
-Condition = Literal["match", "present", "absent"]
-ReadMode = Literal["no-cache", "cached", "unconfirmed", "final"]
+Condition = Literal["match", "present", "absent", "any"]
+ReadMode = Literal["no-cache", "cached", "unconfirmed", "snapshot", "final"]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,7 +171,7 @@ def _iter_bits(bits: int) -> Iterator[int]:
 
 
 _MAX_STATES = 2000
-_OBSERVERS = ("no-cache", "failed", "final", "cached", "unconfirmed")
+_OBSERVERS = ("no-cache", "snapshot", "failed", "final", "cached", "unconfirmed")
 
 _State = tuple[int, int]
 """The operations that still need a place, and the index of the last write."""
@@ -214,7 +217,7 @@ class _Search:
 
     def _predecessors(self, faults: bool, max_staleness_s: float, skew_s: float, stays_cached: bool) -> list[int]:
         stored = self._ended_before("stored", "conditional")
-        linearizable = self._ended_before("stored", "conditional", "failed", "no-cache", "final")
+        linearizable = self._ended_before("stored", "conditional", "failed", "snapshot", "no-cache", "final")
         accepted = self._ended_before("accepted")
         cached = self._ended_before("cached", "unconfirmed")
         visible = self._ended_before("stored", "conditional", "accepted", end=self._visible_at)
@@ -228,7 +231,7 @@ class _Search:
                     return linearizable(start) | before_plain_write
                 case "accepted":
                     return linearizable(start - skew_s) | stored(start - write_skew_s) | before_plain_write
-                case "conditional" | "failed":
+                case "conditional" | "failed" | "snapshot":
                     return linearizable(start) | (0 if faults else accepted(start))
                 case "no-cache":
                     return linearizable(start)
@@ -357,7 +360,7 @@ class _Search:
         elif operation.condition is None:
             return True
         else:
-            holds = (last_write.value is None) == (operation.condition == "absent")
+            holds = operation.condition == "any" or (last_write.value is None) == (operation.condition == "absent")
             if operation.condition == "match":
                 holds = holds and self.values_by_etag.get(operation.if_match) == last_write.value
             is_consistent = holds != (operation.result == "condition-failed")
@@ -369,7 +372,7 @@ def _measure_staleness(operations: Sequence[Operation], skew_s: float) -> float:
     proofs = [
         operation
         for operation in operations
-        if _get_kind(operation) in ("stored", "conditional", "no-cache", "final")
+        if _get_kind(operation) in ("stored", "conditional", "snapshot", "no-cache", "final")
         and (isinstance(operation, Read) or operation.result == "ok")
     ]
     starts = [proof.start for proof in proofs]

@@ -10,11 +10,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal, TypeVar
 
-from kvcore.backends import Capability, Channel, Delivery, Message
+from kvcore.backends import Capability, Channel, Commit, Delivery, Message, Snapshot, Transaction
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, Mutation
 
-__all__ = ("SERVER_CAPABILITIES", "Link", "Network", "Outage", "QueueLink", "run_sync")
+__all__ = ("SERVER_CAPABILITIES", "Link", "Network", "Outage", "QueueLink", "StoreLink", "run_sync")
 
 SERVER_CAPABILITIES = frozenset({Capability.SHARED, Capability.DURABLE})
 
@@ -75,7 +75,7 @@ class Link:
             await asyncio.sleep(0.001)
             raise UnavailableError("connection refused", outcome="not-applied")
         response: asyncio.Future[T | UnavailableError] = loop.create_future()
-        is_write = method.__name__ in ("apply", "publish", "fence")
+        is_write = method.__name__ in ("apply", "publish", "fence", "transact")
 
         def respond(result: T | UnavailableError) -> None:
             if not response.done():
@@ -100,6 +100,26 @@ class Link:
         if isinstance(reply := await response, UnavailableError):
             raise reply
         return reply
+
+
+class StoreLink(Link):
+    """A link to the store, which may also roll a transaction back and start it again."""
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        async def transact(keys: Sequence[str], ending: str) -> list[Commit]:
+            """Run one attempt. The arguments and the result are what a replay shows."""
+            commits = []
+
+            def record(snapshot: Snapshot) -> Commit:
+                commits.append(decide(snapshot))
+                return commits[-1] if ending == "commit" else Commit()
+
+            await self.backend.transact(transaction, record)
+            return commits
+
+        if self.network.rng.random() < 0.1:
+            await self.call(transact, transaction.keys, "rollback")
+        await self.call(transact, transaction.keys, "commit")
 
 
 @dataclass

@@ -4,7 +4,9 @@ A seed decides everything, including which faults and operations a run has at al
 an even mix rarely does (Groce and others, "Swarm Testing", 2012). Clients write for a moment. Reads and faults go on for
 longer than the staleness bound. Then the faults end, and the cache must come to agree with the store.
 
-Not simulated: HTTP, expiry, purged tombstones, and a store or queue that loses confirmed data.
+Even seeds add transactions: on the keys of the plain writes, and in one of `tests.consistency.workloads`.
+
+Not simulated: HTTP, expiry except of locks, purged tombstones, and a store or queue that loses confirmed data.
 """
 
 from __future__ import annotations
@@ -13,6 +15,7 @@ import asyncio
 import itertools
 import logging
 import random
+from collections import Counter
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
@@ -21,11 +24,13 @@ from functools import cache, partial
 from typing import Any, get_args
 from unittest.mock import patch
 
+from msgspec import structs
+
 from kvcore.backends import BackendFactory, Kind, RefreshRequest
 from kvcore.config import ResolvedSettings, resolve
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.hookspecs import hookimpl
-from kvcore.model import PRESENT, ZERO, Ack, Version
+from kvcore.model import PRESENT, ZERO, Ack, Entry, Version
 from kvcore.node import service, tier
 from kvcore.node.circuit_breaker import CircuitBreaker
 from kvcore.node.clock import HybridClock
@@ -36,7 +41,9 @@ from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
 from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write, check
-from tests.consistency.network import SERVER_CAPABILITIES, Link, Network, Outage, QueueLink, run_sync
+from tests.consistency.network import SERVER_CAPABILITIES, Link, Network, Outage, QueueLink, StoreLink, run_sync
+from tests.consistency.transactions import Outcome, TransactionClient, record_transaction
+from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
 
 __all__ = ("MAX_STALENESS_S", "Run", "simulate")
@@ -109,6 +116,8 @@ class Run:
 
     faults: Sequence[str]
     operations: Sequence[str]
+    workload: str | None
+    transactions: Counter[str] = field(default_factory=Counter)
     history: list[Operation] = field(default_factory=list)
     events: list[tuple[Any, ...]] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
@@ -158,7 +167,7 @@ class _Cluster:
     def _on_call(self, link: str, method: str, arguments: Sequence[Any], result: Any) -> None:
         now = self.now()
         self.run.events.append((now, link, method, *arguments, "->", result))
-        if method == "apply":
+        if method in ("apply", "transact"):
             # A client could have made these reads. They tell the checker exactly when a value was stored.
             for key, entry in zip(self.keys, run_sync(self.store.get(self.keys)), strict=True):
                 if entry is not None and entry.value != self._stored.get(key):
@@ -169,7 +178,7 @@ class _Cluster:
         links: dict[Kind, Link] = {
             "cache": Link(name, self.cache, self.network),
             "queue": QueueLink(name, self.queue, self.network),
-            "store": Link(name, self.store, self.network),
+            "store": StoreLink(name, self.store, self.network),
         }
         process = self.processes[name] = _Process(name, links)
         process.task = self.group.create_task(self._serve(process))
@@ -238,6 +247,7 @@ class _Clients:
         self.cluster, self.rng, self.now, self.history = cluster, cluster.rng, cluster.now, cluster.run.history
         self.numbers = itertools.count()
         self.etags: dict[str, list[Version]] = {key: [] for key in cluster.keys}
+        self.transactions = TransactionClient(self._send_transaction, self.rng, self.now)
 
     async def work(self, deadline_at: float) -> None:
         rng = self.rng
@@ -246,10 +256,17 @@ class _Clients:
             operation, key = rng.choice(self.cluster.run.operations), rng.choice(self.cluster.keys)
             if operation in ("cached", "no-cache"):
                 await self.read([key], "cached" if operation == "cached" else "no-cache")
+            elif operation == "transaction":
+                self.history.extend(await record_transaction(self.transactions, self.cluster.keys, bytes))
             elif operation != "prefix":
                 await self._write(key, operation)
             elif rng.random() < 0.4:
                 await self._delete_prefix(key[:2])
+
+    async def repeat(self, workload: Workload, deadline_at: float) -> None:
+        while self.now() < deadline_at:
+            await asyncio.sleep(self.rng.uniform(0.0001, 0.05))
+            await workload.step()
 
     async def poll(self, deadline_at: float) -> None:
         while self.now() < deadline_at:
@@ -313,6 +330,20 @@ class _Clients:
             )
         )
 
+    async def _send_transaction(self, operations: Sequence[service.Operation], idempotency_key: bytes) -> Outcome:
+        node = await self._node()
+        response: object
+        match operations:
+            case [service.Patch() as update]:
+                (response,) = await node.service.patch([structs.replace(update, idempotency_key=idempotency_key)])
+            case [service.Write(ttl_s=int()) as write]:
+                (response,) = await node.service.write([structs.replace(write, idempotency_key=idempotency_key)])
+            case _:
+                (response,) = await node.service.transact_many(
+                    [service.TransactionRequest(operations, idempotency_key)]
+                )
+        return Outcome("unknown") if node.crashed else _to_outcome(response)
+
     async def _delete_prefix(self, prefix: str) -> None:
         node, start, after = await self._node(), self.now(), None
         ack: Ack = self.rng.choice(get_args(Ack))
@@ -335,6 +366,20 @@ def _classify_response(response: object) -> Result:
     return "ok" if isinstance(response, WriteResult) else "condition-failed"
 
 
+def _to_outcome(response: object) -> Outcome:
+    match response:
+        case list():
+            entries = [entry or Entry(ZERO) for entry in response]
+            return Outcome("ok", [entry.value for entry in entries], [entry.version for entry in entries])
+        case Entry():
+            return Outcome("ok", [response.value], [response.version])
+        case WriteResult():
+            return Outcome("ok", [None], [response.version])
+        case ConditionFailedError():
+            return Outcome("condition-failed", failed=[failure.index for failure in response.operations] or [0])
+    return Outcome(_classify_response(response))
+
+
 async def _run_scenario(cluster: _Cluster) -> None:
     rng, run, clients = cluster.rng, cluster.run, _Clients(cluster)
     for name in ["node1", "node2", "worker1", *rng.choice(([], ["node3"], ["worker2"]))]:
@@ -347,6 +392,10 @@ async def _run_scenario(cluster: _Cluster) -> None:
     deadline_at, has_faults = cluster.now() + busy_s, any(fault in _FAULTS for fault in run.faults)
     activities: list[Coroutine[Any, Any, None]] = [clients.work(deadline_at) for _ in range(rng.randint(2, 5))]
     activities.append(clients.poll(deadline_at + _QUIET_S * has_faults))
+    workload = WORKLOADS[run.workload](clients.transactions, run.workload) if run.workload else None
+    if workload:
+        busy_s += 1.5 * LOCK_TTL_S * (run.workload == "locks")
+        activities += [clients.repeat(workload, cluster.now() + busy_s) for _ in range(3)]
     for fault in run.faults:
         count = rng.randint(1, 20 if fault == "eviction" else 2)
         if fault not in (*_MAX_RATES, "skew", "full cache"):
@@ -367,7 +416,9 @@ async def _run_scenario(cluster: _Cluster) -> None:
     await clients.read(cluster.keys, "cached")
 
     report = check(run.history, faults=has_faults, max_staleness_s=MAX_STALENESS_S, skew_s=(cluster.skew_ms + 1) / 1000)
-    run.violations += report.violations
+    run.violations += report.violations + (await workload.violations() if workload else [])
+    run.violations += clients.transactions.violations
+    run.transactions = clients.transactions.counts
     run.longest_staleness_s = report.longest_staleness_s
 
 
@@ -395,14 +446,20 @@ def _capture_errors(violations: list[str]) -> Iterator[None]:
         yield
 
 
-def simulate(seed: int, *, faults: Sequence[str] = (), operations: Sequence[str] = ()) -> Run:
+def simulate(
+    seed: int, *, faults: Sequence[str] = (), operations: Sequence[str] = (), workload: str | None = None
+) -> Run:
     """Run a seed, which chooses the faults and operations unless they are given. The same arguments give the same run."""
     rng = random.Random(seed)
     candidates = rng.choices(((), _BENIGN_FAULTS, _BENIGN_FAULTS + _FAULTS), (1, 3, 6))[0]
     run = Run(
         faults or [fault for fault in candidates if rng.random() < _PROBABILITIES.get(fault, 0.4)],
         operations or [name for name in _OPERATIONS if rng.random() < 0.6] + ["cached"],
+        workload,
     )
+    if not operations and seed % 2 == 0:
+        run.operations = [*run.operations, *["transaction"] * rng.randint(1, 4)]
+        run.workload = workload or rng.choice(list(WORKLOADS))
     loop, breaker = VirtualTimeLoop(), CircuitBreaker
     with (
         _capture_errors(run.violations),

@@ -39,6 +39,8 @@ ALWAYS_VALID: dict[str, list[Operation]] = {
 }
 VALID_WITH_FAULTS: dict[str, list[Operation]] = {
     "stale after a prefix deletion": [put(None, 2, by_prefix=True), get("a", 3, "cached")],
+    "snapshot misses a queued write": [QUEUED, get("a", 2, "snapshot")],
+    "patch misses a queued write": [QUEUED, put("c", 2, condition="any"), get("b", 3, "final")],
     "briefly stale": [put("b", 1), get("a", 6, "cached")],
     "unconfirmed": [put("b", 1), get("a", 60, "unconfirmed")],
     "cached read misses a queued write": [QUEUED, get("a", 60, "cached")],
@@ -46,6 +48,8 @@ VALID_WITH_FAULTS: dict[str, list[Operation]] = {
 }
 NEVER_VALID: dict[str, list[Operation]] = {
     "stale no-cache read": [put("b", 1), get("a", 2)],
+    "stale snapshot": [put("b", 1, condition="any"), get("a", 2, "snapshot")],
+    "snapshot is ahead of the store": [QUEUED, get("b", 2, "snapshot"), get("a", 3)],
     "no-cache reads disagree": [put("b", 1, 5), get("b", 2), get("a", 3)],
     "value from the future": [get("b", 1, "unconfirmed"), put("b", 2, condition="present")],
     "delete from the future": [get(None, 10, "cached"), put(None, 11, condition="present")],

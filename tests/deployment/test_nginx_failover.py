@@ -18,7 +18,7 @@ from tests.deployment.proxy import request_head, running_proxy, send_raw
 pytestmark = pytest.mark.slow
 
 READS = ("GET", "HEAD", "OPTIONS")
-WRITES = ("PUT", "DELETE", "POST")
+WRITES = ("PUT", "PATCH", "DELETE", "POST")
 BROKEN_RESPONSES = {
     "nothing": b"",
     "half a head": b"HTTP/1.1 200 OK\r\ncontent-",

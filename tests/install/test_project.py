@@ -15,7 +15,10 @@ def test_every_plugin_is_packaged_and_type_checked() -> None:
     """Each plugin has an entry point, is in the wheel, and is on mypy's path."""
     assert list(PROJECT["project"]["entry-points"]["kvcore.plugins"].values()) == PLUGINS
     assert PROJECT["tool"]["hatch"]["build"]["targets"]["wheel"]["packages"] == ["kvcore", *map(str, FOLDERS)]
-    assert PROJECT["tool"]["mypy"]["mypy_path"].split(":") == [str(folder.parent) for folder in FOLDERS]
+    assert PROJECT["tool"]["mypy"]["mypy_path"].split(":") == [
+        "examples/audit",
+        *(str(folder.parent) for folder in FOLDERS),
+    ]
 
 
 def test_the_import_rules_name_every_plugin() -> None:

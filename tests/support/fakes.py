@@ -8,6 +8,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import ClassVar, Final, Literal, NoReturn, TypeVar
 
+from msgspec.structs import replace
+
 from kvcore import slots
 from kvcore.backends import (
     CachePage,
@@ -16,9 +18,11 @@ from kvcore.backends import (
     ChangeRecord,
     ChangeRecordHeader,
     Channel,
+    Commit,
     HighWatermarks,
     InstallRequest,
     KeyMetadata,
+    KeyRange,
     Limits,
     Message,
     PurgeResult,
@@ -27,10 +31,12 @@ from kvcore.backends import (
     RefreshRequest,
     ReserveRequest,
     ScanPage,
+    Snapshot,
     StoreStats,
+    Transaction,
     build_change_record,
 )
-from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.errors import OverloadedError, RejectedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, is_final
 from kvcore.slots import Reservation, Slot
 
@@ -278,7 +284,14 @@ class FakeStore:
     """Entries in a dict, guarded by `evaluate_mutation`."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.SHARED, Capability.DURABLE, Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY}
+        {
+            Capability.SHARED,
+            Capability.DURABLE,
+            Capability.LISTING,
+            Capability.FENCES,
+            Capability.IDEMPOTENCY,
+            Capability.TRANSACTIONS,
+        }
     )
     limits = Limits(max_key_bytes=65_536, max_value_bytes=1 << 20)
 
@@ -296,6 +309,7 @@ class FakeStore:
         self.unavailable_values: set[bytes] = set()
         """Values for which this store is unavailable."""
         self.idempotency_results: dict[bytes, ApplyResult] = {}
+        self.transaction_results: dict[bytes, bytes] = {}
         self.history: list[Mutation] = []
         """The mutations that changed an entry, in order."""
         self.max_get_results = 1000
@@ -319,11 +333,51 @@ class FakeStore:
         to_apply = [mutation for mutation in mutations if mutation.entry.value not in self.skipped_values]
         return await self.faults.call("apply", lambda: [self._apply(mutation) for mutation in to_apply])
 
-    def _apply(self, mutation: Mutation) -> ApplyResult:
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        assert list(transaction.keys) == sorted(set(transaction.keys)), "keys are in order, each once"
+        await self.faults.call("transact", lambda: self._commit(transaction, decide(self._read_snapshot(transaction))))
+
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        """Leave out the values that were not requested, as a real store does."""
+        entries = {
+            key: entry if key in transaction.value_keys else replace(entry, value=entry.value and b"")
+            for key in transaction.keys
+            if (entry := self.entries.get(key)) is not None
+        }
+        transaction.check_size(sum(len(entry.value or b"") for entry in entries.values()))
+        saved = self.transaction_results
+        return Snapshot(
+            entries,
+            {digest: saved[digest] for digest in transaction.digests if digest in saved},
+            {
+                key: fence
+                for fence, prefix in sorted(self.fences.items())
+                for key in transaction.keys
+                if key.startswith(prefix)
+            },
+        )
+
+    def _commit(self, transaction: Transaction, commit: Commit) -> None:
+        entries = {mutation.key: mutation.entry for mutation in commit.writes}
+        assert len(entries.keys() & transaction.keys) == len(commit.writes), "each write has its own, declared key"
+        assert not (transaction.read_only and (entries or commit.results)), "a read-only transaction writes nothing"
+        assert self.transaction_results.keys().isdisjoint(commit.results), "a result is saved once"
+        for mutation in commit.writes:
+            self._raise_fault(mutation)
+            if mutation.entry.value in self.rejected_values:
+                raise RejectedError("poison")
+        self.entries.update(entries)
+        self.history.extend(commit.writes)
+        self.transaction_results.update(commit.results)
+
+    def _raise_fault(self, mutation: Mutation) -> None:
         if mutation.entry.value in self.crashing_values:
             raise self.bug
         if mutation.entry.value in self.unavailable_values:
             raise UnavailableError("no majority for this key")
+
+    def _apply(self, mutation: Mutation) -> ApplyResult:
+        self._raise_fault(mutation)
         if mutation.entry.value in self.rejected_values:
             return ApplyResult(ApplyStatus.REJECTED, reason="poison")
         if mutation.idempotency_digest in self.idempotency_results:
@@ -339,15 +393,12 @@ class FakeStore:
             self.entries[mutation.key] = mutation.entry
         return result
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         def operation() -> ScanPage:
             listed = [
                 KeyMetadata(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms)
-                for key, entry in sorted(self.entries.items())
-                if key.startswith(prefix)
-                and key > (after or "")
-                and entry.value is not None
-                and entry.is_live(loop_ms())
+                for key, entry in sorted(self.entries.items(), reverse=key_range.reverse)
+                if key in key_range and entry.value is not None and entry.is_live(loop_ms())
             ]
             return ScanPage(listed[:limit], listed[limit - 1].key if len(listed) > limit else None)
 

@@ -1,5 +1,5 @@
 # Clients outside the cluster reach these paths. /admin and /metrics are missing on purpose.
-# The gateway must not repeat a PUT, POST or DELETE: a repeated write can bring an old value back.
+# The gateway must not repeat a PUT, PATCH, POST or DELETE: a repeated write can bring an old value back.
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
 metadata:

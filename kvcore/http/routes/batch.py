@@ -1,33 +1,62 @@
-"""`/batch`: many operations in one request."""
+"""`/batch`: many operations in one request, independent or as a transaction."""
 
 from __future__ import annotations
 
 import asyncio
 import collections
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, cast
 
+import msgspec
 from litestar import Controller
-from msgspec import Raw
+from msgspec import UNSET, Raw
 
 from kvcore.access import Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.endpoint import Body, endpoint
-from kvcore.http.headers import bypasses_cache, check_json_headers, is_idempotency_key
+from kvcore.http.headers import RawHeaders, bypasses_cache, check_json_type, is_idempotency_key, parse_write_headers
 from kvcore.http.large_bodies import BodyParser
+from kvcore.http.patches import build_patch, embed_entry, require_stored
 from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
-from kvcore.http.requests import AnyRequest
-from kvcore.http.responses import NO_CACHE, Response
+from kvcore.http.requests import AnyRequest, convert_many, decode_many
+from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.routes.kv import write_status
-from kvcore.model import JSON, PRESENT, ZERO, Ack, Version, is_version, to_datetime
+from kvcore.model import PRESENT, ZERO, Ack, Entry, Version, is_version
 from kvcore.node.metrics import Metrics
-from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
+from kvcore.node.service import (
+    Check,
+    Get,
+    KeyValueService,
+    Operation,
+    Patch,
+    ReadResult,
+    TransactionRequest,
+    Write,
+    WriteResult,
+)
 from kvcore.validation.entries import parse_embedded_value
 from kvcore.validation.errors import InvalidRequestError
-from kvcore.wire.batch import Batch, BatchResult, BatchResults, DeleteOperation, GetOperation, Operation, PutOperation
-from kvcore.wire.kv import ReadHeaders, WriteQuery, embed_value
+from kvcore.wire.batch import (
+    Batch,
+    BatchHeaders,
+    BatchResult,
+    BatchResults,
+    CheckOperation,
+    DeleteOperation,
+    GetOperation,
+    PatchOperation,
+    PutOperation,
+)
+from kvcore.wire.batch import Operation as WireOperation
+from kvcore.wire.kv import WriteQuery
 
-__all__ = ("BatchController", "parse_operation")
+__all__ = ("BatchController", "BatchRunner", "parse_batch")
+
+_DECODER: Final = msgspec.json.Decoder(Batch)
+_NOT_FOUND: Final = problem("key-not-found", KEY_NOT_FOUND)
+_NAMES: Final = {Get: "get", Check: "check", Patch: "patch", Write: "put"}
 
 
 class BatchController(Controller):
@@ -40,8 +69,8 @@ class BatchController(Controller):
         "/batch",
         operation_id="runBatch",
         access="token",
-        headers=ReadHeaders,
-        cache_control=NO_CACHE,
+        headers=BatchHeaders,
+        responses={200: BatchResults},
         direct=True,
     )
     async def run_batch(
@@ -55,82 +84,127 @@ class BatchController(Controller):
         limits: LimitSettings,
         parser: BodyParser,
         metrics: Metrics,
-    ) -> BatchResults:
+    ) -> Response:
         """Do many operations.
 
-        This is not a transaction: each operation succeeds or fails alone, and they have no order.
+        With `atomic`, they are a transaction: they run in order, and all take effect or none. If conditions fail, the
+        response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no order.
         """
-        scope = request.scope
-        check_json_headers(scope["headers"], "a batch")
-        from_store = bypasses_cache(scope["headers"])
-        if "write" not in grant.scopes:
-            grant.check_scope("read")  # enough until the operations are known
-        operations = list((await body.parse_many(parser, limits, parse_operation)).values())
-        results = await _run(service, grant, operations, query.ack, from_store=from_store, max_bytes=limits.page_bytes)
-        for (name, status), count in _count_results(operations, results).items():
-            metrics.http.batch_operations.labels(name, str(status)).inc(count)
-        return BatchResults(results)
+        runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
+        idempotency_key = runner.check_head(headers)
+        operations, is_atomic = await parser(parse_batch, await body.read(limits.batch_bytes), limits, idempotency_key)
+        if not is_atomic:
+            return await runner.run_independently(operations, headers)
+        (result,) = await service.transact_many([runner.build_transaction(operations, idempotency_key)])
+        return runner.build_transaction_response(operations, result)
 
 
-async def _run(
-    service: KeyValueService,
-    grant: Grant,
-    operations: Sequence[GetOperation | Write],
-    ack: Ack | None,
-    *,
-    from_store: bool,
-    max_bytes: int,
-) -> list[BatchResult]:
-    """Do all reads in one call to the service, and all writes in another."""
-    results: dict[str, BatchResult] = {}
-    reads: list[str] = []
-    writes: list[Write] = []
-    for operation in operations:
-        try:
-            grant.check("write" if isinstance(operation, Write) else "read", operation.key)
-        except ForbiddenError as error:
-            results[operation.key] = _build_error_result(operation.key, problem_response(error))
-        else:
-            if isinstance(operation, Write):
-                writes.append(operation)
-            else:
-                reads.append(operation.key)
-    read_results, write_results = await asyncio.gather(
-        service.read(reads, from_store=from_store, max_bytes=max_bytes),
-        service.write(writes, ack=ack, caller=grant.name),
-    )
-    results |= {key: _build_read_result(result, key) for key, result in zip(reads, read_results, strict=True)}
-    results |= {
-        write.key: _build_write_result(write, result) for write, result in zip(writes, write_results, strict=True)
-    }
-    return [results[operation.key] for operation in operations]
+class BatchRunner(msgspec.Struct, frozen=True):
+    """The steps of a batch, which the handler and the fast path share."""
+
+    service: KeyValueService
+    limits: LimitSettings
+    metrics: Metrics
+    grant: Grant
+    ack: Ack | None
+
+    def check_head(self, headers: RawHeaders) -> bytes:
+        """Check a request before its body is read, and return its idempotency key.
+
+        Raises:
+            InvalidRequestError: a header is invalid.
+            ForbiddenError: the token can neither read nor write.
+        """
+        parsed = parse_write_headers(headers)
+        if parsed.expected is not None:
+            raise InvalidRequestError("a batch cannot have a condition as a header: add it to an operation")
+        check_json_type(parsed.content_type)
+        if "write" not in self.grant.scopes:
+            self.grant.check_scope("read")  # enough until the operations are known
+        return parsed.idempotency_key
+
+    def build_transaction(self, operations: Sequence[Operation], idempotency_key: bytes) -> TransactionRequest:
+        """Return a transaction for the service.
+
+        Raises:
+            InvalidRequestError: the request has `ack=accepted`.
+            ForbiddenError: the token does not allow an operation.
+        """
+        require_stored(self.ack)
+        for index, operation in enumerate(operations):
+            try:
+                self._authorize(operation)
+            except ForbiddenError as error:
+                raise error.with_message(f"operation {index}: {error}") from None
+        return TransactionRequest(operations, idempotency_key, self.grant.name)
+
+    def build_transaction_response(
+        self, operations: Sequence[Operation], result: Sequence[Entry | None] | KvcoreError
+    ) -> Response:
+        """Return the response to a transaction, and count its operations if it has committed."""
+        if isinstance(result, KvcoreError):
+            return problem_response(result)
+        return self._respond(operations, list(map(_build_result, operations, result)))
+
+    async def run_independently(self, operations: Sequence[Operation], headers: RawHeaders) -> Response:
+        """Run a batch that is not atomic, with one call to the service for each kind of operation."""
+        results: dict[str, Entry | WriteResult | KvcoreError | None] = {}
+        for operation in operations:
+            try:
+                self._authorize(operation)
+            except ForbiddenError as error:
+                results[operation.key] = error
+        allowed = [operation for operation in operations if operation.key not in results]
+        keys = [operation.key for operation in allowed if isinstance(operation, Get)]
+        writes = [operation for operation in allowed if isinstance(operation, Write)]
+        patches = [operation for operation in allowed if isinstance(operation, Patch)]
+        read_results, write_results, patch_results = await asyncio.gather(
+            self.service.read(keys, from_store=bypasses_cache(headers), max_bytes=self.limits.page_bytes),
+            self.service.write(writes, ack=self.ack, caller=self.grant.name),
+            self.service.patch(patches, caller=self.grant.name),
+        )
+        for key, result in zip(keys, read_results, strict=True):
+            results[key] = result.entry if isinstance(result, ReadResult) else result
+        results.update(zip((write.key for write in writes), write_results, strict=True))
+        results.update(zip((patch.key for patch in patches), patch_results, strict=True))
+        return self._respond(operations, [_build_result(operation, results[operation.key]) for operation in operations])
+
+    def _authorize(self, operation: Operation) -> None:
+        if not isinstance(operation, Write):
+            self.grant.check("read", operation.key)
+        if isinstance(operation, (Write, Patch)):
+            self.grant.check("write", operation.key)
+
+    def _respond(self, operations: Sequence[Operation], results: Sequence[BatchResult]) -> Response:
+        counts = collections.Counter(
+            zip(map(_get_name, operations), (result.status for result in results), strict=True)
+        )
+        for (name, status), count in counts.items():
+            self.metrics.http.batch_operations.labels(name, str(status)).inc(count)
+        return json_response(BatchResults(results), NO_CACHE)
 
 
-def _build_write_result(write: Write, result: WriteResult | KvcoreError) -> BatchResult:
-    if isinstance(result, KvcoreError):
-        return _build_error_result(write.key, problem_response(result))
-    return BatchResult(
-        status=write_status(write, result),
-        key=write.key,
-        version=result.version,
-        detail="stored" if result.stored else "queued",
-    )
+# --- results ----------------------------------------------------------------------------------------------------------
 
 
-def _build_read_result(result: ReadResult | KvcoreError, key: str) -> BatchResult:
+def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:
+    key = operation.key
     if isinstance(result, KvcoreError):
         return _build_error_result(key, problem_response(result))
-    entry = result.entry
-    if entry is None:
-        return _build_error_result(key, problem("key-not-found", KEY_NOT_FOUND))
-    return BatchResult(
-        status=200,
-        key=key,
-        version=entry.version,
-        media_type=entry.media_type,
-        expires_at=to_datetime(entry.expires_at_ms),
-        **embed_value(entry.value or b"", as_json=entry.media_type == JSON),
-    )
+    if isinstance(operation, Check):
+        return BatchResult(status=200, key=key, version=UNSET if result is None else result.version)
+    if result is None:
+        return _build_error_result(key, _NOT_FOUND)
+    if isinstance(operation, Write):
+        written = result if isinstance(result, WriteResult) else WriteResult(result.version, stored=True)
+        return BatchResult(
+            status=write_status(operation, written),
+            key=key,
+            version=written.version,
+            detail="stored" if written.stored else "queued",
+        )
+    members = embed_entry(cast("Entry", result))
+    return BatchResult(status=200, key=key, detail="stored" if isinstance(operation, Patch) else UNSET, **members)
 
 
 def _build_error_result(key: str, response: Response) -> BatchResult:
@@ -138,46 +212,70 @@ def _build_error_result(key: str, response: Response) -> BatchResult:
     return BatchResult(status=response.status, key=key, problem=Raw(response.body))
 
 
-def _count_results(
-    operations: Sequence[GetOperation | Write], results: Sequence[BatchResult]
-) -> Mapping[tuple[str, int], int]:
-    """Count the results by operation and status."""
-    kinds = (
-        "get" if isinstance(operation, GetOperation) else "delete" if operation.value is None else "put"
-        for operation in operations
-    )
-    return collections.Counter(zip(kinds, (result.status for result in results), strict=True))
+def _get_name(operation: Operation) -> str:
+    return "delete" if isinstance(operation, Write) and operation.value is None else _NAMES[type(operation)]
 
 
-def parse_operation(operation: Operation) -> GetOperation | Write:
-    """Check an operation of a batch, and convert it for the service.
+# --- parsing ----------------------------------------------------------------------------------------------------------
+
+
+def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b"") -> tuple[list[Operation], bool]:
+    """Return the operations of a batch, and True if it is atomic. `idempotency_key` is that of the header.
 
     Raises:
-        InvalidRequestError: it is invalid.
+        InvalidRequestError: the batch is invalid.
     """
+    batch = decode_many(body, _DECODER, limits)
+    if idempotency_key and not batch.atomic:
+        raise InvalidRequestError(
+            'Idempotency-Key needs "atomic": true; in other batches, each operation can have an idempotency_key'
+        )
+    convert = partial(_parse_operation, is_atomic=batch.atomic)
+    return convert_many("operations", batch.operations, convert, unique_keys=not batch.atomic), batch.atomic
+
+
+def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
     if isinstance(operation, GetOperation):
-        return operation
-    expected, idempotency_key = _parse_condition(operation), b""
-    if operation.idempotency_key is not None:
-        if not is_idempotency_key(operation.idempotency_key):
-            raise InvalidRequestError("idempotency_key must have 1 to 255 visible ASCII characters, without quotes")
-        if expected is None:
-            raise InvalidRequestError(
-                "an idempotency_key needs a condition: other writes are safe to repeat without it"
-            )
-        idempotency_key = operation.idempotency_key.encode()
+        return Get(operation.key)
+    expected = _parse_condition(operation)
+    if isinstance(operation, CheckOperation):
+        if not is_atomic:
+            raise InvalidRequestError('a check needs "atomic": true')
+        return _parse_check(operation, expected)
+    idempotency_key = _parse_idempotency_key(operation.idempotency_key, is_atomic=is_atomic)
+    if isinstance(operation, PatchOperation):
+        return build_patch(operation, expected, idempotency_key)
+    if idempotency_key and expected is None:
+        raise InvalidRequestError("an idempotency_key needs a condition: other writes are safe to repeat without it")
     if isinstance(operation, DeleteOperation):
         return Write(operation.key, expected=expected, idempotency_key=idempotency_key)
     value, media_type = parse_embedded_value(operation, operation.media_type)
     return Write(operation.key, value, media_type, operation.ttl, expected, idempotency_key)
 
 
-def _parse_condition(operation: PutOperation | DeleteOperation) -> Version | None:
+def _parse_check(operation: CheckOperation, expected: Version | None) -> Check:
+    has_value = operation.json_value is not UNSET or operation.binary_value is not UNSET
+    if has_value == (expected is not None):
+        raise InvalidRequestError("a check needs exactly one of if_match, if_none_match, value and value_base64")
+    return Check(operation.key, expected, parse_embedded_value(operation, None)[0] if has_value else None)
+
+
+def _parse_idempotency_key(text: str | None, *, is_atomic: bool) -> bytes:
+    if text is None:
+        return b""
+    if is_atomic:
+        raise InvalidRequestError("a transaction has one idempotency key: send it as the header Idempotency-Key")
+    if not is_idempotency_key(text):
+        raise InvalidRequestError("idempotency_key must have 1 to 255 visible ASCII characters, without quotes")
+    return text.encode()
+
+
+def _parse_condition(operation: PutOperation | DeleteOperation | PatchOperation | CheckOperation) -> Version | None:
     """Return the condition of an operation as the `expected` of a mutation."""
     match = operation.if_match
-    if isinstance(operation, PutOperation) and operation.if_none_match is not None:
+    if not isinstance(operation, DeleteOperation) and operation.if_none_match is not None:
         if match is not None:
-            raise InvalidRequestError("a put can have either if_match or if_none_match")
+            raise InvalidRequestError("an operation can have either if_match or if_none_match")
         return ZERO
     if match is None or match == "*":
         return None if match is None else PRESENT

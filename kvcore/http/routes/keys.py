@@ -11,7 +11,7 @@ import msgspec
 from litestar import Controller
 
 from kvcore.access import Grant
-from kvcore.backends import KeyMetadata, ScanPage
+from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
 from kvcore.http.endpoint import endpoint
@@ -19,6 +19,7 @@ from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, to_datetime
+from kvcore.node.folders import FolderRequest
 from kvcore.node.service import KeyValueService
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery
@@ -27,7 +28,10 @@ from kvcore.wire.kv import embed_value
 __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 
 _DIGEST_BYTES: Final = 6
-_WRONG_CURSOR: Final = "the cursor does not belong to this prefix: send it unchanged, or start again without it"
+_WRONG_CURSOR: Final = (
+    "the cursor does not belong to this prefix, range, direction or delimiter:"
+    " send it unchanged, or start again without it"
+)
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -43,16 +47,13 @@ class KeysController(Controller):
         """List the keys that begin with a prefix.
 
         The keys are in the order of their bytes. A page can have fewer keys than `limit`. Continue until `cursor` is null.
+        With `delimiter`, the keys in a folder are left out, and the folder appears once in `prefixes`.
         """
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant.check("read", query.prefix)
-        page = await service.scan(query.prefix, after=_start_after(query), limit=min(query.limit, limits.page_keys))
-        page = truncate_page(page, limits.page_bytes, with_values=query.values)
-        if query.values:
-            items = await _read_items_with_values(service, [metadata.key for metadata in page.items])
-        else:
-            items = [_build_item(metadata) for metadata in page.items]
-        return KeyPage(items, _next_cursor(query, page))
+        if query.delimiter is None:
+            return await _list_range(service, query, limits)
+        return await _list_folder(service, query, query.delimiter, limits)
 
     @endpoint("DELETE", "/keys", operation_id="deleteKeys", access="token", cache_control=NO_CACHE)
     async def delete_keys(
@@ -66,16 +67,32 @@ class KeysController(Controller):
         parse_write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
         grant.check("write", query.prefix)
         limit = min(query.limit, limits.page_keys)
-        page = await service.delete_prefix(query.prefix, after=_start_after(query), limit=limit, ack=query.ack)
-        return DeletedPage(DeletedCount(len(page.items)), _next_cursor(query, page))
+        page = await service.delete_prefix(query.prefix, after=_parse_position(query), limit=limit, ack=query.ack)
+        return DeletedPage(DeletedCount(len(page.items)), _build_cursor(query, page.after))
 
 
-def _start_after(query: ListQuery | DeletePageQuery) -> str | None:
-    return None if query.cursor is None else decode_cursor(query.prefix, query.cursor)
+async def _list_range(service: KeyValueService, query: ListQuery, limits: LimitSettings) -> KeyPage:
+    key_range, limit = KeyRange(query.start, query.end, query.reverse), min(query.limit, limits.page_keys)
+    page = await service.scan(query.prefix, key_range=key_range, after=_parse_position(query), limit=limit)
+    page = truncate_page(page, limits.page_bytes, with_values=query.values)
+    return KeyPage(await _build_items(service, query, page.items), _build_cursor(query, page.after))
 
 
-def _next_cursor(query: ListQuery | DeletePageQuery, page: ScanPage) -> str | None:
-    return None if page.after is None else encode_cursor(query.prefix, page.after)
+async def _list_folder(service: KeyValueService, query: ListQuery, delimiter: str, limits: LimitSettings) -> KeyPage:
+    key_range = KeyRange(query.start, query.end, query.reverse)
+    if (bound := _parse_position(query)) is not None:
+        key_range = key_range.within(end=bound) if query.reverse else key_range.within(start=bound)
+    request = FolderRequest(
+        prefix=query.prefix,
+        delimiter=delimiter,
+        key_range=key_range,
+        limit=min(query.limit, limits.page_keys),
+        max_bytes=limits.page_bytes,
+        with_values=query.values,
+    )
+    page = await service.scan_folder(request)
+    cursor = None if page.rest is None else _build_cursor(query, page.rest.end if query.reverse else page.rest.start)
+    return KeyPage(await _build_items(service, query, page.items), cursor, page.folders)
 
 
 def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanPage:
@@ -86,6 +103,12 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
         if count and total > max_bytes:
             return ScanPage(page.items[:count], page.items[count - 1].key)
     return page
+
+
+async def _build_items(service: KeyValueService, query: ListQuery, items: Sequence[KeyMetadata]) -> list[ListedKey]:
+    if query.values:
+        return await _read_items_with_values(service, [metadata.key for metadata in items])
+    return [_build_item(metadata) for metadata in items]
 
 
 def _build_item(metadata: KeyMetadata) -> ListedKey:
@@ -109,30 +132,44 @@ async def _read_items_with_values(service: KeyValueService, keys: Sequence[str])
 
 # --- cursors ----------------------------------------------------------------------------------------------------------
 
-# A cursor has a digest of the prefix, and the rest of the last key. It does not depend on the node, and does not expire.
-# The console relies on this format to skip folders (static/console/folders.js).
+# A cursor has a digest of the parameters, and a position without the prefix. It does not depend on the node, and does not
+# expire. The position is the last key. With a delimiter it is the bound of the remaining range, because a key would not
+# tell whether its folder was listed.
 
 
-def encode_cursor(prefix: str, after: str) -> str:
-    """Return the cursor for the keys after `after`, which begins with `prefix`."""
-    return urlsafe_b64encode(_digest(prefix) + after.removeprefix(prefix).encode()).decode().rstrip("=")
+def _parse_position(query: ListQuery | DeletePageQuery) -> str | None:
+    return None if query.cursor is None else decode_cursor(query.prefix, query.cursor, _encode_options(query))
 
 
-def decode_cursor(prefix: str, cursor: str) -> str:
-    """Return the key after which a listing continues.
+def _build_cursor(query: ListQuery | DeletePageQuery, position: str | None) -> str | None:
+    return None if position is None else encode_cursor(query.prefix, position, _encode_options(query))
+
+
+def _encode_options(query: ListQuery | DeletePageQuery) -> bytes:
+    """Return what a cursor depends on besides the prefix. The defaults add nothing, so saved cursors stay valid."""
+    if isinstance(query, DeletePageQuery):
+        return b""
+    options = (query.start, query.end, query.reverse, query.delimiter)
+    return b"" if options == ("", None, False, None) else b"\0" + _encode(options)
+
+
+def encode_cursor(prefix: str, position: str, options: bytes = b"") -> str:
+    """Return the cursor for a position, which begins with `prefix`."""
+    digest = blake2b(prefix.encode() + options, digest_size=_DIGEST_BYTES).digest()
+    return urlsafe_b64encode(digest + position.removeprefix(prefix).encode()).decode().rstrip("=")
+
+
+def decode_cursor(prefix: str, cursor: str, options: bytes = b"") -> str:
+    """Return the position at which a listing continues.
 
     Raises:
-        InvalidRequestError: the cursor does not belong to this prefix.
+        InvalidRequestError: the cursor does not belong to this prefix and these options.
     """
     try:
         decoded = b64decode(cursor + "=" * (-len(cursor) % 4), altchars=b"-_", validate=True)
-        after = prefix + decoded[_DIGEST_BYTES:].decode()
+        position = prefix + decoded[_DIGEST_BYTES:].decode()
     except ValueError:
         raise InvalidRequestError(_WRONG_CURSOR) from None
-    if "\0" in after or encode_cursor(prefix, after) != cursor:
+    if "\0" in position or encode_cursor(prefix, position, options) != cursor:
         raise InvalidRequestError(_WRONG_CURSOR)
-    return after
-
-
-def _digest(prefix: str) -> bytes:
-    return blake2b(prefix.encode(), digest_size=_DIGEST_BYTES).digest()
+    return position

@@ -13,28 +13,35 @@ from typing import Final, Literal
 import msgspec
 from litestar import Controller
 from litestar.types import HTTPScope
+from msgspec import Raw
 
+from kvcore.access import Grant
 from kvcore.errors import KvcoreError
 from kvcore.http.auth import authorize_key, get_grant
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import WriteHeaders, http_date, parse_read_headers, parse_write_headers
 from kvcore.http.large_bodies import BodyParser, LargeResponseThrottle
+from kvcore.http.patches import build_patch, build_patch_response, check_patch_request
 from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import (
     RAW_PREFIX,
     AnyRequest,
     body_limit,
+    parse_patch,
     parse_put,
 )
 from kvcore.http.responses import NO_CACHE, Response, make_response
 from kvcore.model import JSON, ZERO, Ack, Version, to_datetime, version_ms
-from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
+from kvcore.node.service import KeyValueService, Patch, ReadResult, Write, WriteResult
 from kvcore.validation.entries import parse_media_type
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import (
+    MERGE_PATCH,
     KeyPath,
     KeyReadQuery,
     KeyWriteQuery,
+    PatchBody,
+    PatchResponse,
     PutBody,
     PutData,
     RawPutQuery,
@@ -135,6 +142,37 @@ class JsonValueController(Controller):
         """
         return await _delete(service, request.scope, query.key, query.ack)
 
+    @endpoint(
+        "PATCH",
+        "/kv",
+        operation_id="patchValue",
+        access="token",
+        headers=WriteConditions,
+        responses={200: PatchResponse},
+        direct=True,
+    )
+    async def patch_value(
+        self,
+        *,
+        request: AnyRequest,
+        query: WriteQuery,
+        body: Body[PatchBody],
+        service: KeyValueService,
+        grant: Grant,
+        parser: BodyParser,
+    ) -> Response:
+        """Increment a counter, merge into a JSON value, or change the expiry.
+
+        The response has the new value, so the token needs the scopes `read` and `write`.
+        """
+        check_patch_request(query, grant)
+        headers = parse_write_headers(request.scope["headers"])
+        data = await parser(parse_patch, await body.read(body_limit(service.validator.limits)))
+        authorize_key(request.scope, "write", data.key)
+        patch = build_patch(data, headers.expected, headers.idempotency_key)
+        (result,) = await service.patch([patch], caller=grant.name)
+        return build_patch_response(data.key, result)
+
 
 class RawValueController(Controller):
     """One key with any bytes."""
@@ -216,6 +254,41 @@ class RawValueController(Controller):
         Deleting a key that does not exist succeeds.
         """
         return await _delete(service, request.scope, path.key, query.ack)
+
+    @endpoint(
+        "PATCH",
+        _RAW_PATH,
+        operation_id="patchRawValue",
+        access="token",
+        headers=WriteConditions,
+        responses={200: PatchResponse},
+        direct=True,
+    )
+    async def patch_raw_value(
+        self,
+        *,
+        request: AnyRequest,
+        path: KeyPath,
+        query: WriteQuery,
+        body: Body[Raw],
+        service: KeyValueService,
+        parser: BodyParser,
+    ) -> Response:
+        """Apply a JSON merge patch (RFC 7396).
+
+        The response has the new value, so the token needs the scopes `read` and `write`.
+        """
+        grant = authorize_key(request.scope, "write", path.key)
+        check_patch_request(query, grant)
+        headers = parse_write_headers(request.scope["headers"])
+        if headers.content_type.partition(b";")[0].strip().lower() != MERGE_PATCH.encode():
+            detail = f"send a merge patch with Content-Type: {MERGE_PATCH}; for increment or ttl, use PATCH /kv"
+            return problem("unsupported-media-type", detail, b"accept-patch: %s\r\n" % MERGE_PATCH.encode())
+        merge = await body.read(service.validator.limits.max_value_bytes, too_large="value-too-large")
+        await parser(check_json, merge)
+        patch = Patch(path.key, merge=merge, expected=headers.expected, idempotency_key=headers.idempotency_key)
+        (result,) = await service.patch([patch], caller=grant.name)
+        return build_patch_response(path.key, result)
 
 
 async def _read(

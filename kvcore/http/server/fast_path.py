@@ -1,7 +1,7 @@
-"""The fast path: plain `GET` and `PUT` requests of `/kv`, served together and without ASGI.
+"""The fast path: plain requests of `/kv` and small batches, served together and without ASGI.
 
 Requests that arrive together, and differ only in key and value, form a group. One task authorizes the group, calls the service
-once, and writes the responses to the connections. It uses the checks and the responses of the handlers in `routes/kv.py`,
+once, and writes the responses to the connections. It uses the checks and the responses of the handlers in `routes/`,
 in the same order. `tests/unit/http/test_fast_path.py` compares both paths.
 """
 
@@ -10,24 +10,27 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Coroutine, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, Protocol, final
+from typing import Any, Final, Protocol, TypeVar, final
 
 import msgspec
 
 from kvcore.access import Grant
 from kvcore.errors import KvcoreError
-from kvcore.http.headers import OPTION_HEADERS, WriteHeaders
+from kvcore.http.headers import OPTION_HEADERS, WriteHeaders, parse_write_headers
 from kvcore.http.large_bodies import LARGE_BODY_BYTES, LARGE_RESPONSE_BYTES, LargeResponseThrottle
 from kvcore.http.middleware import Middleware, build_common_headers, internal_error, shutdown_response
+from kvcore.http.patches import build_patch, build_patch_response, check_patch_request
 from kvcore.http.problems import problem_response
-from kvcore.http.requests import decode_query_component, parse_put, parse_query, percent_decode
+from kvcore.http.requests import decode_query_component, parse_patch, parse_put, parse_query, percent_decode
 from kvcore.http.responses import Response
+from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.routes.kv import build_json_write, build_raw_write, build_read_response, build_write_response
 from kvcore.model import JSON, Ack
 from kvcore.node.batcher import linger
-from kvcore.node.service import KeyValueService, ReadResult, Write, WriteResult
+from kvcore.node.runtime import Node
+from kvcore.node.service import Operation, ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.tracing import EMPTY_CONTEXT, REQUEST_CONTEXT, RequestContext, parse_traceparent
 from kvcore.validation.entries import parse_media_type
 from kvcore.validation.strict_json import check_json
@@ -35,16 +38,25 @@ from kvcore.wire.kv import RawPutQuery, WriteQuery
 
 __all__ = ("FastPath", "FastRequest")
 
+Item = TypeVar("Item")
+Result = TypeVar("Result")
+
 _TARGET_GROUP_SIZE: Final = 256
 """A group of this size does not wait for more requests."""
 _RESPONSE_CHUNK_SIZE: Final = 64
 """Limits the memory of responses that are built and not yet written."""
-_UNSUPPORTED_HEADERS: Final = OPTION_HEADERS | {b"expect", b"transfer-encoding"}
+_STREAMING_HEADERS: Final = frozenset((b"expect", b"transfer-encoding"))
+_UNSUPPORTED_HEADERS: Final = OPTION_HEADERS | _STREAMING_HEADERS
 _TARGETS: Final = {
     b"GET": re.compile(rb"/kv(?:(/)|\?key=)([!-%'->@-~]*)()").fullmatch,
     b"PUT": re.compile(rb"/kv(?:(/)([!->@-~]*))?(?:\?(.*))?").fullmatch,
 }
 """They find the slash of `/kv/{key}`, the key in ASCII, and the query. A read with more parameters does not match."""
+_TRANSACTION_TARGETS: Final = {
+    b"PATCH": re.compile(rb"/kv()()(?:\?(.*))?").fullmatch,
+    b"POST": re.compile(rb"/batch()()(?:\?(.*))?").fullmatch,
+}
+"""The headers of these requests are parsed for each, so they can have conditions and idempotency keys."""
 
 
 class ResponseWriter(Protocol):
@@ -81,7 +93,7 @@ class FastRequest(msgspec.Struct, eq=False):
         """Return the parts of an ASGI scope that the authorizer and the limiter need."""
         return {
             "method": self.group_key[0].decode(),
-            "path": "/kv",
+            "path": "/batch" if self.group_key[0] == b"POST" else "/kv",
             "http_version": "1.1",
             "headers": self.headers.items(),
             "client": self.connection.client,
@@ -96,9 +108,13 @@ class FastRequest(msgspec.Struct, eq=False):
 class FastPath:
     """Collects plain requests in groups. Their tasks are added to `tasks`, which the server waits for when it stops."""
 
-    def __init__(self, middleware: Middleware, service: KeyValueService, tasks: set[asyncio.Task[None]]) -> None:
+    def __init__(self, middleware: Middleware, node: Node, tasks: set[asyncio.Task[None]]) -> None:
         self.middleware = middleware
-        self.service = service
+        self.service = node.service
+        self.limits = node.settings.limits
+        self.metrics = node.metrics
+        # The log takes the trace of a transaction from its task, which a group shares.
+        self._targets = _TARGETS if middleware.logs_requests else _TARGETS | _TRANSACTION_TARGETS
         self.throttle = LargeResponseThrottle()
         self._tasks = tasks
         self._open_groups: dict[_GroupKey, list[FastRequest]] = {}
@@ -112,9 +128,13 @@ class FastPath:
         keep_alive: bool,
     ) -> FastRequest | None:
         """Return the plain request that has this HTTP/1.1 head. None: a handler must serve it."""
-        match = _TARGETS[method](target) if method in _TARGETS else None
+        match = self._targets[method](target) if method in self._targets else None
         header_map = dict(headers)
-        if match is None or len(header_map) != len(headers) or not _UNSUPPORTED_HEADERS.isdisjoint(header_map):
+        if match is None or len(header_map) != len(headers):
+            return None
+        if not _UNSUPPORTED_HEADERS.isdisjoint(header_map) and (
+            method in _TARGETS or not _STREAMING_HEADERS.isdisjoint(header_map)
+        ):
             return None
         if b"content-length" in header_map and not self._is_small_body(method, header_map[b"content-length"]):
             return None
@@ -132,7 +152,8 @@ class FastPath:
 
     def _is_small_body(self, method: bytes, length: bytes) -> bool:
         """Return True if a body is short enough to wait for it, and to parse it in the event loop."""
-        max_bytes = min(LARGE_BODY_BYTES, self.service.validator.limits.max_value_bytes) if method == b"PUT" else 0
+        limit = self.limits.batch_bytes if method == b"POST" else self.service.validator.limits.max_value_bytes
+        max_bytes = 0 if method == b"GET" else min(LARGE_BODY_BYTES, limit)
         return len(length) < 10 and int(length) <= max_bytes
 
     def add(self, request: FastRequest) -> None:
@@ -191,9 +212,15 @@ class _RequestGroup:
         if self._method == b"GET":
             self._operation = "getRawValue" if self._is_raw else "getValue"
             await self._read(requests, grant)
-        else:
+        elif self._method == b"PUT":
             self._operation = "putRawValue" if self._is_raw else "putValue"
             await self._write(requests, grant)
+        elif self._method == b"PATCH":
+            self._operation = "patchValue"
+            await self._patch(requests, grant)
+        else:
+            self._operation = "runBatch"
+            await self._run_batches(requests, grant)
 
     def _apply_request_limits(self, requests: list[FastRequest]) -> list[FastRequest]:
         limiter, other_requests = self._middleware.limiter, self._middleware.active_requests - len(requests)
@@ -311,6 +338,84 @@ class _RequestGroup:
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         return writes, query.ack
+
+    # --- patches and batches ------------------------------------------------------------------------------------------
+
+    async def _patch(self, requests: list[FastRequest], grant: Grant) -> None:
+        check_patch_request(parse_query(self._query, WriteQuery), grant)
+        patches = []
+        for request in requests:
+            try:
+                headers = parse_write_headers(request.headers.items())
+                data = parse_patch(request.body)
+                request.key = data.key
+                grant.check("write", request.key)
+                patches.append(build_patch(data, headers.expected, headers.idempotency_key))
+            except Exception as error:  # noqa: BLE001 - as above
+                self.fail(request, error)
+        results = await self._fast_path.service.patch(patches, caller=grant.name)
+        self._send_results(_filter_pending(requests), [patch.key for patch in patches], results, build_patch_response)
+
+    async def _run_batches(self, requests: list[FastRequest], grant: Grant) -> None:
+        """Pass all transactions to the service in one call. Every other batch gets a task."""
+        fast_path, query = self._fast_path, parse_query(self._query, WriteQuery)
+        runner = BatchRunner(fast_path.service, fast_path.limits, fast_path.metrics, grant, query.ack)
+        transactions: dict[FastRequest, TransactionRequest] = {}
+        for request in requests:
+            try:
+                idempotency_key = runner.check_head(request.headers.items())
+                operations, is_atomic = parse_batch(request.body, fast_path.limits, idempotency_key)
+                if is_atomic:
+                    transactions[request] = runner.build_transaction(operations, idempotency_key)
+                else:
+                    self._send_tasks.append(fast_path.start(self._run_independently(runner, request, operations)))
+            except Exception as error:  # noqa: BLE001 - as above
+                self.fail(request, error)
+        if transactions:
+            await self._transact(runner, transactions)
+        for task in self._send_tasks:
+            await task
+
+    async def _transact(self, runner: BatchRunner, transactions: Mapping[FastRequest, TransactionRequest]) -> None:
+        try:
+            results = await runner.service.transact_many(list(transactions.values()))
+        except Exception as error:  # noqa: BLE001 - it says nothing about the other batches of the group
+            for request in transactions:
+                self.fail(request, error)
+        else:
+            operations = [transaction.operations for transaction in transactions.values()]
+            self._send_results(list(transactions), operations, results, runner.build_transaction_response)
+
+    async def _run_independently(self, runner: BatchRunner, request: FastRequest, operations: list[Operation]) -> None:
+        try:
+            with _log_context(request):
+                response = await runner.run_independently(operations, request.headers.items())
+        except Exception as error:  # noqa: BLE001 - it becomes the response
+            self.fail(request, error)
+        else:
+            if not request.response_started:  # else its group was cancelled
+                self._send([(request, response)])
+
+    def _send_results(
+        self,
+        requests: Sequence[FastRequest],
+        items: Sequence[Item],
+        results: Sequence[Result],
+        build: Callable[[Item, Result], Response],
+    ) -> None:
+        """Build and send responses. A large response is sent before the next is built, which limits the memory."""
+        responses = []
+        for request, item, result in zip(requests, items, results, strict=True):
+            try:
+                response = build(item, result)
+            except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the others
+                self.fail(request, error)
+                continue
+            responses.append((request, response))
+            if len(response.body) > LARGE_RESPONSE_BYTES or len(responses) == _RESPONSE_CHUNK_SIZE:
+                self._send(responses)
+                responses = []
+        self._send(responses)
 
     # --- responses ------------------------------------------------------------------------------------------------------
 

@@ -10,9 +10,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, ChangeLog, HighWatermarks, RecordId, Store, require
-from kvcore.errors import UnsupportedError
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, Version, successor, version_at
+from kvcore.backends import Capability, RecordId, Store, require
+from kvcore.model import PRESENT, ZERO, Entry, Mutation, successor, version_at
 from kvcore.testing.samples import edge_case_keys, version
 from kvcore.testing.store.fixtures import StoreFixtures, purge_all
 from kvcore.testing.store.model import PAST_MS
@@ -190,36 +189,3 @@ class ChangeLogTests(StoreFixtures):
         ids = [RecordId(partition, number) for number in (end + 1, end)]
         assert [record is None for record in await reader.log.log_records(ids)] == [True, False]
         assert [header and header.size_bytes > 0 for header in await reader.log.log_headers(ids)] == [None, True]
-
-    async def open_reader(self, store: Store) -> _Reader | None:
-        """Return a reader at the end of the log, or None if the store does not have the capability."""
-        if Capability.CHANGES not in self.factory.capabilities:
-            with pytest.raises(UnsupportedError):
-                require(store, Capability.CHANGES)
-            return None
-        log: ChangeLog = require(store, Capability.CHANGES)
-        watermarks = await log.log_watermarks()
-        assert 1 <= len(watermarks.numbers) <= 64
-        return _Reader(log, watermarks)
-
-
-class _Reader(msgspec.Struct):
-    log: ChangeLog
-    watermarks: HighWatermarks
-
-    async def read_new(self) -> dict[str, Version]:
-        """Return the keys of all records since the last call."""
-        before, self.watermarks = self.watermarks, await self.log.log_watermarks()
-        assert self.watermarks.epoch == before.epoch
-        ids: list[RecordId] = []
-        for partition, (read, end) in enumerate(zip(before.numbers, self.watermarks.numbers, strict=True)):
-            assert end >= read
-            ids += [RecordId(partition, number + 1) for number in range(read, end)]
-        keys: dict[str, Version] = {}
-        for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
-            assert record, (
-                f"{id_} is missing or empty, although its partition ends at {self.watermarks.numbers[id_.partition]}"
-            )
-            keys |= record
-        assert None not in await self.log.log_headers(ids)
-        return keys

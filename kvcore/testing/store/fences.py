@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import secrets
 
 import msgspec
 import pytest
@@ -18,21 +17,15 @@ from kvcore.model import (
     ApplyStatus,
     Entry,
     Mutation,
-    Version,
     evaluate_mutation,
     successor,
     version_at,
 )
 from kvcore.testing.samples import edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures, purge_all, purge_up_to
+from kvcore.testing.store.fixtures import StoreFixtures, purge_all, purge_up_to, unique_version
 from kvcore.testing.store.model import CONDITIONS, NOW_MS, PAST_MS, STORED_ENTRIES
 
 __all__ = ("FenceTests",)
-
-
-def _unique_version(ms: int) -> Version:
-    """Return a version of this time that no fence of another test has."""
-    return Version(f"{ms:012x}{secrets.token_hex(6)}")
 
 
 def _old_write(key: str) -> Mutation:
@@ -46,7 +39,7 @@ class FenceTests(StoreFixtures):
         """A key that was created below a fence would let queued writes through."""
         if (fences := self.get_fences(store)) is None:
             return
-        await fences.fence(prefix, _unique_version(20))
+        await fences.fence(prefix, unique_version(20))
         creates = [
             Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b""), ZERO) for ms in (10, 30)
         ]
@@ -59,7 +52,7 @@ class FenceTests(StoreFixtures):
         """Writes of every kind before, between and after two fences give the same result as `evaluate_mutation`."""
         if (fences := self.get_fences(store)) is None:
             return
-        versions = [_unique_version(20), _unique_version(40)]
+        versions = [unique_version(20), unique_version(40)]
         entries = [
             *STORED_ENTRIES.values(),
             *(Entry(successor(version(5), version_at(ms)), b"x") for ms in (5, 25, 45)),
@@ -87,7 +80,7 @@ class FenceTests(StoreFixtures):
         if (fences := self.get_fences(store)) is None:
             return
         keys = edge_case_keys(prefix, store.limits.max_key_bytes)
-        await fences.fence(prefix + end, _unique_version(20))
+        await fences.fence(prefix + end, unique_version(20))
         results = await store.apply([_old_write(key) for key in keys])
         stopped = [result.status is ApplyStatus.SUPERSEDED for result in results]
         assert stopped == [key.startswith(prefix + end) for key in keys]
@@ -102,7 +95,7 @@ class FenceTests(StoreFixtures):
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(store.apply([_old_write(key) for key in keys]))
                     await asyncio.sleep(iteration / 2000)  # meet the write at different steps
-                    await fences.fence(f"{prefix}{iteration}/", _unique_version(20))
+                    await fences.fence(f"{prefix}{iteration}/", unique_version(20))
                     seen = list(await store.versions(keys[:1]))
                 assert list(await store.versions(keys[:1])) == seen
 
@@ -111,7 +104,7 @@ class FenceTests(StoreFixtures):
         if (fences := self.get_fences(store)) is None:
             return
         await purge_all(store, version_at(PAST_MS))
-        versions = {f"{prefix}early": _unique_version(PAST_MS - 1), f"{prefix}at the bound": _unique_version(PAST_MS)}
+        versions = {f"{prefix}early": unique_version(PAST_MS - 1), f"{prefix}at the bound": unique_version(PAST_MS)}
         for key in 2 * list(versions):
             await fences.fence(key, versions[key])
         assert (await purge_up_to(store, version_at(PAST_MS), 100)).removed == 1
@@ -120,7 +113,7 @@ class FenceTests(StoreFixtures):
 
     async def test_fences_survive_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """A queued write may arrive after a restart."""
-        fence = _unique_version(20)
+        fence = unique_version(20)
         async with self.factory.open(settings) as store:
             if (fences := self.get_fences(store)) is None or Capability.DURABLE not in store.capabilities:
                 return

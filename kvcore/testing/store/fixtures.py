@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import AsyncIterator, Mapping
 from typing import ClassVar
 
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, PurgeResult, Store
+from kvcore.backends import BackendFactory, Capability, ChangeLog, HighWatermarks, PurgeResult, RecordId, Store, require
+from kvcore.errors import UnsupportedError
 from kvcore.model import ApplyStatus, Entry, Mutation, Version
 from kvcore.testing.backend import BackendConformance
 
-__all__ = ("StoreFixtures", "purge_all", "purge_up_to")
+__all__ = ("StoreFixtures", "purge_all", "purge_up_to", "unique_version")
 
 
 class StoreFixtures(BackendConformance):
@@ -32,6 +34,44 @@ class StoreFixtures(BackendConformance):
         results = await store.apply([Mutation(key, entry) for key, entry in entries.items()])
         refused = [result for result in results if result.status is not ApplyStatus.APPLIED]
         assert not refused, f"not applied: {refused}"
+
+    async def open_reader(self, store: Store) -> _Reader | None:
+        """Return a reader at the end of the log, or None if the store does not have the capability."""
+        if Capability.CHANGES not in self.factory.capabilities:
+            with pytest.raises(UnsupportedError):
+                require(store, Capability.CHANGES)
+            return None
+        log: ChangeLog = require(store, Capability.CHANGES)
+        watermarks = await log.log_watermarks()
+        assert 1 <= len(watermarks.numbers) <= 64
+        return _Reader(log, watermarks)
+
+
+class _Reader(msgspec.Struct):
+    log: ChangeLog
+    watermarks: HighWatermarks
+
+    async def read_new(self) -> dict[str, Version]:
+        """Return the keys of all records since the last call."""
+        before, self.watermarks = self.watermarks, await self.log.log_watermarks()
+        assert self.watermarks.epoch == before.epoch
+        ids: list[RecordId] = []
+        for partition, (read, end) in enumerate(zip(before.numbers, self.watermarks.numbers, strict=True)):
+            assert end >= read
+            ids += [RecordId(partition, number + 1) for number in range(read, end)]
+        keys: dict[str, Version] = {}
+        for id_, record in zip(ids, await self.log.log_records(ids), strict=True):
+            assert record, (
+                f"{id_} is missing or empty, although its partition ends at {self.watermarks.numbers[id_.partition]}"
+            )
+            keys |= record
+        assert None not in await self.log.log_headers(ids)
+        return keys
+
+
+def unique_version(ms: int) -> Version:
+    """Return a version of this time that no fence of another test has."""
+    return Version(f"{ms:012x}{secrets.token_hex(6)}")
 
 
 async def purge_all(store: Store, before: Version) -> None:

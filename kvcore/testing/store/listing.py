@@ -6,12 +6,11 @@ import asyncio
 import itertools
 import random
 from collections.abc import Awaitable, Callable
-from itertools import pairwise
 from typing import Final
 
 import pytest
 
-from kvcore.backends import MAX_KEY_BYTES, Capability, KeyMetadata, Listing, Store, require
+from kvcore.backends import MAX_KEY_BYTES, Capability, KeyMetadata, KeyRange, Listing, Store, require
 from kvcore.errors import UnsupportedError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.testing.samples import VALUES, edge_case_keys, version
@@ -59,6 +58,7 @@ class ListingTests(StoreFixtures):
                 model.apply(mutations)
             for limit in (1, 100):
                 assert await scan_all(listing, namespace, limit) == model.listing(namespace)
+            assert await scan_all(listing, namespace, 2, reverse=True) == model.listing(namespace)[::-1]
 
         await for_all(histories(), check, examples=50)
 
@@ -71,6 +71,8 @@ class ListingTests(StoreFixtures):
         await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
         listed_keys = [item.key for item in await scan_all(listing, prefix, limit)]
         assert [key[:80] for key in listed_keys] == [key[:80] for key in sorted(keys, key=str.encode)]
+        descending = await scan_all(listing, prefix, limit, reverse=True)
+        assert [item.key[:80] for item in descending] == [key[:80] for key in reversed(listed_keys)]
 
     @pytest.mark.parametrize(
         "inner",
@@ -112,12 +114,27 @@ class ListingTests(StoreFixtures):
             return
         keys = [f"{prefix}{n:04}" for n in range(1000)]
         await self.write_entries(store, {key: Entry(version(1), b"value") for key in keys})
-        assert [item.key for item in (await listing.scan(prefix, None, 1000)).items] == keys
-        first = await listing.scan(prefix, None, 600)
+        assert [item.key for item in (await listing.scan(KeyRange().with_prefix(prefix), 1000)).items] == keys
+        first = await listing.scan(KeyRange().with_prefix(prefix), 600)
         assert [item.key for item in first.items] == keys[:600]
-        rest = await listing.scan(prefix, first.after, 600)
+        rest = await listing.scan(KeyRange().with_prefix(prefix).after(first.after), 600)
         assert [item.key for item in rest.items] == keys[600:]
         assert rest.after is None
+
+    @pytest.mark.parametrize("reverse", [False, True])
+    async def test_a_range_includes_its_start_but_not_its_end(self, store: Store, prefix: str, reverse: bool) -> None:
+        """The bounds mean the same in both directions. They need not exist, and the range may be empty or have no end."""
+        if (listing := self.get_listing(store)) is None:
+            return
+        keys = [prefix + name for name in ("b", "b\x01", "d")]
+        await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
+        for start, end in itertools.product([*keys, *(prefix + name for name in "ace")], repeat=2):
+            page = await listing.scan(KeyRange(start, end, reverse), 9)
+            expected = sorted((key for key in keys if start <= key < end), reverse=reverse)
+            assert ([item.key for item in page.items], page.after) == (expected, None), f"from {start} to {end}"
+        page = await listing.scan(KeyRange(keys[0], None, reverse), 1)
+        first_key = page.items[0].key if page.items else page.after or ""
+        assert first_key >= keys[-1] if reverse else first_key == keys[0]  # other tests may have left higher keys
 
     async def test_begins_after_any_text(self, store: Store, prefix: str) -> None:
         """`after` need not be a key that exists, nor begin with the prefix."""
@@ -133,9 +150,9 @@ class ListingTests(StoreFixtures):
             (f"{prefix}in/e", []),
             (f"{prefix}io", []),
         ):
-            page = await listing.scan(f"{prefix}in/", after, 9)
+            page = await listing.scan(KeyRange().with_prefix(f"{prefix}in/").after(after), 9)
             assert [item.key for item in page.items] == expected, f"after {after}"
-        assert [item.key for item in (await listing.scan("", f"{prefix}im", 3)).items] == keys
+        assert [item.key for item in (await listing.scan(KeyRange().after(f"{prefix}im"), 3)).items] == keys
 
     async def test_continues_after_a_deleted_key(self, store: Store, prefix: str) -> None:
         """A listing continues even if its last key was deleted or purged."""
@@ -143,7 +160,7 @@ class ListingTests(StoreFixtures):
             return
         keys = [f"{prefix}{n}" for n in range(6)]
         await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
-        first = await listing.scan(prefix, None, 2)
+        first = await listing.scan(KeyRange().with_prefix(prefix), 2)
         assert [item.key for item in first.items] == keys[:2]
         await self.write_entries(store, {key: Entry(version(2)) for key in keys[:3]})
         await store.purge(version_at(PAST_MS), 1000)
@@ -162,6 +179,7 @@ class ListingTests(StoreFixtures):
         await self.write_entries(store, {key: Entry(version(2), b"live") for key in live})
         for limit in (1, 1000):
             assert [item.key for item in await scan_all(listing, prefix, limit)] == live
+        assert [item.key for item in await scan_all(listing, prefix, reverse=True)] == live[::-1]
 
     async def test_lists_each_stable_key_once(self, store: Store, prefix: str) -> None:
         """While keys are written, deleted and purged, a listing has each key that existed all the time once, and none twice."""
@@ -193,7 +211,9 @@ class ListingTests(StoreFixtures):
         async def use(key: str) -> None:
             for n in range(1, 6):
                 await self.write_entries(store, {key: Entry(version(n), b"%d" % n)})
-                assert [item.version for item in (await listing.scan(key, None, 1)).items] == [version(n)]
+                assert [item.version for item in (await listing.scan(KeyRange().with_prefix(key), 1)).items] == [
+                    version(n)
+                ]
 
         await asyncio.gather(*(use(f"{prefix}{n:03}") for n in range(50)))
 
@@ -229,18 +249,20 @@ async def scan_all(
     limit: int = 100,
     after: str | None = None,
     *,
+    reverse: bool = False,
     during_scan: Callable[[], Awaitable[None]] = _noop,
 ) -> list[KeyMetadata]:
     """List to the end, in pages of up to `limit`; `during_scan` happens during each. Each page must keep the contract."""
+    key_range = KeyRange(reverse=reverse).with_prefix(prefix)
     items: list[KeyMetadata] = []
     while True:
-        page, _ = await asyncio.gather(listing.scan(prefix, after, limit), during_scan())
+        page, _ = await asyncio.gather(listing.scan(key_range.after(after), limit), during_scan())
         assert len(page.items) <= limit
         keys = [item.key for item in page.items]
         scanned_keys = keys if page.after is None or page.after in keys[-1:] else [*keys, page.after]
         assert all(key.startswith(prefix) for key in scanned_keys)
-        in_order = [key.encode() for key in ("" if after is None else after, *scanned_keys)]
-        assert all(first < second for first, second in pairwise(in_order)), "the listing makes no progress"
+        in_order = scanned_keys if after is None else [after, *scanned_keys]
+        assert in_order == sorted(set(in_order), key=str.encode, reverse=reverse), "the listing makes no progress"
         items += page.items
         if page.after is None:
             return items

@@ -39,6 +39,7 @@ from kvcore.testing.store.model import (
     histories,
     with_prefix,
 )
+from kvcore.testing.store.transactions import TransactionTests
 from kvcore.testing.waiting import cancel_midway, for_all, now_ms, read_all
 
 __all__ = ("StoreConformance",)
@@ -54,8 +55,8 @@ WRITES: Final[dict[str, Entry]] = {
 }
 
 
-class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, ChangeLogTests):
-    """Tests for every store. It may contain other keys; the suite frees expired values, and purges rows from before 2001."""
+class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, TransactionTests, ChangeLogTests):
+    """Tests for every store. It may contain other keys; the suite purges expired values, tombstones, results and fences."""
 
     # --- the guarded apply ---
 

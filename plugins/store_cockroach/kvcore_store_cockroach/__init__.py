@@ -17,6 +17,7 @@ CAPABILITIES = frozenset(
         Capability.LISTING,
         Capability.FENCES,
         Capability.IDEMPOTENCY,
+        Capability.TRANSACTIONS,
         Capability.CHANGES,
         Capability.POOL,
         Capability.WARNINGS,

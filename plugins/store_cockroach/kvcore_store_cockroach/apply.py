@@ -45,13 +45,13 @@ from kvcore_store_cockroach.errors import RefusedError, unavailable
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
-__all__ = ("BatchWriter", "fence")
+__all__ = ("NO_FENCES", "BatchWriter", "build_entry_parameters", "fence", "get_size_error")
 
 _MAX_STATEMENT_BYTES: Final = 4 << 20
 """Approximate maximum number of bytes in one statement: CockroachDB takes messages of 16 MiB, and splits writes of more than a few."""
 _MAX_ROUNDS: Final = 20
 _RESULT_DECODER: Final = msgspec.json.Decoder(ApplyResult)
-_NO_FENCES: Final = "g"
+NO_FENCES: Final = "g"
 """Sorts after every version."""
 _MAX_POLL_S: Final = 0.1
 _MAX_FENCE_AHEAD_MS: Final = 60_000
@@ -104,7 +104,7 @@ class BatchWriter:
             OverloadedError, UnavailableError: The outcome is "unknown" if any of them may have been applied.
         """
         self._rejection_reasons = {
-            mutation.key: reason for mutation in mutations if (reason := _get_size_error(mutation, self._limits))
+            mutation.key: reason for mutation in mutations if (reason := get_size_error(mutation, self._limits))
         }
         try:
             await self._apply(mutations)
@@ -240,18 +240,9 @@ class BatchWriter:
 
     def _build_parameters(self, statement: str, mutations: Sequence[Mutation], now_ms: int) -> dict[str, Any]:
         """Return the parameters of a statement that writes mutations of one kind."""
-        entries = [mutation.entry for mutation in mutations]
-        parameters: dict[str, Any] = {
-            "keys": TextArray([mutation.key for mutation in mutations]),
-            "versions": TextArray([entry.version for entry in entries]),
-            "values": ByteaArray([entry.value for entry in entries]),
-            "media_types": TextArray([entry.media_type for entry in entries]),
-            "expiries": Int8Array([entry.expires_at_ms for entry in entries]),
-            "deletions": Int8Array([version_ms(entry.version) if entry.value is None else None for entry in entries]),
-            "lane": next(self._database.partitions),
-        }
+        parameters = build_entry_parameters(mutations, next(self._database.partitions))
         if statement in ("upsert", "create", "create_once"):
-            parameters["fences_after"] = min(mutation.fenced_above or _NO_FENCES for mutation in mutations)
+            parameters["fences_after"] = min(mutation.fenced_above or NO_FENCES for mutation in mutations)
         if statement == "upsert":
             parameters["restored"] = mutations[0].restored
         else:
@@ -265,6 +256,20 @@ class BatchWriter:
                 [(mutation, _applied_result(mutation, now_ms)) for mutation in mutations]
             )
         return parameters
+
+
+def build_entry_parameters(mutations: Sequence[Mutation], partition: Int8) -> dict[str, Any]:
+    """Return rows of `kv`, and the partition that logs them, as parameters."""
+    entries = [mutation.entry for mutation in mutations]
+    return {
+        "keys": TextArray([mutation.key for mutation in mutations]),
+        "versions": TextArray([entry.version for entry in entries]),
+        "values": ByteaArray([entry.value for entry in entries]),
+        "media_types": TextArray([entry.media_type for entry in entries]),
+        "expiries": Int8Array([entry.expires_at_ms for entry in entries]),
+        "deletions": Int8Array([version_ms(entry.version) if entry.value is None else None for entry in entries]),
+        "lane": partition,
+    }
 
 
 def _build_result_parameters(results: Sequence[tuple[Mutation, ApplyResult]]) -> dict[str, Any]:
@@ -281,7 +286,7 @@ def _applied_result(mutation: Mutation, now_ms: int) -> ApplyResult:
     return ApplyResult(ApplyStatus.APPLIED, mutation.version, mutation.entry.is_live(now_ms))
 
 
-def _get_size_error(mutation: Mutation, limits: Limits) -> str:
+def get_size_error(mutation: Mutation, limits: Limits) -> str:
     """Return why a mutation is too large; empty if it is not."""
     if len(mutation.entry.value or b"") > limits.max_value_bytes:
         return f"the value is larger than {limits.max_value_bytes} bytes"

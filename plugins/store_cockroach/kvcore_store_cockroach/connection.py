@@ -12,8 +12,9 @@ from typing import Any, Final, Literal, LiteralString, TypeVar
 
 import msgspec
 import psycopg
-from psycopg import AsyncClientCursor, AsyncConnection, waiting
+from psycopg import AsyncClientCursor, AsyncConnection, generators, waiting
 from psycopg.abc import PQGen
+from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
@@ -37,6 +38,7 @@ _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     "default_transaction_isolation = 'serializable'",  # fences and the purge depend on it
     "default_transaction_use_follower_reads = off",  # they are seconds old
 )
+_PARAMETER: Final = re.compile(r"%\(\w+\)b(::[\w\[\]]+)")
 _FULL_RETRY_DELAY_S: Final = 0.25
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings below
@@ -97,6 +99,8 @@ class Connection(AsyncConnection[TupleRow]):
     refuses_wal_functions = False
     limit: int | None = None
     """How many connections the role and the database allow."""
+    execute_commands: dict[str, str]
+    """The EXECUTE command for each statement that `render` has prepared."""
 
     @property
     def was_dropped(self) -> bool:
@@ -146,6 +150,35 @@ class Connection(AsyncConnection[TupleRow]):
         cursor = await AsyncClientCursor(self).execute(text, parameters)
         return [await cursor.fetchall() async for _ in cursor.results() if cursor.rownumber is not None]
 
+    async def render(self, name: str, parameters: dict[str, Any]) -> str:
+        """Return the statement `<name>.sql` as a part of a script. Unless there is a pooler, prepare it on its first use."""
+        text = statement(name, self.server.kind)
+        if not self.is_behind_pooler and name not in self.execute_commands:
+            arguments = sorted({match[0] for match in _PARAMETER.finditer(text)})
+            numbered = _PARAMETER.sub(lambda match: f"${arguments.index(match[0]) + 1}{match[1]}", text)
+            await self.run_script(f"PREPARE kvcore_{name} AS\n{numbered}")
+            self.execute_commands[name] = f"EXECUTE kvcore_{name}({', '.join(arguments)});"
+        return AsyncClientCursor(self).mogrify(self.execute_commands.get(name, text), parameters)
+
+    async def render_begin(self, idle_timeout_ms: int) -> str:
+        """Return a script that begins a transaction. The server rolls it back if this process is silent for the timeout."""
+        if self.server.kind == "CockroachDB":
+            return f"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '{idle_timeout_ms}ms';"
+        script = "BEGIN;"
+        if self.is_behind_pooler:
+            script += _BEGIN + await self.render("session", {"schema": self.schema, "is_local": True})
+        return script + await self.render("transaction_setup", {"timeout_ms": str(idle_timeout_ms)})
+
+    async def release_locks(self) -> None:
+        """Roll back the open transaction, if there is any. If that fails, close the connection."""
+        if self.closed or self.pgconn.transaction_status == TransactionStatus.IDLE:
+            return
+        try:
+            self.pgconn.send_query(b"ROLLBACK")  # the driver's own rollback drops all prepared statements
+            await self.wait(generators.execute(self.pgconn))
+        except psycopg.Error:
+            await self.close()
+
 
 async def connect_to_any(
     settings: CockroachSettings, hosts: Sequence[str], check: ConnectionCheck, should_retry: Callable[[], bool]
@@ -180,6 +213,7 @@ async def connect(settings: CockroachSettings, host: str, check: ConnectionCheck
         async with asyncio.timeout(target.timeout_s):
             connection = await Connection.connect(autocommit=True, context=ADAPTERS, **target.parameters_for(host))
             connection.host, connection.opened_at = host, time.monotonic()
+            connection.execute_commands = {}
             try:
                 await _prepare(connection, settings.schema)
                 if check is not None:

@@ -1,6 +1,7 @@
 """What an error of the driver means: whether the statement ran, and whether to send it again.
 
-Every statement may be sent again: it only reads, or it checks versions before it writes.
+A single statement may be sent again: it only reads, or it checks versions before it writes. A transaction may start again
+unless its COMMIT is in doubt.
 """
 
 from __future__ import annotations
@@ -103,6 +104,8 @@ def classify_error(error: psycopg.Error) -> Failure:
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
     if state == "57P05" or format_error(error) in _UNSENT_MESSAGES:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
+    elif state == "25P03":  # the session has ended, but the server and its other connections work
+        retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))

@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import cycle
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
 import psycopg
@@ -47,6 +47,8 @@ _PARTITIONS: Final = 16
 _MAX_ATTEMPTS: Final = 8
 _RETRY_DELAY_S: Final = 0.0025
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
+
+T = TypeVar("T")
 
 
 class Database:
@@ -116,12 +118,16 @@ class Database:
             RefusedError: The database will never accept the parameters. The statement did not run.
             OverloadedError, UnavailableError: The statement cannot run now.
         """
+        return await self.call(lambda connection: connection.run(name, parameters), on_in_doubt=on_in_doubt)
+
+    async def call(self, action: Callable[[Connection], Awaitable[T]], *, on_in_doubt: Callable[[], None]) -> T:
+        """Call `action` with a connection, with the retries and errors of `run`. `on_in_doubt` may raise to stop them."""
         attempt = 0
         while True:
             attempt += 1
             try:
                 async with self._connection() as connection:
-                    return await connection.run(name, parameters)
+                    return await action(connection)
             except UnicodeEncodeError as error:
                 raise RefusedError(f"text cannot be written as UTF-8 ({error})") from error
             except psycopg.Error as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from itertools import accumulate
 from typing import ClassVar, Final
@@ -15,13 +15,17 @@ from kvcore.backends import (
     Capability,
     ChangeRecord,
     ChangeRecordHeader,
+    Commit,
     HighWatermarks,
+    KeyRange,
     Limits,
     PoolStats,
     PurgeResult,
     RecordId,
     ScanPage,
+    Snapshot,
     StoreStats,
+    Transaction,
 )
 from kvcore.model import ApplyResult, Entry, Mutation, Version
 from kvcore_store_cockroach import CAPABILITIES
@@ -33,6 +37,7 @@ from kvcore_store_cockroach.purge import purge
 from kvcore_store_cockroach.scan import scan
 from kvcore_store_cockroach.settings import CockroachSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
+from kvcore_store_cockroach.transact import TransactionRunner
 
 __all__ = ("CockroachStore", "open_cockroach")
 
@@ -97,8 +102,11 @@ class CockroachStore:
         server = await self._database.get_server()
         return await BatchWriter(self._database, server.limits).apply(mutations)
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        return await scan(self._database, prefix, after, limit)
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        await TransactionRunner(self._database, transaction, decide).run()
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        return await scan(self._database, key_range, limit)
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         return await purge(self._database, before, limit)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import secrets
 import time
-from bisect import bisect_left, bisect_right
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
-from itertools import takewhile
 from typing import ClassVar, Final
 
 import msgspec
@@ -18,16 +17,21 @@ from kvcore.backends import (
     Capability,
     ChangeRecord,
     ChangeRecordHeader,
+    Commit,
     HighWatermarks,
     KeyMetadata,
+    KeyRange,
     Limits,
     PurgeResult,
     RecordId,
     ScanPage,
+    Snapshot,
     Store,
     StoreStats,
+    Transaction,
     build_change_record,
 )
+from kvcore.errors import RejectedError
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -60,7 +64,7 @@ class MemoryStore:
     """The store: see `kvcore.backends.Store`."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.CHANGES}
+        {Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.TRANSACTIONS, Capability.CHANGES}
     )
 
     def __init__(self, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
@@ -72,6 +76,8 @@ class MemoryStore:
         self._expiring: ExpiryHeap[str] = ExpiryHeap()
         self._tombstones: ExpiryHeap[str] = ExpiryHeap()
         self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
+        self._transaction_results: dict[bytes, bytes] = {}
+        self._transaction_times: ExpiryHeap[bytes] = ExpiryHeap()
         # Sorted before each scan. Python's order of strings is the byte order of UTF-8.
         self._keys: list[str] = []
         self._sorted = True
@@ -104,10 +110,14 @@ class MemoryStore:
         )
         return results
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        self._commit(decide(self._read_snapshot(transaction)))
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         items: list[KeyMetadata] = []
-        key, now_ms = after, self._now_ms()
-        for number, next_key in enumerate(self._keys_after(prefix, after)):
+        key: str | None = None
+        now_ms = self._now_ms()
+        for number, next_key in enumerate(self._keys_in(key_range)):
             if len(items) == limit or number == _MAX_SCAN_KEYS:
                 return ScanPage(items, key)
             key, entry = next_key, self._entries.get(next_key)
@@ -133,6 +143,9 @@ class MemoryStore:
         for idempotency_digest in self._result_times.take(before_ms, limit - removed):
             del self._results[idempotency_digest]
             removed += 1
+        for digest in self._transaction_times.take(before_ms, limit - removed):
+            del self._transaction_results[digest]
+            removed += 1
         fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
         del self._fences[:fences]
         return PurgeResult(removed + fences, more=removed + fences == limit)
@@ -154,6 +167,31 @@ class MemoryStore:
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
         self._log_bytes -= sum(_memory_bytes(*self._log.pop(number)) for _, number in ids if number in self._log)
+
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        entries = {key: self._entries[key] for key in transaction.keys if key in self._entries}
+        transaction.check_size(sum(len(entries[key].value or b"") for key in transaction.value_keys if key in entries))
+        saved = self._transaction_results
+        results = {digest: saved[digest] for digest in transaction.digests if digest in saved}
+        fences = {
+            key: fence
+            for key in (() if transaction.read_only else transaction.keys)
+            if key not in entries or entries[key].value is None or entries[key].expires_at_ms is not None
+            for fence, prefix in self._fences
+            if key.startswith(prefix)
+        }
+        return Snapshot(entries, results, fences)
+
+    def _commit(self, commit: Commit) -> None:
+        for mutation in commit.writes:
+            if reason := _get_size_error(mutation):
+                raise RejectedError(reason)
+        for mutation in commit.writes:
+            self._set_entry(mutation.key, mutation.entry, self._entries.get(mutation.key))
+        self._append(build_change_record(commit.writes))
+        for digest, result in commit.results.items():
+            self._transaction_results[digest] = result
+            self._transaction_times.set(digest, self._now_ms())
 
     def _append(self, record: ChangeRecord) -> None:
         if not record:
@@ -208,14 +246,15 @@ class MemoryStore:
             self._keys = [live_key for live_key in self._keys if live_key in self._entries]
             self._purged.clear()
 
-    def _keys_after(self, prefix: str, after: str | None) -> Iterator[str]:
-        """Return the keys with a prefix that come after `after`, in order."""
+    def _keys_in(self, key_range: KeyRange) -> Iterator[str]:
+        """Return the keys of a range, in its direction."""
         if not self._sorted:
             self._keys.sort()
             self._sorted = True
         keys = self._keys
-        start = bisect_left(keys, prefix) if after is None or after < prefix else bisect_right(keys, after)
-        return takewhile(lambda key: key.startswith(prefix), map(keys.__getitem__, range(start, len(keys))))
+        end = len(keys) if key_range.end is None else bisect_left(keys, key_range.end)
+        indexes = range(bisect_left(keys, key_range.start), end)
+        return map(keys.__getitem__, indexes[::-1] if key_range.reverse else indexes)
 
 
 def _memory_bytes(header: ChangeRecordHeader, record: ChangeRecord) -> int:

@@ -15,7 +15,14 @@ if TYPE_CHECKING:
 __all__ = ("CAPABILITIES", "SqliteSettings", "kvcore_commands", "kvcore_stores")
 
 CAPABILITIES = frozenset(
-    {Capability.DURABLE, Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.CHANGES}
+    {
+        Capability.DURABLE,
+        Capability.LISTING,
+        Capability.FENCES,
+        Capability.IDEMPOTENCY,
+        Capability.TRANSACTIONS,
+        Capability.CHANGES,
+    }
 )
 
 

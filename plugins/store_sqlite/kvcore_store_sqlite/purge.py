@@ -42,4 +42,7 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
         removed += connection.changes()
         if connection.changes() == row_limit:
             return PurgeResult(removed, more=True)
-    return PurgeResult(removed, more=False)
+    bindings = {"before_ms": before_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
+    connection.execute(statement("purge_transaction_results"), bindings)
+    removed += connection.changes()
+    return PurgeResult(removed, more=bool(connection.execute(statement("has_old_transaction_results"), bindings).get))

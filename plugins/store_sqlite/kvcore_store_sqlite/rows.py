@@ -7,7 +7,7 @@ bytes in `large_values`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import count, groupby
 from typing import Final
 
@@ -17,13 +17,13 @@ from kvcore.backends import MAX_KEY_BYTES, MAX_READ_BYTES
 from kvcore.model import ZERO, Entry, Mutation, Version
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("TABLES", "read", "read_metadata", "write")
+__all__ = ("TABLES", "iterate", "put", "read", "read_metadata", "write")
 
 TABLES: Final = ("kv", "kv_long")
 _SHORT_KEY_BYTES: Final = 400
 _SMALL_VALUE_BYTES: Final = 256
 
-Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None, Version | None, int]
+Row = tuple[str, Version, bytes | None, str, int | None, int | None, int | None]
 
 
 def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]:
@@ -40,6 +40,16 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
     return entries
 
 
+def iterate(connection: apsw.Connection, keys: Sequence[str]) -> Iterator[tuple[str, Entry]]:
+    """Yield the existing entries with their keys. Each value is read only when it is needed."""
+    for table, group in _by_table(keys):
+        table_keys = tuple(group)
+        cursor = connection.execute(statement("get", table), (apsw.carray(table_keys),))
+        for key, row in zip(table_keys, cursor, strict=True):
+            if row[0]:
+                yield key, Entry(*row)
+
+
 def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str, Entry]:
     """Return the existing entries without their values."""
     return {
@@ -51,26 +61,41 @@ def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str,
 
 def write(connection: apsw.Connection, mutations: Sequence[Mutation], now_ms: int) -> set[str]:
     """Write the mutations whose version and condition allow it. Return their keys."""
-    large = {
-        mutation.key: mutation.entry.value
-        for mutation in mutations
-        if len(mutation.entry.value or b"") > _SMALL_VALUE_BYTES
-    }
-    ids = dict(zip(large, count(connection.execute(statement("next_large")).get), strict=False)) if large else {}
+    ids = _assign_large_ids(connection, mutations)
     written: set[str] = set()
     cursor = connection.cursor()
     for mutation in mutations:
         key, expected = mutation.key, mutation.expected
         name = "upsert" if expected is None or expected == ZERO else "update"
-        cursor.execute(statement(name, _table(key)), _row(mutation, ids.get(key), now_ms))
+        cursor.execute(statement(name, _table(key)), (*_row(mutation, ids.get(key)), expected, now_ms))
         if connection.changes():  # RETURNING would need a temporary table for each row
             written.add(key)
-    if large:
-        connection.executemany(statement("large"), [(ids[key], large[key]) for key in large if key in written])
-    deleted = [mutation.key for mutation in mutations if mutation.entry.value is None and mutation.key in written]
+    _finish_writes(connection, [mutation for mutation in mutations if mutation.key in written], ids)
+    return written
+
+
+def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
+    """Write the mutations, whatever their versions and conditions."""
+    ids = _assign_large_ids(connection, mutations)
+    rows = {mutation.key: _row(mutation, ids.get(mutation.key)) for mutation in mutations}
+    for table, keys in _by_table(list(rows)):
+        connection.executemany(statement("put", table), [rows[key] for key in keys])
+    _finish_writes(connection, mutations, ids)
+
+
+def _assign_large_ids(connection: apsw.Connection, mutations: Sequence[Mutation]) -> dict[str, int]:
+    keys = [mutation.key for mutation in mutations if len(mutation.entry.value or b"") > _SMALL_VALUE_BYTES]
+    return dict(zip(keys, count(connection.execute(statement("next_large")).get), strict=False)) if keys else {}
+
+
+def _finish_writes(connection: apsw.Connection, written: Sequence[Mutation], ids: Mapping[str, int]) -> None:
+    """Add the large values, and free the space of the deleted ones."""
+    if ids:
+        large = [(ids[mutation.key], mutation.entry.value) for mutation in written if mutation.key in ids]
+        connection.executemany(statement("large"), large)
+    deleted = [mutation.key for mutation in written if mutation.entry.value is None]
     for table, keys in _by_table(deleted):
         connection.execute(statement("repack", table), (apsw.carray(tuple(keys)),))
-    return written
 
 
 def _by_table(keys: Sequence[str]) -> Iterable[tuple[str, Iterable[str]]]:
@@ -85,7 +110,7 @@ def _table(key: str) -> str:
     return "kv_long" if len(key) * 4 > _SHORT_KEY_BYTES and len(key.encode()) > _SHORT_KEY_BYTES else "kv"
 
 
-def _row(mutation: Mutation, large_id: int | None, now_ms: int) -> Row:
+def _row(mutation: Mutation, large_id: int | None) -> Row:
     entry = mutation.entry
     return (
         mutation.key,
@@ -95,6 +120,4 @@ def _row(mutation: Mutation, large_id: int | None, now_ms: int) -> Row:
         entry.expires_at_ms,
         None if entry.value is None else len(entry.value),
         large_id,
-        mutation.expected,
-        now_ms,
     )

@@ -26,16 +26,20 @@ from kvcore.backends import (
     Capability,
     ChangeRecord,
     ChangeRecordHeader,
+    Commit,
     HighWatermarks,
     KeyMetadata,
+    KeyRange,
     Limits,
     PurgeResult,
     RecordId,
     ScanPage,
+    Snapshot,
     StoreStats,
+    Transaction,
     build_change_record,
 )
-from kvcore.errors import DiskFullError, UnavailableError
+from kvcore.errors import DiskFullError, RejectedError, UnavailableError
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -50,8 +54,9 @@ from kvcore.model import (
 from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
-from kvcore_store_sqlite.keyrange import key_range
+from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.settings import SqliteSettings
+from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import migrations, statement
 from kvcore_store_sqlite.transactions import Transactions
 
@@ -123,15 +128,16 @@ class SqliteStore:
             entries = rows.read_metadata(self._reader, keys)
         return [entries[key].version if key in entries else None for key in keys]
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return up to `limit` existing keys. A call ends early after many deleted or long keys."""
-        start, stop = key_range(prefix, after)
+        query = statement("scan_reverse" if key_range.reverse else "scan")
+        stop = b"" if key_range.end is None else key_range.end  # SQLite sorts blobs after all text
         now, max_rows = self._now_ms(), max(limit, _MAX_SCAN_KEYS) + 1
-        bindings = {"start": start, "stop": stop, "limit": max_rows}
+        bindings = {"start": key_range.start, "stop": stop, "limit": max_rows}
         items: list[KeyMetadata] = []
-        characters = 0
+        after, characters = "", 0
         with translate_errors(unavailable("not-applied")):
-            for number, row in enumerate(self._reader.execute(statement("scan"), bindings), start=1):
+            for number, row in enumerate(self._reader.execute(query, bindings), start=1):
                 if len(items) == limit or number == max_rows or characters > _MAX_SCAN_CHARACTERS:
                     return ScanPage(items, after)
                 after, _, size_bytes, _, expires_at_ms = row
@@ -165,7 +171,7 @@ class SqliteStore:
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Apply mutations in one transaction. Return when it is on the disk. On a full disk, deletes may take several."""
-        if all(mutation.entry.value is None for mutation in mutations):
+        if not _has_puts(mutations):
             return await self._delete(mutations)
         try:
             results = await self._transactions.run(partial(self._write, mutations), frees_space=False)
@@ -174,6 +180,33 @@ class SqliteStore:
             raise
         self._refused_bytes = 0
         return results
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        """Run a transaction. Return when it is on the disk. A read-only one does not wait for the writer."""
+        if transaction.read_only:
+            with translate_errors(unavailable("not-applied")), self._reader:
+                snapshot = read_snapshot(self._reader, transaction)
+            decide(snapshot)
+            return
+        commit = Commit()
+
+        def work() -> tuple[None, bool]:
+            nonlocal commit
+            commit = decide(read_snapshot(self._writer, transaction))
+            for mutation in commit.writes:
+                if reason := _get_size_error(mutation):
+                    raise RejectedError(reason)
+            write_commit(self._writer, commit, self._now_ms())
+            return None, bool(commit.writes or commit.results)
+
+        try:
+            await self._transactions.run(work, frees_space=lambda: bool(commit.writes) and not _has_puts(commit.writes))
+        except DiskFullError:
+            self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
+            self._refused_bytes += sum(map(len, commit.results.values()))
+            raise
+        if _has_puts(commit.writes):
+            self._refused_bytes = 0
 
     async def fence(self, prefix: str, version: Version) -> None:
         """Add a fence."""
@@ -256,14 +289,13 @@ class SqliteStore:
 
     def _find_superseded(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
         """Return the results of the writes that a fence or a later write stops, by key. The statements check neither."""
-        oldest = min(filter(None, [mutation.fenced_above for mutation in mutations]), default=None)
-        fences: list[tuple[Version, str]] = list(self._writer.execute(statement("fences"), (oldest,)))
-        candidates = [mutation for mutation in mutations if fences or mutation.restored]
+        bounds = ((mutation.key, bound) for mutation in mutations if (bound := mutation.fenced_above))
+        fences = find_fences(self._writer, bounds)
+        candidates = [mutation for mutation in mutations if mutation.key in fences or mutation.restored]
         stored = rows.read_metadata(self._writer, [mutation.key for mutation in candidates])
         superseded: dict[str, ApplyResult] = {}
         for mutation in candidates:
-            versions = [version for version, prefix in fences if mutation.key.startswith(prefix)]
-            result = evaluate_mutation(mutation, stored.get(mutation.key), now, versions)
+            result = evaluate_mutation(mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)])
             if result.status is ApplyStatus.SUPERSEDED:
                 superseded[mutation.key] = result
         return superseded
@@ -305,6 +337,10 @@ class SqliteStore:
             self._refused_bytes = 0
             self._writer.pragma("user_version", max(migrations()))
         return has_space, has_space
+
+
+def _has_puts(mutations: Sequence[Mutation]) -> bool:
+    return any(mutation.entry.value is not None for mutation in mutations)
 
 
 def _get_size_error(mutation: Mutation) -> str:

@@ -53,8 +53,10 @@ class Transactions:
         finally:
             self._thread.shutdown()
 
-    async def run(self, work: Work[T], *, frees_space: bool, in_thread: bool = False) -> T:
-        """Run a transaction, and return its result when it is on the disk. One that `frees_space` space may use up the reserve.
+    async def run(self, work: Work[T], *, frees_space: bool | Callable[[], bool], in_thread: bool = False) -> T:
+        """Run a transaction, and return its result when it is on the disk. One that `frees_space` may use up the reserve.
+
+        If that depends on what `work` writes, pass a function. It is called after `work`.
 
         Raises:
             DiskFullError: it does not fit.
@@ -115,12 +117,15 @@ class Transactions:
                 raise
         self.committed_at = time.monotonic()
 
-    def _on_full_disk(self, work: Work[T], *, frees_space: bool) -> T:
+    def _on_full_disk(self, work: Work[T], *, frees_space: bool | Callable[[], bool]) -> T:
+        def fits() -> bool:
+            return self._space.may_borrow(frees_space=frees_space() if callable(frees_space) else frees_space)
+
         self._database.truncate_wal()
         try:
             for _ in range(_MAX_SHORTEN_ATTEMPTS):
                 try:
-                    result = self._write(work, partial(self._space.may_borrow, frees_space=frees_space))
+                    result = self._write(work, fits)
                 except DiskFullError:
                     if not self._shorten_change_log():
                         raise

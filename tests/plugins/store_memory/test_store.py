@@ -6,7 +6,7 @@ from typing import ClassVar
 
 import pytest
 
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends import BackendFactory, KeyRange, Store
 from kvcore.model import Entry, Mutation
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
@@ -26,9 +26,9 @@ async def test_lists_a_key_until_the_millisecond_of_its_expiry() -> None:
     store = MemoryStore(now_ms=lambda: now_ms)
     await store.apply([Mutation("key", Entry(version(1), b"value", expires_at_ms=2000))])
     now_ms = 1999
-    assert len((await store.scan("", None, 9)).items) == 1
+    assert len((await store.scan(KeyRange(), 9)).items) == 1
     now_ms = 2000
-    assert len((await store.scan("", None, 9)).items) == 0
+    assert len((await store.scan(KeyRange(), 9)).items) == 0
 
 
 async def test_reports_its_size_and_newest_version() -> None:
@@ -50,11 +50,11 @@ async def test_lists_in_order_after_writes_and_purges() -> None:
     store = MemoryStore()
     for key in "cab":
         await store.apply([Mutation(key, Entry(version(1), b""))])
-        await store.scan("", None, 9)
+        await store.scan(KeyRange(), 9)
     await store.apply([Mutation("b", Entry(version(2)))])
     await store.purge(version(2**96 - 1), 9)
     await store.apply([Mutation("aa", Entry(version(3), b""))])
-    assert [item.key for item in (await store.scan("", None, 9)).items] == ["a", "aa", "c"]
+    assert [item.key for item in (await store.scan(KeyRange(), 9)).items] == ["a", "aa", "c"]
 
 
 async def test_one_call_scans_a_limited_number_of_keys(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -62,7 +62,7 @@ async def test_one_call_scans_a_limited_number_of_keys(monkeypatch: pytest.Monke
     monkeypatch.setattr(module, "_MAX_SCAN_KEYS", 3)
     store = MemoryStore()
     await store.apply([Mutation(key, Entry(version(1), None if key < "7" else b"")) for key in "0123456789"])
-    pages = [await store.scan("", after, 2) for after in (None, "2", "5", "8")]
+    pages = [await store.scan(KeyRange().after(after), 2) for after in (None, "2", "5", "8")]
     assert [page.after for page in pages] == ["2", "5", "8", None]
     assert [[item.key for item in page.items] for page in pages] == [[], [], ["7", "8"], ["9"]]
 

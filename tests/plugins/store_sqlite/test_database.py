@@ -37,16 +37,17 @@ def test_the_migrations_produce_the_documented_schema(database: Database) -> Non
 
 def test_purges_and_listings_use_an_index(database: Database) -> None:
     """No statement that runs regularly reads a whole table or sorts."""
-    names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "record", "oldest")
+    names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "record")
     bindings = dict.fromkeys(names, 0)
     queries = [
         *(statement(name, table) for name in ("expired", "expire", "purge") for table in TABLES),
-        *map(statement, ("purge_answered", "purge_fences", "fences", "scan")),
+        *map(statement, ("purge_transaction_results", "has_old_transaction_results")),
+        *map(statement, ("purge_answered", "purge_fences", "newest_fence", "nearest_fence", "scan", "scan_reverse")),
     ]
     with closing(database):
         for text in queries:
             plan = [detail for *_, detail in database.reader.execute(f"EXPLAIN QUERY PLAN {text}", bindings)]
-            scanned = tuple(f"SCAN {table}" for table in (*TABLES, "answered", "fences"))
+            scanned = tuple(f"SCAN {table}" for table in (*TABLES, "answered", "fences", "transaction_results"))
             assert [step for step in plan if step.startswith(scanned) or "TEMP B-TREE" in step] == []
 
 

@@ -15,9 +15,11 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
+from kvcore.backends import Snapshot
 from kvcore.errors import DiskFullError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
+from kvcore.testing.store.transactions import commit_entries
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import make_client
@@ -84,6 +86,22 @@ async def test_purging_tombstones_makes_room_after_tiny_values(store: SqliteStor
     while (await store.purge(version_at(1), 1000)).more:
         pass
     assert len(await fill_store(store, "new", b"1")) > 2500
+
+
+async def test_only_a_transaction_of_deletes_works_on_a_full_disk(store: SqliteStore, path: Path) -> None:
+    """One with a put that does not fit changes nothing, and works after the deletes."""
+    keys = await fill_store(store, "old", VALUE)
+    take_free_space(path)
+    mixed, results = {keys[0]: Entry(version(2)), "new": Entry(version(2), VALUE * 10)}, {bytes(32): b"result"}
+    with pytest.raises(DiskFullError):
+        await commit_entries(store, mixed, results)
+    with pytest.raises(DiskFullError):
+        await store.ping()
+    # These tombstones free nothing, so they need the reserve.
+    await commit_entries(store, {f"{n:0300}": Entry(version(2)) for n in range(600)}, {b"d" * 32: b"result"})
+    await commit_entries(store, dict.fromkeys(keys[1:100], Entry(version(2))))
+    assert await commit_entries(store, mixed, results) == Snapshot({keys[0]: Entry(version(1), VALUE)})
+    await store.ping()
 
 
 async def test_expiry_makes_room(store: SqliteStore, path: Path) -> None:

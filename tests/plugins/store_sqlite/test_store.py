@@ -17,7 +17,7 @@ import apsw
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends import BackendFactory, KeyRange, Store
 from kvcore.errors import UnavailableError
 from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually
@@ -27,6 +27,7 @@ from kvcore_store_sqlite import store as module
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
+from tests.support.folder_cost import assert_folder_cost_is_constant
 
 NOW_MS = 1_000_000  # the clock of the fixture `store`
 
@@ -56,7 +57,7 @@ def create(key: str, number: int = 1) -> Mutation:
 async def test_a_key_exists_until_the_millisecond_of_its_expiry(store: SqliteStore) -> None:
     """Conditions and listings agree that a key does not exist at its expiry time."""
     await store.apply([Mutation(f"{ms}", Entry(version(5), b"", expires_at_ms=ms)) for ms in (NOW_MS, NOW_MS + 1)])
-    assert [item.key for item in (await store.scan("", None, 9)).items] == [f"{NOW_MS + 1}"]
+    assert [item.key for item in (await store.scan(KeyRange(), 9)).items] == [f"{NOW_MS + 1}"]
     for expected, statuses in (
         (ZERO, [ApplyStatus.APPLIED, ApplyStatus.CONFLICT]),
         (PRESENT, [ApplyStatus.CONFLICT, ApplyStatus.APPLIED]),
@@ -72,7 +73,7 @@ async def test_one_call_scans_a_limited_number_of_keys(store: SqliteStore, monke
     monkeypatch.setattr(module, "_MAX_SCAN_KEYS", 3)
     await store.apply([Mutation(f"{number}", Entry(version(1))) for number in range(7)])
     await store.apply([put(key) for key in ("7", "8", "9")])
-    pages = [await store.scan("", after, 2) for after in (None, "2", "5", "8")]
+    pages = [await store.scan(KeyRange().after(after), 2) for after in (None, "2", "5", "8")]
     assert [page.after for page in pages] == ["2", "5", "8", None]
     assert [[item.key for item in page.items] for page in pages] == [[], [], ["7", "8"], ["9"]]
 
@@ -89,9 +90,9 @@ async def test_a_listing_of_long_keys_takes_several_calls(store: SqliteStore) ->
     """A call stops after about 1 MiB of keys, and the next one goes on from there."""
     keys = [f"{number:02}{'x' * 60_000}" for number in range(40)]
     await store.apply([put(key) for key in keys])
-    pages = [page := await store.scan("", None, 1000)]
+    pages = [page := await store.scan(KeyRange(), 1000)]
     while page.after is not None:
-        pages.append(page := await store.scan("", page.after, 1000))
+        pages.append(page := await store.scan(KeyRange().after(page.after), 1000))
     assert [item.key for page in pages for item in page.items] == keys
     assert max(len(page.items) for page in pages) < 20
 
@@ -261,7 +262,7 @@ async def test_a_closed_store_refuses_every_call(store: SqliteStore) -> None:
     await store.aclose()
     calls: list[Callable[[], object]] = [
         lambda: store.get(["key"]),
-        lambda: store.scan("", None, 1),
+        lambda: store.scan(KeyRange(), 1),
         lambda: store.apply([put("key")]),
         lambda: store.purge(version(1), 1),
         store.stats,
@@ -412,3 +413,20 @@ async def test_stopping_saves_all_data_if_the_log_was_removed(path: Path, store:
     await store.aclose()
     async with open_sqlite(SqliteSettings(path=str(path))) as reopened:
         assert list(await reopened.get(["key"])) == [put("key").entry]
+
+
+@pytest.mark.slow
+async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteStore, database: Database) -> None:
+    """Listing 100 folders over a million keys takes at most three times as long as over a thousand."""
+
+    async def load(per_folder: int) -> None:
+        database.writer.execute(
+            """
+            WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT 100 * ?1)
+            INSERT OR IGNORE INTO kv (key, version, media_type, size, value)
+            SELECT printf('%02d/%04d', n / ?1, n % ?1), ?2, '', 0, x'' FROM numbers
+            """,
+            (per_folder, version(1)),
+        )
+
+    await assert_folder_cost_is_constant(store, load)

@@ -8,10 +8,11 @@ from pathlib import Path
 import apsw
 import pytest
 
-from kvcore.backends import RecordId
+from kvcore.backends import RecordId, Snapshot
 from kvcore.errors import SettingsError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.samples import version
+from kvcore.testing.store.transactions import commit_entries
 from kvcore_store_sqlite import SqliteSettings, rows
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.doctor import diagnose
@@ -47,6 +48,20 @@ async def test_an_upgrade_keeps_the_data_and_starts_a_new_log(path: Path) -> Non
         assert (await store.log_watermarks()).epoch != 7
         assert (await store.purge(version_at(1000), 9)).removed == 2
         assert list(await store.log_records([RecordId(0, 1)])) == [{"expired": version(4)}]
+
+
+async def test_an_upgrade_from_schema_5_keeps_the_log_and_the_fences(path: Path) -> None:
+    """Transactions see the old data, and cursors stay valid."""
+    with closing(apsw.Connection(str(path))) as connection, connection:
+        connection.execute(migrations()[5])
+        connection.execute("PRAGMA user_version = 5; UPDATE change_epoch SET epoch = 7")
+        connection.execute("INSERT INTO changes VALUES (1, 0, ?)", (f'{{"small":"{version(2)}"}}'.encode(),))
+        connection.execute("INSERT INTO fences VALUES (?, 'del')", (version(8),))
+    async with open_sqlite(SqliteSettings(path=str(path))) as store:
+        snapshot = await commit_entries(store, dict.fromkeys(ENTRIES, Entry(version(9))), {bytes(32): b"result"})
+        assert snapshot == Snapshot(ENTRIES, fences={"deleted": version(8)})
+        assert (await store.log_watermarks()).epoch == 7
+        assert list(await store.log_records([RecordId(0, 1)])) == [{"small": version(2)}]
 
 
 async def test_the_doctor_upgrades_no_database(path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Checks reads and writes on private servers that are killed, paused and cut off. Exits with 1 if a guarantee is broken."""
+"""Checks reads, writes and transactions on private servers that are killed, paused and cut off. Exits with 1 on a violation."""
 
 from __future__ import annotations
 
@@ -28,13 +28,18 @@ from tests.servers.links import LinkedTopology
 @dataclass
 class _Totals:
     operations: Counter[str] = field(default_factory=Counter)
+    transactions: Counter[str] = field(default_factory=Counter)
     faults: Counter[str] = field(default_factory=Counter)
     keys: int = 0
     violations: int = 0
     longest_staleness_s: float = 0.0
 
     def __str__(self) -> str:
-        rows = [f"{count:10,}  {name}" for name, count in sorted(self.faults.items()) + sorted(self.operations.items())]
+        rows = [
+            f"{count:10,}  {name}"
+            for counts in (self.faults, self.operations, self.transactions)
+            for name, count in sorted(counts.items())
+        ]
         summary = f"{self.operations.total():,} operations on {self.keys:,} keys, {self.faults.total()} faults"
         result = f"{self.violations} violations, longest staleness {self.longest_staleness_s:.2f} s"
         return "\n".join([*rows, f"{summary}: {result}"])
@@ -74,21 +79,24 @@ def _run(topology: LinkedTopology, totals: _Totals, random: Random, minutes: flo
         print(f"{elapsed_minutes:5.1f} min: {make_fault.__name__ if make_fault else 'no fault'}: ", end="", flush=True)
         duration_s = random.uniform(1, 2.5 * MAX_STALENESS_S)
         fault = partial(inject, topology, make_fault, totals.faults, duration_s=duration_s) if make_fault else None
-        history = asyncio.run(Round(topology.urls, random).record(fault, operations=200 if make_fault else 3000))
-        _check(history, totals, faults=make_fault is not None)
+        load = Round(topology.urls, random)
+        history = asyncio.run(load.record(fault, operations=200 if make_fault else 3000))
+        _check(load, history, totals, faults=make_fault is not None)
 
 
-def _check(history: Sequence[Operation], totals: _Totals, *, faults: bool) -> None:
+def _check(load: Round, history: Sequence[Operation], totals: _Totals, *, faults: bool) -> None:
     report = check(history, faults=faults, max_staleness_s=MAX_STALENESS_S)
+    violations = report.violations + load.violations
+    totals.transactions.update(load.transactions.counts)
     totals.operations.update(map(_kind, history))
     totals.keys += len({operation.key for operation in history})
-    totals.violations += len(report.violations)
+    totals.violations += len(violations)
     totals.longest_staleness_s = max(totals.longest_staleness_s, report.longest_staleness_s)
-    print(f"{len(history)} operations, {len(report.violations)} violations, {report.longest_staleness_s:.2f} s stale")
-    if report.violations:
+    print(f"{len(history)} operations, {len(violations)} violations, {report.longest_staleness_s:.2f} s stale")
+    if violations:
         with tempfile.NamedTemporaryFile(prefix="kvcore-history-", suffix=".jsonl", delete=False) as file:
             file.write(msgspec.json.Encoder().encode_lines(sorted(history, key=lambda item: (item.key, item.start))))
-        print(*report.violations, f"The history is in {file.name}.", sep="\n")
+        print(*violations, f"The history is in {file.name}.", sep="\n")
 
 
 def _kind(operation: Operation) -> str:

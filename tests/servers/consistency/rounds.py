@@ -1,12 +1,13 @@
 """Records the history of one round: a load during one fault, and then the final state of each key.
 
 Writers share two keys and move on to new ones after a few writes, because further writes would hide a lost write or a stale
-entry. Readers keep reading the keys that were left behind.
+entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` run beside them.
 """
 
 from __future__ import annotations
 
 import asyncio
+import json
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence
@@ -17,7 +18,10 @@ from typing import Final
 
 from kvcore.testing.waiting import eventually
 from tests.consistency.checker import Operation, ReadMode, Write
+from tests.consistency.transactions import TransactionClient, record_transaction
+from tests.consistency.workloads import WORKLOADS, Workload
 from tests.servers.consistency.clients import NO_CACHE, Recorder
+from tests.servers.consistency.transactions import send_transaction
 
 __all__ = ("MAX_STALENESS_S", "Round")
 
@@ -25,15 +29,30 @@ MAX_STALENESS_S: Final = 5.0
 """The default of `cache.max_staleness_s`."""
 
 _WRITERS_PER_NODE: Final = 3
+_CLIENTS_PER_WORKLOAD: Final = 3
 _TICK_S: Final = 0.1
 _WRITE_WINDOW_S: Final = 0.2
 _READ_WINDOW_S: Final = 2 * MAX_STALENESS_S
 
 
+async def _wait_for_tick(random: Random) -> None:
+    """Let all clients start at nearly the same moment, so that even a light load has many races."""
+    await asyncio.sleep(-time.monotonic() % _TICK_S + random.uniform(0, 0.005))
+
+
 class Round:
-    """One round on new keys. `random` decides the requests, but not their timing."""
+    """One round on new keys. `random` decides the requests, but not their timing.
+
+    Attributes:
+        transactions: The client of all transactions, with its counts.
+        violations: What the workloads have found, after `record`.
+    """
 
     def __init__(self, urls: Sequence[str], random: Random) -> None:
+        self.transactions = TransactionClient(
+            partial(send_transaction, urls, Random(random.random())), Random(random.random()), time.monotonic
+        )
+        self.violations: list[str] = []
         self._urls = urls
         self._random = random
         self._name = f"consistency/{secrets.token_hex(4)}"
@@ -47,10 +66,14 @@ class Round:
         await asyncio.gather(*map(self._wait_for_cache, nodes))
         self._started_at = time.monotonic()
         readers = [partial(self._read, "cached"), partial(self._read, "cached"), partial(self._read, "no-cache")]
+        workloads = [make(self.transactions, f"{self._name}/{name}") for name, make in WORKLOADS.items()]
         async with asyncio.TaskGroup() as group:
+            for workload in workloads * _CLIENTS_PER_WORKLOAD:
+                group.create_task(self._run_workload(workload))
             for node in nodes:
                 for _ in range(_WRITERS_PER_NODE):
                     group.create_task(self._repeat(node, self._write))
+                group.create_task(self._repeat(node, self._transact))
                 for reader in readers:
                     group.create_task(self._repeat(node, reader))
             await self._wait_for_operations(operations)
@@ -61,6 +84,9 @@ class Round:
         await self._drain(wait_ms=10_000 if fault else 1000)
         keys = sorted({operation.key for operation in self._history})
         await asyncio.gather(*(self._read_final_state(node, keys[part::4]) for node in nodes for part in range(4)))
+        for workload in workloads:
+            self.violations += await workload.violations()
+        self.violations += self.transactions.violations
         return self._history
 
     def _client(self, node: int) -> closing[Recorder]:
@@ -75,9 +101,18 @@ class Round:
         random = Random(self._random.random())
         with self._client(node) as client:
             while not self._stopped:
-                # All clients start at nearly the same moment, so even a light load has many races.
-                await asyncio.sleep(-time.monotonic() % _TICK_S + random.uniform(0, 0.005))
+                await _wait_for_tick(random)
                 await step(client, random)
+
+    async def _run_workload(self, workload: Workload) -> None:
+        while not self._stopped:
+            await _wait_for_tick(self.transactions.rng)
+            await workload.step()
+
+    async def _transact(self, client: Recorder, random: Random) -> None:
+        _, keys = self._keys()
+        self._history.extend(await record_transaction(self.transactions, keys, json.loads))
+        await client.read(random.choice(keys), "cached")
 
     async def _write(self, client: Recorder, random: Random) -> None:
         prefix, keys = self._keys()

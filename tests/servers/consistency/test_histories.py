@@ -19,9 +19,13 @@ from tests.support.topology import Topology
 
 async def test_without_faults(topology: Topology, seed: int) -> None:
     """Every write gets a definite result, and no read or condition misses what it must see."""
-    history = await Round(topology.urls, Random(seed)).record(None, operations=600)
-    assert check(history, faults=False).violations == []
-    assert {write.result for write in history if isinstance(write, Write)} == {"ok", "condition-failed"}
+    load = Round(topology.urls, Random(seed))
+    history = await load.record(None, operations=600)
+    assert check(history, faults=False).violations + load.violations == []
+    # The 412 of a transaction makes its other writes "not-applied", so its own result counts instead.
+    results = {write.result for write in history if isinstance(write, Write) and write.note != "transaction"}
+    assert results == {"ok", "condition-failed"}
+    assert [name for name in load.transactions.counts if name.endswith(("unknown", "not-applied"))] == []
 
 
 @pytest.mark.slow
@@ -37,5 +41,6 @@ async def test_without_faults(topology: Topology, seed: int) -> None:
 async def test_with_a_fault(linked: LinkedTopology, make: MakeFault, seed: int) -> None:
     """No guarantee is broken by a fault that lasts longer than the cache may be stale."""
     fault = partial(inject, linked, make, Counter[str](), duration_s=2 * MAX_STALENESS_S)
-    history = await Round(linked.urls, Random(seed)).record(fault)
-    assert check(history, faults=True, max_staleness_s=MAX_STALENESS_S).violations == []
+    load = Round(linked.urls, Random(seed))
+    history = await load.record(fault)
+    assert check(history, faults=True, max_staleness_s=MAX_STALENESS_S).violations + load.violations == []

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 from psycopg.rows import TupleRow
 
+from kvcore.backends import Commit, KeyRange, Transaction
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, Version
 from kvcore.testing.samples import version
@@ -18,7 +19,7 @@ from kvcore_store_cockroach.store import CockroachStore
 from kvcore_store_cockroach.target import Target
 from tests.servers.store_cockroach.external import URL, database_kind
 
-__all__ = ("assert_unavailable", "calls", "local_only", "postgresql_only", "put", "query")
+__all__ = ("assert_unavailable", "calls", "local_only", "locking", "postgresql_only", "put", "query")
 
 postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
@@ -35,15 +36,21 @@ def put(key: str, number: int = 1, expected: Version | None = None, value: bytes
     return Mutation(key, Entry(version(number), value), expected)
 
 
+def locking(*keys: str) -> Transaction:
+    """Return a transaction that reads these keys and may write them."""
+    return Transaction(keys=sorted(keys), value_keys=frozenset(keys), max_bytes=64 << 20)
+
+
 def calls(store: CockroachStore) -> list[Callable[[], Coroutine[Any, Any, object]]]:
     """Return one call of each kind."""
     return [
         store.ping,
         lambda: store.get(["key"]),
         lambda: store.apply([put("key")]),
-        lambda: store.scan("", None, 1),
+        lambda: store.scan(KeyRange(), 1),
         lambda: store.purge(version(0), 1),
         lambda: store.fence("fenced/", version(1)),
+        lambda: store.transact(locking("locked", "missing"), lambda _: Commit([put("locked")])),
         store.stats,
     ]
 

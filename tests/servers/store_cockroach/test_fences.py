@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from kvcore.backends import KeyRange
 from kvcore.errors import ClockSkewError
 from kvcore.model import FENCED, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing import eventually
@@ -55,7 +56,7 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
         assert not fence.done()
         await blocker.execute("COMMIT")
         await fence
-        assert [item.key for item in (await store.scan("p/", None, 10)).items] == ["p/early"]
+        assert [item.key for item in (await store.scan(KeyRange().with_prefix("p/"), 10)).items] == ["p/early"]
         await write
 
 

@@ -11,7 +11,7 @@ import psycopg
 import pytest
 
 from deploy.servers import Database, PgBouncer
-from kvcore.backends import BackendFactory, Store
+from kvcore.backends import BackendFactory, Commit, Store
 from kvcore.model import Entry, Mutation
 from kvcore.secret import Secret
 from kvcore.testing import StoreConformance
@@ -20,7 +20,7 @@ from kvcore_store_cockroach import PostgresSettings, kvcore_stores
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_cockroach
-from tests.servers.store_cockroach.calls import calls, local_only, postgresql_only, put, query
+from tests.servers.store_cockroach.calls import calls, local_only, locking, postgresql_only, put, query
 from tests.support.fixtures import required
 
 pytestmark = [postgresql_only, local_only, pytest.mark.slow]
@@ -108,3 +108,7 @@ async def test_dangerous_defaults_are_overridden(database: Database, pooler: PgB
         await store.apply(writes)
         assert await store.get([write.key for write in writes]) == [write.entry for write in writes]
         assert sum((await store.log_watermarks()).numbers) == 1
+        entries = {write.key: Entry(version(2), write.entry.value) for write in writes}
+        await store.transact(locking(*entries), lambda _: Commit([Mutation(*item) for item in entries.items()]))
+        assert await store.get(list(entries)) == list(entries.values())
+        assert sum((await store.log_watermarks()).numbers) == 2

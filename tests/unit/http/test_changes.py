@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 import httpx
 import pytest
 
-from kvcore.backends import Capability, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId
+from kvcore.backends import Capability, ChangeRecord, ChangeRecordHeader, HighWatermarks, KeyRange, RecordId
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.node.changelog import ChangeLogReader
@@ -199,7 +199,7 @@ async def test_copies_end_up_equal_to_the_store(harness: FeedHarness, seed: int)
             for change in page["data"]:
                 assert change["version"] >= copy.get(change["key"], change)["version"]
                 copy[change["key"]] = change
-        stored_keys = (await harness.store.scan(prefix, None, 1000)).items
+        stored_keys = (await harness.store.scan(KeyRange().with_prefix(prefix), 1000)).items
         live = {key: item["version"] for key, item in copy.items() if not item["deleted"]}
         assert live == {item.key: item.version for item in stored_keys}
 

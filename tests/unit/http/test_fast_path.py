@@ -18,6 +18,7 @@ import pytest
 from hypothesis import strategies as st
 
 from kvcore.auth.tokens import hash_token
+from kvcore.errors import OverloadedError
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.run import NodeServer
@@ -37,12 +38,14 @@ TOKENS = json.dumps(
         for name, scopes, prefix in (
             ("all", ["read", "write"], ""),
             ("read", ["read"], ""),
+            ("write", ["write"], ""),
             ("a", ["read", "write"], "a"),
         )
     ]
 )
 OLD = version_at(EPOCH_MS - 5000)
 HOST, TOKEN = "Host: localhost", "Authorization: Bearer all"
+JSON_TYPE = "Content-Type: application/json"
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
 
 
@@ -78,7 +81,7 @@ async def open_server(*, fast_path: bool = True, **settings: str) -> AsyncIterat
     async with open_app(plugin, **settings) as (node, app):
         harness = ProtocolHarness(app=app, connections=1000, buffered_bytes=1 << 28)
         if fast_path:
-            harness.connections.fast_path = FastPath(app, node.service, harness.connections.tasks)
+            harness.connections.fast_path = FastPath(app, node, harness.connections.tasks)
         server = Server(node, harness, plugin.opened["FakeCache"], plugin.opened["FakeStore"])
         await harness.run()  # the first purge would use up a planned fault
         yield server
@@ -92,6 +95,12 @@ def request(
     """Return a request. `line` has the method and the target."""
     length = () if body is None else (f"Content-Length: {len(body)}",)
     return "\r\n".join((f"{line} HTTP/{version}", *headers, *length, "", "")).encode() + (body or b"")
+
+
+def batch_body(*operations: tuple[str, bytes], atomic: bool = True) -> bytes:
+    """Return a batch. Each operation is its key, and what follows `"op":`."""
+    parts = b",".join(b'{"key":"%s","op":%s}' % (key.encode(), rest) for key, rest in operations)
+    return b'{"atomic":%s,"operations":[%s]}' % (json.dumps(atomic).encode(), parts)
 
 
 # --- both paths -------------------------------------------------------------------------------------------------------
@@ -150,6 +159,9 @@ UNUSUAL_HEADERS = [
     ),
     *("Expect: 100-continue", "Transfer-Encoding: chunked", "Content-Length: 0", "Not a header"),
 ]
+UPDATES = [b'"increment":1', b'"increment":1.5', b'"merge":{"a":1}', b'"ttl":null', b'"ttl":60,"increment":2']
+OPERATIONS = [b'"get"', b'"delete"', b'"put","value":1', b'"check","if_match":"*"']
+OPERATIONS += [b'"patch",' + update for update in UPDATES]
 SETTINGS = [{}, {"auth__tokens": TOKENS}, {"auth__tokens": TOKENS, "queue__backend": "fake", "worker__in_node": "true"}]
 
 
@@ -161,7 +173,7 @@ def biased_choice(usual: Any, others: list[Any]) -> st.SearchStrategy[Any]:
 @st.composite
 def requests(draw: st.DrawFn) -> bytes:
     """Return a request for one key."""
-    method = draw(biased_choice(draw(st.sampled_from(["GET", "PUT"])), ["DELETE", "HEAD", "POST"]))
+    method = draw(biased_choice(draw(st.sampled_from(["GET", "PUT", "PATCH", "POST"])), ["DELETE", "HEAD"]))
     key = draw(biased_choice("a", [*UNUSUAL_KEYS, quote(draw(st.text(max_size=3)))]))
     key = draw(
         biased_choice(
@@ -173,11 +185,21 @@ def requests(draw: st.DrawFn) -> bytes:
     path = draw(st.sampled_from(["/kv", f"/kv/{key}"]))
     if path == "/kv" and method == "PUT":
         body = b'{"data":{"key":"%s","value":%s}}' % (key.encode(), body)
+    elif method == "PATCH":
+        path = draw(biased_choice("/kv", [path]))
+        body = b'{"data":{"key":"%s",%s}}' % (key.encode(), draw(st.sampled_from(UPDATES)))
+    elif method == "POST":
+        path = draw(biased_choice("/batch", [path]))
+        operations = draw(st.lists(st.sampled_from(OPERATIONS), min_size=1, max_size=2))
+        body = batch_body(*((key, operation) for operation in operations), atomic=draw(biased_choice(True, [False])))
     elif path == "/kv":
         query.insert(0, f"key={key}")
     headers = (
         draw(biased_choice(HOST, ["host: 127.0.0.1:80", "Host: example.com", ""])),
-        draw(biased_choice(TOKEN, ["", *(f"Authorization: Bearer {token}" for token in ("read", "a", "wrong"))])),
+        draw(
+            biased_choice(TOKEN, ["", *(f"Authorization: Bearer {token}" for token in ("read", "write", "a", "wrong"))])
+        ),
+        draw(biased_choice(JSON_TYPE, [""])) if method == "POST" else "",
         *draw(st.lists(st.sampled_from(UNUSUAL_HEADERS), max_size=2)),
     )
     target = f"{path}?{'&'.join(filter(None, query))}".removesuffix("?")
@@ -240,9 +262,9 @@ async def run_scripts(
         return results
 
 
-async def run_inline(function: Callable[[bytes], Any], body: bytes) -> Any:
+async def run_inline(function: Callable[..., Any], *args: Any) -> Any:
     """Replace `asyncio.to_thread`, which virtual time cannot wait for."""
-    return function(body)
+    return function(*args)
 
 
 @pytest.mark.parametrize("examples", [8, pytest.param(250, marks=[pytest.mark.slow, pytest.mark.timeout(1200)])])
@@ -263,11 +285,20 @@ def test_both_paths_give_the_same_responses(examples: int) -> None:
     compare()
 
 
-@pytest.mark.parametrize("line", ["GET /kv/OWN", "PUT /kv/OWN"])
-async def test_no_header_is_overlooked(line: str) -> None:
-    """Each one has the same effect on both paths. Random requests could miss one."""
-    body = b"2" if line.startswith("PUT") else None
-    payload = [[request("PUT /kv/OWN", b"1"), request(line, body, (HOST, TOKEN, header))] for header in UNUSUAL_HEADERS]
+@pytest.mark.parametrize(
+    ("line", "body"),
+    [
+        ("GET /kv/OWN", None),
+        ("PUT /kv/OWN", b"2"),
+        ("PATCH /kv", b'{"data":{"key":"OWN","increment":1}}'),
+        ("POST /batch", batch_body(("OWN", b'"patch","increment":1'))),
+    ],
+)
+async def test_no_header_is_overlooked(line: str, body: bytes | None) -> None:
+    """Each one has the same effect on both paths, also in a retry. Random requests could miss one."""
+    headers = (HOST, TOKEN, JSON_TYPE) if line == "POST /batch" else (HOST, TOKEN)
+    first = request("PUT /kv/OWN", b"1", (HOST, TOKEN, JSON_TYPE))
+    payload = [[first, request(line, body, (*headers, header)) * 2] for header in UNUSUAL_HEADERS]
     scripts = [Script(item, 1, "waits") for item in payload]
     handler_output, fast_path_output = [
         await run_scripts(scripts, SETTINGS[1], store_fails=False, fast_path=fast_path) for fast_path in (False, True)
@@ -319,6 +350,47 @@ async def test_requests_that_arrive_together_need_one_task() -> None:
         await server.wait_until_idle()
         assert len({json.loads(transport.written.split()[-1])["data"]["version"] for transport in transports}) == 50
         assert (server.store.faults.calls["apply"], server.store.entries["a"].value) == (1, b"49")
+
+
+async def test_patches_and_transactions_are_grouped() -> None:
+    """Each kind needs one task and one commit, even with different idempotency keys."""
+    forms = {
+        "PATCH /kv": b'{"data":{"key":"a","increment":1}}',
+        "POST /batch": batch_body(("a", b'"patch","increment":1')),
+    }
+    async with open_server() as server:
+        for line, body in forms.items():
+            server.send(*(request(line, body, (HOST, JSON_TYPE, f"Idempotency-Key: {line[:2]}{n}")) for n in range(20)))
+            assert len(server.harness.connections.tasks) == 1
+            await server.wait_until_idle()
+        assert (server.store.faults.calls["transact"], server.store.entries["a"].value) == (2, b"40")
+
+
+@pytest.mark.parametrize("fast_path", [False, True])
+async def test_tokens_are_checked_for_every_operation(fast_path: bool) -> None:
+    """A check needs `read`, a patch needs both scopes, and one forbidden key refuses a whole transaction."""
+    put, check, increment = b'"put","value":1', b'"check","if_none_match":"*"', b'"patch","increment":1'
+    cases = [("a", batch_body(("a", put), ("b", operation))) for operation in (put, check, increment, b'"get"')]
+    cases += [("write", batch_body(("b", operation))) for operation in (check, increment, b'"get"')]
+    cases += [("read", batch_body(("b", operation))) for operation in (put, increment, b'"delete"')]
+    payload = [
+        request("POST /batch", body, (HOST, JSON_TYPE, f"Authorization: Bearer {token}")) for token, body in cases
+    ]
+    for token in ("a", "read", "write"):
+        headers = (HOST, "Content-Type: application/merge-patch+json", f"Authorization: Bearer {token}")
+        payload += [request(line, b'{"data":{"key":"b","merge":1}}', headers) for line in ("PATCH /kv", "PATCH /kv/b")]
+    async with open_server(fast_path=fast_path, auth__tokens=TOKENS) as server:
+        assert await server.statuses(*payload) == [403] * len(payload)
+        assert not server.store.entries
+
+
+async def test_the_error_of_a_transaction_does_not_reach_another_batch() -> None:
+    """That batch is applied, so it must not get the outcome "not-applied"."""
+    bodies = [batch_body(("a", b'"put","value":1'), atomic=atomic) for atomic in (True, False)]
+    async with open_server() as server:
+        with patch.object(server.node.service, "transact_many", side_effect=OverloadedError("full")):
+            statuses = await server.statuses(*(request("POST /batch", body, (HOST, JSON_TYPE)) for body in bodies))
+        assert statuses == [503, 200]
 
 
 async def test_each_request_needs_its_own_token() -> None:

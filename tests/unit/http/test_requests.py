@@ -12,18 +12,16 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from msgspec.json import Decoder
 
 from kvcore.access import UNRESTRICTED, Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.http.headers import parse_write_headers
-from kvcore.http.requests import parse_many, parse_put, parse_query
-from kvcore.http.routes.batch import parse_operation
+from kvcore.http.requests import parse_put, parse_query
+from kvcore.http.routes.batch import parse_batch
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.node.writes import Write, idempotency_digest
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
-from kvcore.wire.batch import Batch
 from kvcore.wire.keys import ListQuery
 from kvcore.wire.kv import KeyReadQuery, NoQuery, RawPutQuery, WriteQuery
 
@@ -85,10 +83,10 @@ def test_a_json_error_in_a_batch_is_found_wherever_it_is(value: bytes) -> None:
     """Nothing of such a batch is done. Each value is checked by itself, and so are the members of the operations."""
     good = b'{"op": "put", "key": "a", "value": {"b": 1, "c": "1e999:"}}'
     batch = b'{"operations": [%s, {"op": "put", "key": "b", %s}]}'
-    assert len(parse_many(batch % (good, b'"value": 1'), Decoder(Batch), LimitSettings(), parse_operation)) == 2
+    assert len(parse_batch(batch % (good, b'"value": 1'), LimitSettings())[0]) == 2
     for member in (b'"value": ' + value, b'"value": 1, "value": 2'):
         with pytest.raises(InvalidRequestError) as exc_info:
-            parse_many(batch % (good, member), Decoder(Batch), LimitSettings(), parse_operation)
+            parse_batch(batch % (good, member), LimitSettings())
         assert exc_info.value.problem == "invalid-json"
 
 
@@ -190,6 +188,4 @@ def test_a_batch_takes_the_deepest_value_of_a_put() -> None:
     """Otherwise the export of such a value could not be imported."""
     value = b"[" * 62 + b"]" * 62
     parse_put(b'{"data":{"key":"a","value":%s}}' % value)
-    parse_many(
-        b'{"operations":[{"op":"put","key":"a","value":%s}]}' % value, Decoder(Batch), LimitSettings(), parse_operation
-    )
+    parse_batch(b'{"operations":[{"op":"put","key":"a","value":%s}]}' % value, LimitSettings())

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import re
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, ClassVar, TypeVar
 
 import pytest
@@ -18,13 +18,17 @@ from kvcore.backends import (
     ChangeRecord,
     ChangeRecordHeader,
     Channel,
+    Commit,
     InstallRequest,
+    KeyRange,
     PoolStats,
     PurgeResult,
     RecordId,
     RefreshRequest,
     ReserveRequest,
     ScanPage,
+    Snapshot,
+    Transaction,
     build_change_record,
 )
 from kvcore.model import (
@@ -40,6 +44,7 @@ from kvcore.model import (
     version_ms,
 )
 from kvcore.slots import Reservation
+from kvcore.testing.store.transactions import TransactionTests
 from kvcore_cache_memory import FACTORY as CACHE
 from kvcore_cache_memory import MemoryCache
 from kvcore_queue_memory import FACTORY as QUEUE
@@ -398,62 +403,77 @@ class _ReadsFencesBeforeTheTransaction(MemoryStore):
 
 @breaks("test_lists_keys_of_every_kind_in_order", "test_lists_as_a_dictionary_would_after_any_history")
 class _ListsInTheOrderOfUtf16(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        page = await super().scan(prefix, after, limit)
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        page = await super().scan(key_range, limit)
         return replace(page, items=sorted(page.items, key=lambda item: item.key.encode("utf-16-be")))
 
 
 @breaks("test_lists_a_thousand_keys_in_one_call", "test_begins_after_any_text")
 class _RepeatsTheLastKeyOfAPage(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        return await super().scan(prefix, None if after is None else after[:-1], limit)
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        return await super().scan(replace(key_range, start=key_range.start.removesuffix("\x01")), limit)
+
+
+@breaks("test_a_range_includes_its_start_but_not_its_end")
+class _ListsOnlyAscending(MemoryStore):
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        return await super().scan(replace(key_range, reverse=False), limit)
+
+
+@breaks("test_a_range_includes_its_start_but_not_its_end")
+class _IncludesTheEndOfARange(MemoryStore):
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        return await super().scan(replace(key_range, end=key_range.end and key_range.end + "\x01"), limit)
 
 
 @breaks("test_skips_many_deleted_keys")
 class _EndsAtAnEmptyPage(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        page = await super().scan(prefix, after, limit)
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        page = await super().scan(key_range, limit)
         return page if page.items else ScanPage([], None)
 
 
 @breaks("test_skips_many_deleted_keys")
 class _StopsAtDeletedKeys(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        page = await super().scan(prefix, after, limit)
-        return page if page.after is None else replace(page, after=page.items[-1].key if page.items else after)
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        page = await super().scan(key_range, limit)
+        return (
+            page
+            if page.after is None
+            else replace(page, after=page.items[-1].key if page.items else key_range.start.removesuffix("\x01"))
+        )
 
 
 @breaks("test_lists_each_stable_key_once")
 class _ListsByPosition(MemoryStore):
     _offset = 0
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        items = (await super().scan(prefix, None, 1_000_000)).items
-        start = 0 if after is None else self._offset
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        start = self._offset if key_range.start.endswith("\x01") else 0
+        items = (await super().scan(replace(key_range, start=""), 1_000_000)).items
         self._offset = start + limit
         page = items[start : self._offset]
         return ScanPage(page, page[-1].key if len(items) > self._offset else None)
 
 
 @breaks("test_a_prefix_means_its_characters_and_nothing_else")
-class _TakesPrefixesForLikePatterns(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        items = (await super().scan("", after, 1_000_000)).items
-        pattern = re.compile(re.escape(prefix).replace("_", "."), re.DOTALL)
-        return ScanPage([item for item in items if pattern.match(item.key)][:limit], None)
+class _ComparesBoundsAsUtf16(MemoryStore):
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        page, start = await super().scan(key_range, limit), key_range.start.encode("utf-16-be")
+        return replace(page, items=[item for item in page.items if item.key.encode("utf-16-be") >= start])
 
 
 @breaks("test_continues_after_a_deleted_key")
 class _ListsNothingAfterADeletedKey(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        gone = after is not None and after not in self._entries
-        return ScanPage([], None) if gone else await super().scan(prefix, after, limit)
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        gone = key_range.start.endswith("\x01") and key_range.start[:-1] not in self._entries
+        return ScanPage([], None) if gone else await super().scan(key_range, limit)
 
 
 @breaks("test_lists_a_thousand_keys_in_one_call")
 class _HasSmallPages(MemoryStore):
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
-        return await super().scan(prefix, after, min(limit, 100))
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        return await super().scan(key_range, min(limit, 100))
 
 
 # --- idempotent stores ------------------------------------------------------------------------------------------------
@@ -599,13 +619,220 @@ class _KeepsItsEpoch(MemoryStore):
         self._epoch = 0
 
 
+# --- stores with transactions -----------------------------------------------------------------------------------------
+
+
+class _LockingStore(MemoryStore):
+    """A correct store that locks keys, and pauses where a driver waits for its server."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        async with self._lock([] if transaction.read_only else self._keys_to_lock(transaction, decide)):
+            commit = decide(self._read_snapshot(transaction))
+            for _ in range(3):
+                await asyncio.sleep(0)
+            await self._send(commit)
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        async with self._lock(sorted(mutation.key for mutation in mutations)):
+            return await super().apply(mutations)
+
+    async def fence(self, prefix: str, version: Version) -> None:
+        await super().fence(prefix, version)
+        async with self._lock(sorted(self._locks)):
+            pass
+
+    def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
+        return transaction.keys
+
+    async def _send(self, commit: Commit) -> None:
+        self._commit(commit)
+
+    @asynccontextmanager
+    async def _lock(self, keys: Sequence[str]) -> AsyncIterator[None]:
+        async with AsyncExitStack() as stack:
+            for key in keys:
+                await stack.enter_async_context(self._locks[key])
+                await asyncio.sleep(0)
+            yield
+
+
+@breaks(
+    "test_a_refused_write_aborts_the_transaction",
+    "test_a_cancelled_transaction_is_complete_or_absent",
+    "test_a_snapshot_sees_all_of_a_commit_or_nothing",
+    "test_the_log_shows_all_of_a_commit_at_once",
+)
+class _CommitsKeyByKey(_LockingStore):
+    async def _send(self, commit: Commit) -> None:
+        for mutation in commit.writes[:-1]:
+            self._commit(Commit([mutation]))
+            await asyncio.sleep(0)
+        self._commit(replace(commit, writes=commit.writes[-1:]))
+
+
+@breaks("test_a_refused_write_aborts_the_transaction", "test_the_log_shows_all_of_a_commit_at_once")
+class _CommitsInChunks(_LockingStore):
+    async def _send(self, commit: Commit) -> None:
+        self._commit(replace(commit, writes=commit.writes[:500]))
+        await asyncio.sleep(0)
+        self._commit(Commit(commit.writes[500:]))
+
+
+@breaks("test_a_cancelled_transaction_is_complete_or_absent", "test_a_snapshot_sees_all_of_a_commit_or_nothing")
+class _SavesResultsAfterTheCommit(_LockingStore):
+    async def _send(self, commit: Commit) -> None:
+        self._commit(Commit(commit.writes))
+        await asyncio.sleep(0)
+        self._commit(Commit(results=commit.results))
+
+
+@breaks("test_a_refused_write_aborts_the_transaction")
+class _SavesResultsBeforeTheCommit(MemoryStore):
+    def _commit(self, commit: Commit) -> None:
+        super()._commit(Commit(results=commit.results))
+        super()._commit(Commit(commit.writes))
+
+
+@breaks("test_a_snapshot_sees_all_of_a_commit_or_nothing")
+class _ReadsValuesAfterTheSnapshot(MemoryStore):
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        snapshot = self._read_snapshot(transaction)
+        if transaction.read_only:
+            await asyncio.sleep(0)
+        values = {key: self._entries[key] for key in transaction.value_keys if key in self._entries}
+        self._commit(decide(replace(snapshot, entries={**snapshot.entries, **values})))
+
+
+@breaks("test_transactions_lose_no_update", "test_one_of_many_transactions_saves_a_result")
+class _LocksNothing(_LockingStore):
+    def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
+        return []
+
+
+@breaks(
+    "test_transactions_allow_no_write_skew",
+    "test_apply_changes_no_key_that_a_transaction_has_read",
+    "test_one_of_many_transactions_saves_a_result",
+)
+class _LocksOnlyWrittenKeys(_LockingStore):
+    def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
+        return sorted(mutation.key for mutation in decide(self._read_snapshot(transaction)).writes)
+
+
+@breaks(
+    "test_transactions_lose_no_update",
+    "test_transactions_allow_no_write_skew",
+    "test_apply_changes_no_key_that_a_transaction_has_read",
+    "test_a_transaction_loses_no_update_of_apply",
+)
+class _LocksOnlyExistingKeys(_LockingStore):
+    def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
+        return [key for key in transaction.keys if key in self._entries]
+
+
+@breaks("test_transactions_do_not_deadlock")
+class _LocksInTheOrderOfWrites(_LockingStore):
+    def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
+        written = [mutation.key for mutation in decide(self._read_snapshot(transaction)).writes]
+        return list(dict.fromkeys([*written, *transaction.keys]))
+
+
+@breaks("test_transactions_do_not_deadlock")
+class _AppliesInAnotherLockOrder(_LockingStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        async with self._lock(sorted((mutation.key for mutation in mutations), reverse=True)):
+            return await MemoryStore.apply(self, mutations)
+
+
+@breaks("test_apply_changes_no_key_that_a_transaction_has_read", "test_a_transaction_loses_no_update_of_apply")
+class _AppliesWithoutLocks(_LockingStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        return await MemoryStore.apply(self, mutations)
+
+
+@breaks("test_no_transaction_commits_behind_a_fence")
+class _FencesWithoutLocks(_LockingStore):
+    async def fence(self, prefix: str, version: Version) -> None:
+        await MemoryStore.fence(self, prefix, version)
+
+
+@breaks("test_a_snapshot_has_the_saved_results", "test_one_of_many_transactions_saves_a_result")
+class _SavesResultsOnlyWithWrites(MemoryStore):
+    def _commit(self, commit: Commit) -> None:
+        if commit.writes:
+            super()._commit(commit)
+
+
+@breaks("test_a_purge_removes_saved_results_by_the_time_of_the_commit")
+class _NeverPurgesSavedResults(MemoryStore):
+    def _commit(self, commit: Commit) -> None:
+        super()._commit(Commit(commit.writes))
+        self._transaction_results.update(commit.results)
+
+
+@breaks("test_a_purge_removes_saved_results_by_the_time_of_the_commit")
+class _PurgesSavedResultsEarly(MemoryStore):
+    def _commit(self, commit: Commit) -> None:
+        super()._commit(commit)
+        for digest in commit.results:
+            self._transaction_times.set(digest, 0)
+
+
+@breaks("test_a_snapshot_has_the_highest_fence_of_each_key")
+class _OmitsFences(MemoryStore):
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        return replace(super()._read_snapshot(transaction), fences={})
+
+
+@breaks("test_a_snapshot_has_the_highest_fence_of_each_key")
+class _OmitsTheFencesOfTombstones(MemoryStore):
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        snapshot = super()._read_snapshot(transaction)
+        return replace(
+            snapshot, fences={key: fence for key, fence in snapshot.fences.items() if key not in self._entries}
+        )
+
+
+@breaks("test_a_transaction_writes_entries_as_they_are", "test_a_cancelled_transaction_is_complete_or_absent")
+class _LogsNoTransactions(MemoryStore):
+    def _commit(self, commit: Commit) -> None:
+        super()._commit(Commit(results=commit.results))
+        for mutation in commit.writes:
+            self._set_entry(mutation.key, mutation.entry, self._entries.get(mutation.key))
+
+
+@breaks("test_keys_that_were_only_read_stay_as_they_are")
+class _LeavesPlaceholders(MemoryStore):
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        await super().transact(transaction, decide)
+        for key in transaction.keys - self._entries.keys():
+            self._set_entry(key, Entry(ZERO), None)
+
+
+@breaks("test_keys_that_were_only_read_stay_as_they_are")
+class _LogsKeysThatWereRead(MemoryStore):
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        await super().transact(transaction, decide)
+        self._append({key: self._entries[key].version for key in transaction.keys if key in self._entries})
+
+
+@breaks("test_a_snapshot_has_values_up_to_max_bytes")
+class _IgnoresMaxBytes(MemoryStore):
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        return super()._read_snapshot(replace(transaction, max_bytes=1 << 40))
+
+
 # --- backends without optional capabilities --------------------------------------------------------------------------------
 
 
 class _WithoutListing(MemoryStore):
     capabilities: ClassVar[frozenset[Capability]] = frozenset()
 
-    async def scan(self, prefix: str, after: str | None, limit: int) -> ScanPage:
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         raise AssertionError("it must not be asked")
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -626,6 +853,8 @@ SUITE = """
 class Test{name}({kind}Conformance):
     factory = sys.modules[{module!r}].build_factory({name!r})
     timeout_s = 0.3
+
+sys.modules[{module!r}].hide_other_tests(Test{name})
 """
 
 
@@ -643,14 +872,22 @@ def build_factory(name: str) -> BackendFactory[Any]:
             instance.close()
 
     return BackendFactory(
-        name=name, backend=backend, settings=base_factories[backend.__mro__[1]].settings, open=open_backend
+        name=name, backend=backend, settings=base_factories[backend.__mro__[-2]].settings, open=open_backend
     )
+
+
+def hide_other_tests(suite: type[Any]) -> None:
+    """Keep only the tests that a broken backend must fail. Collecting a whole suite for each one is slow."""
+    if tests := BROKEN.get(suite.factory.backend):
+        for name in dir(suite):
+            if name.startswith("test_") and name not in tests:
+                setattr(suite, name, None)
 
 
 def run_suites(pytester: pytest.Pytester, backends: Iterable[type[Any]], *options: str) -> pytest.RunResult:
     """Run the conformance suites of backends in one session, without this repository's configuration."""
     suites = [
-        SUITE.format(name=backend.__name__, kind=backend.__mro__[1].__name__.removeprefix("Memory"), module=__name__)
+        SUITE.format(name=backend.__name__, kind=backend.__mro__[-2].__name__.removeprefix("Memory"), module=__name__)
         for backend in backends
     ]
     pytester.makepyfile(test_suites="import sys\nfrom kvcore.testing import *\n" + "".join(suites))
@@ -681,7 +918,8 @@ def test_each_broken_backend_fails_the_tests_about_its_promise(
         for test in BROKEN[backend]
         if test.endswith("_any_history") is random_histories
     }
-    result = run_suites(pytester, backends, "--tb=no", "-rf", *expected)
+    selection = "_any_history" if random_histories else "not _any_history"
+    result = run_suites(pytester, backends, "--tb=no", "-rf", "-k", selection)
     failed = {line.split()[1].partition("[")[0] for line in result.outlines if line.startswith("FAILED")}
     assert failed == expected
     assert "errors" not in result.parseoutcomes()
@@ -692,3 +930,10 @@ def test_backends_without_optional_capabilities_pass(pytester: pytest.Pytester) 
     """The suites need no pytest configuration, and skip no test that they could run."""
     results = run_suites(pytester, [_WithoutListing, _WithoutDeadLetters], "-W", "error").parseoutcomes()
     assert set(results) == {"passed"}
+
+
+@pytest.mark.slow
+class TestLockingStore(TransactionTests):
+    """The base of the broken stores passes, so each of them fails because of its own bug."""
+
+    factory = build_factory("_LockingStore")

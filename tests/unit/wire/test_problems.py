@@ -11,8 +11,11 @@ import pytest
 from kvcore.errors import (
     AccessError,
     ConditionFailedError,
+    FailedCondition,
     KeyTooLongError,
     KvcoreError,
+    LockLostError,
+    LockTimeoutError,
     PluginError,
     SettingsError,
     UnavailableError,
@@ -22,8 +25,8 @@ from kvcore.http.problems import problem_response
 from kvcore.wire.problems import PROBLEMS, Problem, ProblemName, build_error
 
 ERRORS = {type_.error for type_ in PROBLEMS.values()}
-NEVER_SENT = {SettingsError, PluginError, AccessError}
-"""The first two only occur while a node starts, and the last is never raised itself."""
+NEVER_SENT = {SettingsError, PluginError, LockLostError, LockTimeoutError, AccessError}
+"""The first two only occur while a node starts, the next two only in a client, and the last is never raised itself."""
 
 
 def iter_subclasses(error_class: type[KvcoreError]) -> Iterator[type[KvcoreError]]:
@@ -51,6 +54,7 @@ def test_a_client_raises_the_error_of_the_node(error_class: type[KvcoreError]) -
     "error",
     [
         ConditionFailedError("why", version="0198f3a7c2d10000a1b2c3d4"),
+        ConditionFailedError("why", operations=(FailedCondition(1, "a", None),)),
         UnavailableError("why", outcome="not-applied"),
         KeyTooLongError("why", limit_bytes=5),
         ValueTooLargeError("why", limit_bytes=5),

@@ -1,16 +1,11 @@
 /**
  * Listing one folder: the keys and folders directly below a prefix.
- *
- * `GET /keys` lists all keys below a prefix, at any depth. So that a folder with millions of keys costs one request,
- * the next request starts after its last key.
  */
 
 import { requestJson } from "./api.js";
 
 const PAGE_SIZE = 100;
 const MAX_REQUESTS = 20;
-const CURSOR_HEADER_LENGTH = 8; // characters that stand for the prefix
-const MAX_CHARACTER = "\u{10ffff}";
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
 
@@ -24,19 +19,19 @@ const MAX_CHARACTER = "\u{10ffff}";
  * @throws {import("./api.js").Problem}
  */
 export async function listFolder(prefix, cursor, isBackground = false) {
-  /** @type {Map<string, KeyMetadata | null>} */
-  const items = new Map();
-  for (let requests = 0; requests < MAX_REQUESTS && items.size < PAGE_SIZE; requests += 1) {
-    const query = new URLSearchParams({ prefix, limit: String(PAGE_SIZE), ...(cursor === null ? {} : { cursor }) });
+  /** @type {[string, KeyMetadata | null][]} */
+  const items = [];
+  // A page can be short or empty if there are many deleted keys.
+  for (let requests = 0; requests < MAX_REQUESTS && items.length < PAGE_SIZE; requests += 1) {
+    const query = new URLSearchParams({ prefix, delimiter: "/", limit: String(PAGE_SIZE - items.length) });
+    if (cursor !== null) query.set("cursor", cursor);
     const page = await requestJson(`/keys?${query}`, { scope: "read", isBackground });
-    for (const metadata of page.data) {
-      const folder = getChildFolder(metadata.key, prefix);
-      items.set(folder ?? metadata.key, folder === null ? metadata : null);
-    }
-    if (page.cursor === null) return { items, cursor: null };
-    cursor = skipFolder(page.cursor, prefix, items);
+    for (const metadata of page.data) items.push([metadata.key, metadata]);
+    for (const folder of page.prefixes) items.push([folder, null]);
+    cursor = page.cursor;
+    if (cursor === null) break;
   }
-  return { items, cursor };
+  return { items: new Map(items.sort(([a], [b]) => (a < b ? -1 : 1))), cursor };
 }
 
 /**
@@ -49,30 +44,4 @@ export async function listFolder(prefix, cursor, isBackground = false) {
 export function getChildFolder(key, prefix) {
   const end = key.indexOf("/", prefix.length);
   return end < 0 ? null : key.slice(0, end + 1);
-}
-
-/**
- * Return a cursor after the folder in which a page ended, if that folder is listed. A cursor is base64url: 6 bytes for
- * the prefix, and what the last key has after the prefix (kvcore/http/routes/keys.py).
- *
- * @param {string} cursor
- * @param {string} prefix
- * @param {Map<string, KeyMetadata | null>} items
- */
-function skipFolder(cursor, prefix, items) {
-  const rest = Uint8Array.from(
-    atob(cursor.slice(CURSOR_HEADER_LENGTH).replaceAll("-", "+").replaceAll("_", "/")),
-    (byte) => byte.charCodeAt(0),
-  );
-  const last = prefix + new TextDecoder().decode(rest);
-  const folder = getChildFolder(last, prefix);
-  if (folder === null || !items.has(folder) || last.startsWith(folder + MAX_CHARACTER)) return cursor;
-  const bytes = new TextEncoder().encode(folder.slice(prefix.length) + MAX_CHARACTER);
-  return (
-    cursor.slice(0, CURSOR_HEADER_LENGTH) +
-    btoa(String.fromCharCode(...bytes))
-      .replaceAll("+", "-")
-      .replaceAll("/", "_")
-      .replaceAll("=", "")
-  );
 }

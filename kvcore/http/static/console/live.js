@@ -20,6 +20,8 @@ const OPERATIONS = {
   getValue: "Reads",
   getRawValue: "Reads",
   putValue: "Writes",
+  patchValue: "Writes",
+  patchRawValue: "Writes",
   putRawValue: "Writes",
   deleteValue: "Deletes",
   deleteRawValue: "Deletes",

@@ -9,6 +9,7 @@ or of NULLs only, would not have the type of the column.
 
 from __future__ import annotations
 
+from base64 import b64encode
 from functools import cache
 from importlib import resources
 from typing import Final, LiteralString
@@ -31,6 +32,8 @@ _FRAGMENTS: Final = {
     },
     # CockroachDB is serializable, so a purge needs no locks.
     "skip_locked": {"PostgreSQL": "FOR UPDATE SKIP LOCKED", "CockroachDB": ""},
+    # PostgreSQL locks a conflicting row even if it does not update it. CockroachDB does not promise that.
+    "lock_only": {"PostgreSQL": "WHERE false", "CockroachDB": ""},
     # PostgreSQL needs an array to look up the rows of a subquery by key.
     "in": {"PostgreSQL": "= ANY", "CockroachDB": "IN"},
     "array": {"PostgreSQL": "ARRAY", "CockroachDB": ""},
@@ -59,18 +62,23 @@ class Int8Array(list[int | None]):
     """A parameter of type `int8[]`."""
 
 
-class _HexDumper(Dumper):
-    """Writes bytes as text. The driver's dumper escapes them twice in an array if standard_conforming_strings is off."""
+class _ByteaArrayDumper(Dumper):
+    """Writes a `ByteaArray` into a script as an expression.
 
-    oid = psycopg.adapters.types["bytea"].oid
+    The driver's literal is slow for large values, and escapes them twice if standard_conforming_strings is off.
+    """
 
-    def dump(self, obj: bytes) -> bytes:
-        return b"\\x" + obj.hex().encode()
+    def dump(self, obj: ByteaArray) -> bytes:
+        items = (b"NULL::bytea" if item is None else b"decode('%b', 'base64')" % b64encode(item) for item in obj)
+        return b"ARRAY[%b]" % b",".join(items)
+
+    def quote(self, obj: ByteaArray) -> bytes:
+        return self.dump(obj)
 
 
 ADAPTERS: Final = AdaptersMap(psycopg.adapters)
 """The adapters of the driver, and those for the types above."""
-ADAPTERS.register_dumper(bytes, _HexDumper)
+ADAPTERS.register_dumper(ByteaArray, _ByteaArrayDumper)
 for _type, _oid in (
     (TextArray, 1009),
     (ByteaArray, 1001),

@@ -14,11 +14,11 @@ CREATE TABLE kv (
     deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
 );
 
--- Results of conditional writes with an idempotency key. The ids are digests, so they are spread over all ranges.
+-- Results of conditional writes and transactions with an idempotency key. The ids are digests, so they are spread over all ranges.
 CREATE TABLE answered (
-    request_id BYTEA PRIMARY KEY,
-    at_ms INT8 NOT NULL, -- Unix time in the version of the mutation
-    outcome TEXT NOT NULL -- JSON: status, version, whether the key existed
+    request_id BYTEA PRIMARY KEY, -- for a transaction, the digest and 't'
+    at_ms INT8 NOT NULL, -- Unix time in the version of the mutation, or of the commit
+    outcome TEXT NOT NULL -- JSON: status, version, whether the key existed. For a transaction, its result in base64
 );
 
 -- The change log: one row for each statement that changed keys.

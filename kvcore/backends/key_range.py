@@ -1,0 +1,65 @@
+"""Ranges of keys. Their order is that of the bytes of UTF-8, which is also Python's order of strings."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+__all__ = ("KeyRange",)
+
+_MAX_CHARACTER: Final = "\U0010ffff"
+_SURROGATES: Final = range(0xD800, 0xE000)
+
+
+class KeyRange(msgspec.Struct, frozen=True, gc=False):
+    """The keys with `start <= key < end`, and the direction in which to list them. An `end` of None is no bound.
+
+    The bounds are valid Unicode without NUL. They need not be keys, and `start` may be above `end`.
+    """
+
+    start: str = ""
+    end: str | None = None
+    reverse: bool = False
+
+    def __contains__(self, key: str) -> bool:
+        return self.start <= key and (self.end is None or key < self.end)
+
+    def within(self, start: str = "", end: str | None = None) -> KeyRange:
+        """Return the part that is also within these bounds."""
+        ends = [bound for bound in (self.end, end) if bound is not None]
+        return KeyRange(max(self.start, start), min(ends, default=None), self.reverse)
+
+    def with_prefix(self, prefix: str) -> KeyRange:
+        """Return the part whose keys begin with a prefix."""
+        return self.within(prefix, _prefix_end(prefix))
+
+    def after(self, key: str | None) -> KeyRange:
+        """Return the part that is listed after a key. None: the whole range."""
+        if key is None:
+            return self
+        # Keys have no NUL, so U+0001 makes the next possible key.
+        return self.within(end=key) if self.reverse else self.within(start=f"{key}\x01")
+
+    def after_prefix(self, prefix: str) -> KeyRange:
+        """Return the part that is listed after all keys that begin with a prefix."""
+        if self.reverse:
+            return self.within(end=prefix)
+        start = _prefix_end(prefix)
+        return self.within(end="") if start is None else self.within(start=start)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether nothing is between the bounds."""
+        return self.start not in self
+
+
+def _prefix_end(prefix: str) -> str | None:
+    """Return the lowest string above all strings with the prefix, or None if there is none."""
+    stem = prefix.rstrip(_MAX_CHARACTER)
+    if not stem:
+        return None
+    code_point = ord(stem[-1]) + 1
+    if code_point in _SURROGATES:  # UTF-8 has none of these
+        code_point = _SURROGATES.stop
+    return stem[:-1] + chr(code_point)

@@ -1,0 +1,151 @@
+"""The command `lock`."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._keys import parse_ttl
+from kvcore.cli._output import ExitCode, print_message
+from kvcore.cli._watch import signal_handler
+from kvcore.environment import LOCAL_URL
+from kvcore.errors import LockLostError, LockTimeoutError
+
+if TYPE_CHECKING:
+    from kvcore.client import Lock
+
+__all__ = ("lock",)
+
+_POLL_S: Final = 0.02
+_FORWARDED_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGWINCH")
+
+
+def lock(
+    name: Annotated[str, typer.Argument(metavar="NAME", show_default=False, help="The key of the lock.")],
+    command: Annotated[
+        list[str], typer.Argument(metavar="-- COMMAND...", show_default=False, help="A program and its arguments.")
+    ],
+    ttl: Annotated[
+        int, typer.Option(metavar="TIME", parser=parse_ttl, help="How long the lock outlives a crash: 15, 45s or 5m.")
+    ] = 15,
+    timeout: Annotated[
+        float | None,
+        typer.Option(metavar="SECONDS", min=0, help="How long to wait for the lock. 0 tries once. Default: no limit."),
+    ] = None,
+    kill_after: Annotated[
+        float | None,
+        typer.Option(
+            metavar="SECONDS",
+            min=0,
+            help="The time from SIGTERM to SIGKILL. Default: a tenth of --ttl, which ends before the lock expires.",
+        ),
+    ] = None,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+) -> None:
+    """Run a command while holding a lock.
+
+    The command gets stdin and signals, the fencing token in KV_LOCK_TOKEN, and the value of the lock's key in
+    KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits with the code of the command, or
+    with 4 after --timeout.
+
+    If the lock is lost, the command's process group gets SIGTERM, then SIGKILL, and the exit code is 5. On Windows, the
+    command and its children are ended at once.
+
+    \b
+    kvctl lock locks/backup -- echo 'one at a time'
+    kvctl lock locks/backup --timeout 0 -- printenv KV_LOCK_TOKEN
+    """
+    try:
+        with (
+            _handle_signals(("SIGTERM", "SIGHUP"), lambda signum: sys.exit(128 + signum)),  # lets the lock clean up
+            open_client(url, token_file) as client,
+            client.lock(name, ttl_s=ttl, timeout_s=timeout) as acquired_lock,
+        ):
+            code = _run(command, acquired_lock, ttl / 10 if kill_after is None else kill_after)
+    except (LockLostError, LockTimeoutError) as error:
+        print_message(str(error))
+        code = ExitCode.LOCK_LOST if isinstance(error, LockLostError) else ExitCode.CONDITION_FAILED
+    raise typer.Exit(code)
+
+
+def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
+    """Run a command until it ends or the lock is lost. Return its exit code as a shell does."""
+    # Not KVCORE_…, because a kvctl in the command would read these as settings.
+    variables = {"KV_LOCK_TOKEN": acquired_lock.token, "KV_LOCK_HOLDER": acquired_lock.holder}
+    signals: list[int] = []
+    # Ctrl-Z would suspend the renewals, but not the command.
+    with (
+        _handle_signals(_FORWARDED_SIGNALS, signals.append),
+        _handle_signals(("SIGTSTP",), lambda _: None),
+        _kill_if_kvctl_dies() as register,
+    ):
+        try:
+            # A session, because a mere process group could not read from the terminal.
+            process = subprocess.Popen(command, env=os.environ | variables, start_new_session=True)  # noqa: S603 - the user's own
+        except OSError as error:
+            print_message(f"cannot run {command[0]}: {error.strerror}")
+            return 127 if isinstance(error, FileNotFoundError) else 126
+        register(process.pid)
+        while process.poll() is None and not acquired_lock.lost.wait(_POLL_S):
+            while signals:
+                _signal_group(process, signals.pop(0))
+        if acquired_lock.lost.is_set():
+            _stop(process, kill_after_s)
+        code = process.wait()
+    return 128 - code if code < 0 else code
+
+
+@contextmanager
+def _handle_signals(names: Sequence[str], handler: Callable[[int], None]) -> Iterator[None]:
+    """Handle the signals that this system has. Ignored ones stay ignored, as `nohup` expects."""
+    with ExitStack() as stack:
+        for name in names:
+            if (signum := getattr(signal, name, None)) and signal.getsignal(signum) != signal.SIG_IGN:
+                stack.enter_context(signal_handler(signum, lambda received, _: handler(received)))
+        yield
+
+
+@contextmanager
+def _kill_if_kvctl_dies() -> Iterator[Callable[[int], object]]:
+    """Yield a function that registers a process group. A guard process kills it if its pipe closes, as after SIGKILL."""
+    if sys.platform == "win32":
+        yield lambda _: None
+        return
+    command = [sys.executable, "-ISc", f"import os, sys; os.killpg(int(sys.stdin.read()), {signal.SIGKILL:d})"]
+    with subprocess.Popen(  # noqa: S603 - a fixed command
+        command, stdin=subprocess.PIPE, stderr=subprocess.DEVNULL, bufsize=0, start_new_session=True
+    ) as guard:
+        yield lambda group: guard.stdin and guard.stdin.write(b"%d" % group)
+        guard.kill()
+
+
+def _signal_group(process: subprocess.Popen[bytes], signum: int) -> bool:
+    """Send a signal to a command and its children. Return False if none of them is left."""
+    if sys.platform != "win32":  # there, the console sends Ctrl-C to the command itself
+        with suppress(ProcessLookupError, PermissionError):
+            os.killpg(process.pid, signum)
+            return True
+    return False
+
+
+def _stop(process: subprocess.Popen[bytes], kill_after_s: float) -> None:
+    if sys.platform == "win32":
+        subprocess.run(["taskkill", "/T", "/F", "/PID", str(process.pid)], capture_output=True, check=False)  # noqa: S603, S607 - part of Windows
+        return
+    _signal_group(process, signal.SIGTERM)
+    kill_at = time.monotonic() + kill_after_s
+    while process.poll() is None or _signal_group(process, 0):
+        if time.monotonic() >= kill_at:
+            _signal_group(process, signal.SIGKILL)
+            return
+        time.sleep(_POLL_S)

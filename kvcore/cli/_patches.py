@@ -1,0 +1,106 @@
+"""The commands that update a key on the node: `increment`, `merge` and `expire`."""
+
+from __future__ import annotations
+
+import sys
+from typing import Annotated
+
+import msgspec
+import typer
+
+from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._keys import IdempotencyKey, IfMatch, IfNoneMatch, Key, parse_ttl, resolve_idempotency_key
+from kvcore.cli._output import AsJson, show, value_to_dict
+from kvcore.environment import LOCAL_URL
+
+__all__ = ("expire", "increment", "merge")
+
+InitialTtl = Annotated[
+    int | None,
+    typer.Option(
+        "--ttl", metavar="TIME", parser=parse_ttl, help="If this creates the key, delete it after this time: 60 or 12h."
+    ),
+]
+
+
+def increment(
+    key: Key,
+    by: Annotated[int, typer.Argument(metavar="[AMOUNT]", help="What to add. It can be negative.")] = 1,
+    ttl: InitialTtl = None,
+    if_match: IfMatch = None,
+    if_none_match: IfNoneMatch = False,
+    idempotency_key: IdempotencyKey = None,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Add to a counter, and print its new value.
+
+    A counter is a signed 64-bit integer. It starts at 0, and keeps its expiry.
+
+    \b
+    kvctl increment visits
+    kvctl increment stock -5
+    kvctl increment requests/ada --ttl 60
+    """
+    effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
+    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+        value = client.increment(
+            key, by, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
+        )
+    show({"key": key, **value_to_dict(value)}, value.text(), as_json=as_json)
+
+
+def merge(
+    key: Key,
+    patch: Annotated[str, typer.Argument(metavar="PATCH", show_default=False, help="JSON, or '-' for stdin.")],
+    ttl: InitialTtl = None,
+    if_match: IfMatch = None,
+    if_none_match: IfNoneMatch = False,
+    idempotency_key: IdempotencyKey = None,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Change members of a JSON value, and print the new value.
+
+    PATCH is a JSON merge patch (RFC 7396): null removes a member. A missing key is created.
+
+    \b
+    kvctl merge user/1 '{"name": "Ada", "nickname": null}'
+    """
+    try:
+        document = msgspec.json.decode(sys.stdin.buffer.read() if patch == "-" else patch, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError) as error:
+        raise typer.BadParameter(str(error), param_hint="PATCH") from None
+    effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
+    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+        value = client.merge(
+            key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
+        )
+    show({"key": key, **value_to_dict(value)}, value.text(), as_json=as_json)
+
+
+def expire(
+    key: Key,
+    ttl: Annotated[str, typer.Argument(metavar="TIME", show_default=False, help="3600, 45s, 30m, 12h, 90d or never.")],
+    if_match: IfMatch = None,
+    idempotency_key: IdempotencyKey = None,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Set or remove the expiry of a key, and print it.
+
+    If the key does not exist, the exit code is 3.
+
+    \b
+    kvctl expire greeting 30m
+    kvctl expire greeting never
+    """
+    ttl_s = None if ttl == "never" else parse_ttl(ttl)
+    effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
+    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+        value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key or False)
+    text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
+    show({"key": key, **value_to_dict(value)}, text, as_json=as_json)

@@ -1,0 +1,210 @@
+"""The operations of batches and transactions, their JSON, and their results."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import httpx
+import msgspec
+from msgspec import UNSET
+
+from kvcore.client._arguments import build_embedded_value, check_type, encode_body
+from kvcore.client._responses import parse_json, raise_for_status, unexpected_response_error
+from kvcore.errors import KvcoreError, RequestError
+from kvcore.model import JSON
+from kvcore.wire import batch as wire
+from kvcore.wire.kv import Value
+from kvcore.wire.problems import Problem, build_error
+
+__all__ = (
+    "Check",
+    "Delete",
+    "Expire",
+    "Get",
+    "Increment",
+    "Merge",
+    "Operation",
+    "Patch",
+    "Put",
+    "Result",
+    "Written",
+    "build_patch",
+    "encode_json",
+    "encode_operation",
+    "parse_results",
+)
+
+
+class Written(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a write or delete.
+
+    `stored` is True if the store has it, and False if a durable queue has it. `created` is True for a write with `if_absent`.
+    """
+
+    key: str
+    version: str
+    stored: bool
+    created: bool = False
+
+
+class Put(msgspec.Struct, frozen=True):
+    """Write a value, as `Client.put` does. `idempotency_key` is not created for you."""
+
+    key: str
+    value: Any
+    media_type: str | None = None
+    ttl_s: int | None = None
+    if_match: str | None = None
+    if_absent: bool = False
+    idempotency_key: str | None = None
+
+
+class Get(msgspec.Struct, frozen=True):
+    """Read a value, as `Client.get` does."""
+
+    key: str
+
+
+class Delete(msgspec.Struct, frozen=True):
+    """Delete a key, as `Client.delete` does. `idempotency_key` is not created for you."""
+
+    key: str
+    if_match: str | None = None
+    idempotency_key: str | None = None
+
+
+class Increment(msgspec.Struct, frozen=True):
+    """Add to a counter, as `Client.increment` does."""
+
+    key: str
+    by: int = 1
+    ttl_s: int | None = None
+    if_match: str | None = None
+    if_absent: bool = False
+    idempotency_key: str | None = None
+
+
+class Merge(msgspec.Struct, frozen=True):
+    """Change members of a JSON value, as `Client.merge` does."""
+
+    key: str
+    patch: Any
+    ttl_s: int | None = None
+    if_match: str | None = None
+    if_absent: bool = False
+    idempotency_key: str | None = None
+
+
+class Expire(msgspec.Struct, frozen=True):
+    """Set or remove the expiry of a key, as `Client.expire` does."""
+
+    key: str
+    ttl_s: int | None
+    if_match: str | None = None
+    idempotency_key: str | None = None
+
+
+class Check(msgspec.Struct, frozen=True):
+    """A condition of a transaction. Pass exactly one of these.
+
+    `if_match`: the key has this version, or exists at all ("*").
+    `if_absent`: the key does not exist.
+    `value`: the key has these bytes, or this JSON value. The order of members does not matter.
+    """
+
+    key: str
+    if_match: str | None = None
+    if_absent: bool = False
+    value: Any = UNSET
+
+
+Patch = Increment | Merge | Expire
+Operation = Put | Get | Delete | Patch | Check
+
+Result = Written | Value | KvcoreError | None
+"""`Put` and `Delete` return `Written`. `Get` and patches return the value. `Check`, and `Get` of a missing key, return None."""
+
+
+def encode_operation(operation: Operation) -> bytes:
+    """Return the JSON of an operation.
+
+    Raises:
+        RequestError, TypeError: the operation is invalid.
+    """
+    check_type("key", operation.key, str)
+    return encode_json(operation.key, _build_operation(operation))
+
+
+def encode_json(key: str, document: object) -> bytes:
+    """Return the JSON of a document that contains a key.
+
+    Raises:
+        RequestError: the key is not valid Unicode.
+    """
+    try:
+        return msgspec.json.encode(document)
+    except UnicodeEncodeError:
+        raise RequestError(f"the key {key!r} is not valid Unicode") from None
+
+
+def build_patch(patch: Patch) -> dict[str, Any]:
+    """Return the members that say what a patch changes."""
+    check_type("ttl_s", patch.ttl_s, int | None)
+    if isinstance(patch, Expire):
+        return {"ttl": patch.ttl_s}
+    members: dict[str, Any] = {} if patch.ttl_s is None else {"ttl": patch.ttl_s}
+    if isinstance(patch, Increment):
+        check_type("by", patch.by, int)
+        return members | {"increment": patch.by}
+    body, media_type = encode_body(patch.patch, None)
+    if media_type != JSON:
+        raise RequestError("a merge patch must be a JSON value, not bytes")
+    return members | {"merge": build_embedded_value(patch.key, body.strip(), JSON)["json_value"]}
+
+
+def _build_operation(operation: Operation) -> wire.Operation:
+    if isinstance(operation, Get):
+        return wire.GetOperation(key=operation.key)
+    check_type("if_match", operation.if_match, str | None)
+    members: dict[str, Any] = {"key": operation.key, "if_match": operation.if_match}
+    if not isinstance(operation, Delete | Expire) and operation.if_absent:
+        members["if_none_match"] = "*"
+    if isinstance(operation, Check):
+        if operation.value is not UNSET:
+            members |= build_embedded_value(operation.key, *encode_body(operation.value, None))
+        return wire.CheckOperation(**members)
+    members["idempotency_key"] = operation.idempotency_key
+    if isinstance(operation, Delete):
+        return wire.DeleteOperation(**members)
+    if isinstance(operation, Put):
+        check_type("ttl_s", operation.ttl_s, int | None)
+        body, media_type = encode_body(operation.value, operation.media_type)
+        members |= build_embedded_value(operation.key, body, media_type)
+        return wire.PutOperation(
+            media_type=media_type if "binary_value" in members else None, ttl=operation.ttl_s, **members
+        )
+    return wire.PatchOperation(**members, **build_patch(operation))
+
+
+def parse_results(operations: Sequence[Operation], response: httpx.Response) -> list[Result]:
+    """Return the result of each operation, or raise the error of the whole request."""
+    raise_for_status(response)
+    items = parse_json(response, wire.BatchResults).data
+    if len(items) != len(operations):
+        raise unexpected_response_error(response)
+    return list(map(_parse_result, operations, items))
+
+
+def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
+    if isinstance(operation, Check):
+        return None
+    if item.problem:
+        problem = msgspec.json.decode(item.problem, type=Problem)
+        if problem.type == "/problems/key-not-found" and isinstance(operation, Get):
+            return None
+        return build_error(problem)
+    version = item.version or ""
+    if item.detail and not isinstance(operation, Patch):
+        return Written(key=item.key, version=version, stored=item.detail == "stored", created=item.status == 201)
+    return item.to_value(item.media_type or "", version, item.expires_at or None)

@@ -1,0 +1,256 @@
+"""Acquiring, renewing and releasing a lock, without I/O."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from threading import Semaphore
+from typing import Final, cast
+from uuid import uuid4
+
+from msgspec.structs import replace
+
+from kvcore.client._arguments import check_type
+from kvcore.client._batch_operations import Check, Delete, Expire, Get, Put, Written
+from kvcore.client._operations import Operations
+from kvcore.client._responses import SeenVersions
+from kvcore.client._retry import Attempt, Retrier, Retries, Steps, backoff_s
+from kvcore.client._watch import build_changes_call
+from kvcore.errors import (
+    ConditionFailedError,
+    KvcoreError,
+    LockTimeoutError,
+    RequestError,
+    UnavailableError,
+    UnsupportedError,
+)
+from kvcore.wire.kv import Value
+
+__all__ = ("LockState",)
+
+_RENEW_AFTER: Final = 1 / 3
+_LOST_AFTER: Final = 0.8
+"""Parts of the TTL. The last fifth is for the holder to stop, and for clocks that differ."""
+_SHORT_CALL_S: Final = 3.0
+"""How long a call may take although the timeout or the lock has run out."""
+_MAX_POLL_S: Final = 20.0
+
+
+class LockState:
+    """The state of one lock, from waiting to release. `watch_slots` limits how many locks wait on the change feed."""
+
+    def __init__(
+        self,
+        name: str,
+        ttl_s: int,
+        timeout_s: float | None,
+        *,
+        retrier: Retrier,
+        retries: Retries,
+        clock: Callable[[], float],
+        watch_slots: Semaphore,
+    ) -> None:
+        check_type("name", name, str)
+        check_type("ttl_s", ttl_s, int)
+        check_type("timeout_s", timeout_s, int | float | None)
+        self._timeout_s = math.inf if timeout_s is None else timeout_s
+        if not (ttl_s >= 1 and self._timeout_s >= 0):
+            raise RequestError("ttl_s must be at least 1, and timeout_s at least 0")
+        self.name = name
+        self.holder = ""
+        self.token = ""
+        self.loss_reason = ""
+        self._ttl_s = ttl_s
+        self._retrier = retrier
+        self._retries = retries
+        self._clock = clock
+        self._watch_slots = watch_slots
+        self._has_feed = True
+        self._may_own_key = False
+        self._is_stopped = False
+        self._renew_at = self._lost_at = -math.inf
+
+    def check(self) -> Check:
+        """Return the condition that this holder has the lock."""
+        return Check(self.name, value=self.holder)
+
+    # --- acquiring ----------------------------------------------------------------------------------------------------
+
+    def acquire(self) -> Steps[None]:
+        """Wait for the lock and take it. If this fails or is interrupted, run `release`."""
+        deadline_at = self._clock() + self._timeout_s
+        outages = 0
+        is_first = True
+        while True:
+            try:
+                is_free = is_first or (yield from self._wait_until_free(deadline_at))
+                if is_free and (yield from self._try_acquire(deadline_at)):
+                    return
+                outages = 0
+            except UnavailableError as error:
+                if is_first or self._clock() >= deadline_at:  # a wrong URL must not look like a busy lock
+                    raise
+                yield from self.release()
+                outages += 1
+                yield min(backoff_s(self._retries, outages, error.retry_after_s), self._until_s(deadline_at))
+            is_first = False
+            if self._clock() >= deadline_at:
+                raise LockTimeoutError(f"the lock {self.name!r} was not acquired within {self._timeout_s:g} s")
+
+    def _try_acquire(self, deadline_at: float) -> Steps[bool]:
+        # Each try has its own id, so a delayed release of an earlier try cannot delete this lock.
+        self.holder, self.token, self._may_own_key = uuid4().hex, "", True
+        first_sent_at = self._clock()
+        try:
+            yield from self._create(deadline_at)
+        except KvcoreError as error:
+            self._may_own_key = isinstance(error, UnavailableError) and error.outcome == "unknown"
+            if isinstance(error, ConditionFailedError):
+                return False
+            raise
+        self._extend(first_sent_at)
+        if self.remaining_s():
+            return True
+        yield from self.release()  # the response came too late to be trusted
+        return False
+
+    def _create(self, deadline_at: float) -> Steps[None]:
+        # With the read, a token that could not renew the lock fails here.
+        operations = (Put(self.name, self.holder, ttl_s=self._ttl_s, if_absent=True), Get(self.name))
+        written, _ = yield from self._operations_until(deadline_at).transaction(operations, idempotency_key=self.holder)
+        self.token = cast("Written", written).version
+
+    def _wait_until_free(self, deadline_at: float) -> Steps[bool]:
+        """Return True when the key is gone, or False at the deadline."""
+        cursor = None
+        pauses = 0
+        while self._clock() < deadline_at:
+            # The cursor comes before the read, so the feed has every release that the read misses.
+            cursor = cursor or (yield from self._read_cursor(deadline_at))
+            [value] = yield from self._operations_until(deadline_at).transaction([Get(self.name)])
+            if not isinstance(value, Value):
+                return True
+            pause_s = backoff_s(self._retries, pauses + 1, 0)
+            expires_in_s = value.expires_at.timestamp() - time.time() if value.expires_at else math.inf
+            if expires_in_s <= 0:  # our clock is ahead of the node's
+                expires_in_s = pause_s
+                pauses += 1
+            wake_at = min(self._clock() + expires_in_s, deadline_at)
+            if cursor:
+                cursor = yield from self._wait_for_change(cursor, wake_at)
+            if not cursor:
+                pauses += 1
+                yield min(pause_s, self._until_s(wake_at))
+        return False
+
+    def _read_cursor(self, deadline_at: float) -> Steps[str | None]:
+        """Return the end of the change feed, or None if the feed is not available."""
+        if not self._has_feed:
+            return None
+        try:
+            return (yield from self._operations_until(deadline_at, tries=1).changes(self.name)).cursor
+        except KvcoreError as error:
+            self._has_feed = not isinstance(error, UnsupportedError)
+            return None
+
+    def _wait_for_change(self, cursor: str, wake_at: float) -> Steps[str | None]:
+        """Wait until the key changes, or until `wake_at`. Return the next cursor, or None if the feed did not respond."""
+        if not self._watch_slots.acquire(blocking=False):
+            return None
+        try:
+            while remaining_s := self._until_s(wake_at):
+                wait_s = math.ceil(min(remaining_s, _MAX_POLL_S))
+                call = build_changes_call(self.name, cursor, values=False, wait_s=wait_s)
+                page = call.parse((yield Attempt(call, min(remaining_s, wait_s + self._retries.try_timeout_s))))
+                cursor = page.cursor
+                if any(change.key == self.name for change in page.changes):
+                    break
+        except KvcoreError:
+            return None
+        finally:
+            self._watch_slots.release()
+        return cursor
+
+    # --- holding ------------------------------------------------------------------------------------------------------
+
+    def is_active(self) -> bool:
+        """Return False once the lock is lost, or its block has ended."""
+        if not self.remaining_s():
+            self.lose("it was not renewed in time")
+        return not (self.loss_reason or self._is_stopped)
+
+    def lose(self, reason: str) -> None:
+        """Mark the lock as lost. After the end of the block, a renewal may fail because of the release."""
+        if not (self.loss_reason or self._is_stopped):
+            self.loss_reason = reason
+
+    def remaining_s(self) -> float:
+        """Return the time until the lock counts as lost."""
+        return self._until_s(self._lost_at)
+
+    def renewal_delay_s(self) -> float:
+        """Return the time until the next call of `renew`."""
+        return self._until_s(self._renew_at)
+
+    def renew(self) -> Steps[None]:
+        """Try once to renew the lock."""
+        if not self.is_active():
+            return
+        sent_at = self._clock()
+        timeout_s = min(max(self._ttl_s / 5, 1.0), self.remaining_s())  # leaves time to try another connection
+        try:
+            # Renewing twice does no harm, so the store need not remember each renewal.
+            yield from self._build_operations(timeout_s, tries=1).transaction(
+                [self.check(), Expire(self.name, self._ttl_s)], idempotency_key=False
+            )
+        except UnavailableError:
+            self._renew_at = self._clock() + min(self._ttl_s / 20, self._retries.max_delay_s)
+        except ConditionFailedError:
+            self.lose("its key has expired, or was changed")
+        except KvcoreError as error:
+            self.lose(f"its renewal was refused: {error}")
+        else:
+            if self.is_active():
+                self._extend(sent_at)
+
+    def _extend(self, sent_at: float) -> None:
+        """Count the TTL from before the request. The node cannot have started it earlier."""
+        self._renew_at = sent_at + self._ttl_s * _RENEW_AFTER
+        self._lost_at = sent_at + self._ttl_s * _LOST_AFTER
+
+    # --- releasing ----------------------------------------------------------------------------------------------------
+
+    def stop(self) -> None:
+        """Mark the end of the block."""
+        self.is_active()  # after a pause of the process, no timer may have noticed the loss yet
+        self._is_stopped = True
+
+    def release(self) -> Steps[None]:
+        """Delete the key if it is this holder's. If no node responds, leave it to expire."""
+        if not self._may_own_key:
+            return
+        self._may_own_key = False
+        if not self.token:
+            # The request may still be on its way. After a repeat with its idempotency key, it has no effect.
+            with suppress(KvcoreError):
+                yield from self._create(self._clock())
+        try:
+            yield from self._operations_until(self._lost_at).transaction([self.check(), Delete(self.name)])
+        except KvcoreError as error:
+            if isinstance(error, ConditionFailedError) and self._is_stopped:
+                self.loss_reason = self.loss_reason or "its key has expired, or was changed"
+
+    # ------------------------------------------------------------------------------------------------------------------
+
+    def _until_s(self, moment: float) -> float:
+        return max(moment - self._clock(), 0.0)
+
+    def _operations_until(self, deadline_at: float, *, tries: int | None = None) -> Operations:
+        return self._build_operations(max(self._until_s(deadline_at), _SHORT_CALL_S), tries=tries)
+
+    def _build_operations(self, timeout_s: float, *, tries: int | None) -> Operations:
+        deadline_s = min(max(timeout_s, 0.001), self._retries.deadline_s)
+        retries = replace(self._retries, deadline_s=deadline_s, tries=tries or self._retries.tries)
+        return Operations(self._retrier.with_retries(retries), SeenVersions(0))

@@ -1,0 +1,169 @@
+"""`Lock` and `AsyncLock`: the threads and tasks that run a `LockState`."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Callable, Coroutine
+from contextlib import closing
+from types import TracebackType
+from typing import Any, Generic, Self, TypeVar
+
+from kvcore.client._batch_operations import Check
+from kvcore.client._lock_state import LockState
+from kvcore.client._retry import Steps
+from kvcore.errors import LockLostError
+
+__all__ = ("AsyncLock", "Lock")
+
+Event = TypeVar("Event", threading.Event, asyncio.Event)
+
+
+class _BaseLock(Generic[Event]):
+    """The parts that both locks share."""
+
+    def __init__(self, state: LockState, lost: Event) -> None:
+        self._state = state
+        self._entered = threading.Lock()
+        self.lost: Event = lost
+
+    @property
+    def token(self) -> str:
+        """The fencing token. It sorts after the tokens of all earlier holders, and renewals do not change it."""
+        return self._state.token
+
+    @property
+    def holder(self) -> str:
+        """The unique id of this holder. It is the value of the lock's key."""
+        return self._state.holder
+
+    def check(self) -> Check:
+        """Return an operation that lets a transaction commit only while this holder has the lock."""
+        return self._state.check()
+
+    def _enter_once(self) -> None:
+        if not self._entered.acquire(blocking=False):
+            raise RuntimeError("a lock object can be used only once: call client.lock() again")
+
+    def _signal_loss(self) -> None:
+        if self._state.loss_reason:
+            self.lost.set()
+
+    def _raise_if_lost(self, block_error: BaseException | None) -> None:
+        self._signal_loss()
+        if self._state.loss_reason and block_error is None:
+            raise LockLostError(f"the lock {self._state.name!r} was lost: {self._state.loss_reason}")
+
+
+class Lock(_BaseLock[threading.Event]):
+    """A lock from `Client.lock`. The `threading.Event` `lost` is set when the holder must stop its work."""
+
+    def __init__(self, state: LockState, run_steps: Callable[[Steps[None]], None]) -> None:
+        super().__init__(state, threading.Event())
+        self._run_steps = run_steps
+        self._stopped = threading.Event()
+        self._threads: list[threading.Thread] = []
+
+    def __enter__(self) -> Self:
+        self._enter_once()
+        try:
+            with closing(self._state.acquire()) as steps:
+                self._run_steps(steps)
+            for target in (self._watch_clock, self._renew):  # separate, because a renewal can hang
+                thread = threading.Thread(target=target, name="kvcore-lock", daemon=True)
+                thread.start()
+                self._threads.append(thread)
+        except BaseException:
+            self._close()
+            raise
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._close()
+        self._raise_if_lost(error)
+
+    def _watch_clock(self) -> None:
+        while self._state.is_active():
+            self._stopped.wait(self._state.remaining_s())
+        self._signal_loss()
+
+    def _renew(self) -> None:
+        try:
+            while self._state.is_active():
+                self._stopped.wait(self._state.renewal_delay_s())
+                self._run_steps(self._state.renew())
+        except Exception as error:  # noqa: BLE001 - for example, the client was closed
+            self._state.lose(f"its renewal failed: {error!r}")
+        self._signal_loss()
+
+    def _close(self) -> None:
+        self._state.stop()
+        self._stopped.set()
+        try:
+            self._run_steps(self._state.release())
+        finally:
+            for thread in self._threads:
+                thread.join()
+
+
+class AsyncLock(_BaseLock[asyncio.Event]):
+    """A lock from `AsyncClient.lock`. The `asyncio.Event` `lost` is set when the holder must stop its work."""
+
+    def __init__(self, state: LockState, run_steps: Callable[[Steps[None]], Coroutine[Any, Any, None]]) -> None:
+        super().__init__(state, asyncio.Event())
+        self._run_steps = run_steps
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        self._enter_once()
+        try:
+            with closing(self._state.acquire()) as steps:
+                await self._run_steps(steps)
+        except BaseException:
+            await _finish_despite_cancellation(self._close())
+            raise
+        self._tasks = [asyncio.create_task(run(), name="kvcore-lock") for run in (self._watch_clock, self._renew)]
+        return self
+
+    async def __aexit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        await _finish_despite_cancellation(self._close())
+        self._raise_if_lost(error)
+
+    async def _watch_clock(self) -> None:
+        while self._state.is_active():
+            await asyncio.sleep(self._state.remaining_s())
+        self._signal_loss()
+
+    async def _renew(self) -> None:
+        try:
+            while self._state.is_active():
+                await asyncio.sleep(self._state.renewal_delay_s())
+                await self._run_steps(self._state.renew())
+        except Exception as error:  # noqa: BLE001 - for example, the client was closed
+            self._state.lose(f"its renewal failed: {error!r}")
+        self._signal_loss()
+
+    async def _close(self) -> None:
+        self._state.stop()
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await self._run_steps(self._state.release())
+
+
+async def _finish_despite_cancellation(cleanup: Coroutine[Any, Any, None]) -> None:
+    """Run a cleanup to its end, and only then pass a cancellation on."""
+    task = asyncio.create_task(cleanup)
+    cancellation = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancellation = error
+    task.result()
+    if cancellation:
+        raise cancellation

@@ -1,0 +1,290 @@
+"""Runs a group of transactions on a snapshot, one after the other, and collects what to commit.
+
+A store may run this in another thread, and more than once. So it does no I/O, and changes nothing that the node shares.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final
+
+from msgspec import UNSET
+
+from kvcore.backends import Snapshot
+from kvcore.errors import (
+    ClockSkewError,
+    ConditionFailedError,
+    FailedCondition,
+    KeyNotFoundError,
+    RequestError,
+    ResponseTooLargeError,
+    UnavailableError,
+    WrongTypeError,
+)
+from kvcore.model import JSON, PRESENT, ZERO, Entry, Mutation, Version, successor, version_stamp
+from kvcore.node.clock import HybridClock
+from kvcore.node.json_values import increment_counter, is_same_json, merge_patch
+from kvcore.node.operations import Check, Get, Operation, Patch, TransactionResult
+from kvcore.node.saved_results import decode_result, encode_result
+from kvcore.node.writes import Write, condition_failed_error
+from kvcore.validation.entries import EntryValidator
+
+__all__ = ("Decision", "PendingTransaction", "operation_error", "response_too_large_error")
+
+_NEVER_WRITTEN: Final = Entry(ZERO)
+
+
+class PendingTransaction:
+    """A valid request that waits for its group.
+
+    Attributes:
+        deadline_at: A time of the event loop.
+        is_batch: Its errors name the operation.
+        read_keys: The keys on whose state it depends. Writes to other keys are blind.
+        value_keys: The keys whose values it needs.
+        refusal: Its result, unless the store has saved another one.
+    """
+
+    def __init__(
+        self, operations: Sequence[Operation], digest: bytes, deadline_at: float, traceparent: str, *, is_batch: bool
+    ) -> None:
+        self.operations = operations
+        self.digest = digest
+        self.deadline_at = deadline_at
+        self.traceparent = traceparent
+        self.is_batch = is_batch
+        self.refusal: RequestError | None = None
+        self.read_keys: set[str] = set()
+        self.value_keys: set[str] = set()
+        self.has_writes = False
+        self.size_bytes = 0
+        for operation in operations:
+            key, content = operation.key, None
+            if isinstance(operation, Write):
+                self.has_writes, content = True, operation.value
+            elif isinstance(operation, Patch):
+                self.has_writes, content = True, operation.merge
+                self.value_keys.add(key)
+            elif isinstance(operation, Get) or (content := operation.value) is not None:
+                self.value_keys.add(key)
+            if not is_blind(operation):
+                self.read_keys.add(key)
+            self.size_bytes += len(key) + len(content or b"")
+
+
+def is_blind(operation: Operation) -> bool:
+    """Return True if an operation does not depend on the state of its key."""
+    return isinstance(operation, Write) and operation.expected is None
+
+
+def version_matches(expected: Version, current: Entry | None) -> bool:
+    """Return True if a condition holds. `current` is None if the key does not exist."""
+    return expected == ZERO if current is None else expected in (PRESENT, current.version)
+
+
+def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int) -> Entry:
+    """Return the entry after a patch. `current` is None if the key does not exist.
+
+    Raises:
+        RequestError: `KeyNotFoundError`, `WrongTypeError` or `CounterOverflowError`.
+    """
+    expires_at_ms = None if patch.ttl_s is UNSET or patch.ttl_s is None else now_ms + 1000 * patch.ttl_s
+    if patch.increment is None and patch.merge is None:
+        if current is None:
+            raise KeyNotFoundError("Key not found")
+        return Entry(version, current.value, current.media_type, expires_at_ms)
+    value = b"0"  # a merge replaces anything that is not an object
+    if current is not None:
+        if current.media_type != JSON:
+            raise WrongTypeError(f"the value has the media type {current.media_type}, and this update needs {JSON}")
+        value, expires_at_ms = current.value or b"", current.expires_at_ms
+    value = increment_counter(value, patch.increment or 0) if patch.merge is None else merge_patch(value, patch.merge)
+    return Entry(version, value, JSON, expires_at_ms)
+
+
+def operation_error(error: RequestError, index: int, *, is_batch: bool) -> RequestError:
+    """Return the error of a request, given that of one of its operations."""
+    return error.with_message(f"operation {index}: {error}") if is_batch else error
+
+
+def response_too_large_error(max_bytes: int) -> ResponseTooLargeError:
+    """Return the error of a transaction that reads too much."""
+    return ResponseTooLargeError(f"a transaction may read and update {max_bytes} bytes of values: use fewer operations")
+
+
+def _conditions_error(failures: Sequence[FailedCondition], *, is_batch: bool) -> ConditionFailedError:
+    first = failures[0]
+    error = condition_failed_error(first.version)
+    if not is_batch:
+        return error
+    message = f"operation {first.index}: {error}"
+    return ConditionFailedError(message, operations=tuple(failures))
+
+
+class Decision:
+    """What a group does with one snapshot.
+
+    Args:
+        cached: The versions that the cache had before the snapshot.
+        clock: A fork of the node's clock.
+        horizon: See `ReadPath.purge_horizon`.
+        max_bytes: The max size of the values that one request reads and updates. A group ends when it reaches this size.
+
+    Attributes:
+        results: Those of the first requests, or of all.
+        writes: The last write of each key.
+        saved_results: The new results to save, by digest.
+    """
+
+    def __init__(
+        self,
+        snapshot: Snapshot,
+        cached: Mapping[str, Version],
+        *,
+        clock: HybridClock,
+        horizon: Version,
+        validator: EntryValidator,
+        max_bytes: int,
+    ) -> None:
+        self.results: list[TransactionResult] = []
+        self.writes: dict[str, Mutation] = {}
+        self.saved_results: dict[bytes, bytes] = {}
+        self._snapshot = snapshot
+        self._entries = dict(snapshot.entries)
+        self._cached = cached
+        self._clock = clock
+        self._now_ms = clock.now_ms()
+        self._horizon = horizon
+        self._validator = validator
+        self._max_bytes = max_bytes
+        self._request_bytes = 0
+
+    def version(self, key: str) -> Version:
+        """Return the version of a key after the requests so far."""
+        return self._entries.get(key, _NEVER_WRITTEN).version
+
+    def unstored_versions(self, group: Sequence[PendingTransaction]) -> dict[str, Version]:
+        """Return the accepted writes that the group must see, and that the snapshot does not have."""
+        return {
+            key: version
+            for pending in group
+            for key in sorted(pending.read_keys)
+            if (version := self._cached.get(key, ZERO)) > self.version(key) and version_stamp(version) > self._horizon
+        }
+
+    def run(self, group: Sequence[PendingTransaction], loop_time: float) -> None:
+        """Run requests in order, until the group has done enough work for one commit."""
+        group_bytes = 0
+        for pending in group:
+            self._request_bytes = 0
+            if loop_time < pending.deadline_at:
+                self.results.append(self._run_once(pending))
+            else:
+                self.results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
+            group_bytes += self._request_bytes
+            if group_bytes >= self._max_bytes:
+                return
+
+    def _saved_result(self, digest: bytes) -> bytes | None:
+        return self._snapshot.results.get(digest) or self.saved_results.get(digest)
+
+    def _run_once(self, pending: PendingTransaction) -> TransactionResult:
+        """Return the saved result of a request, or run it and save its result."""
+        if pending.digest and (saved := self._saved_result(pending.digest)):
+            self._request_bytes = len(saved)
+            return decode_result(saved)
+        try:
+            result = pending.refusal or self._run_request(pending)
+        except ClockSkewError as error:
+            return error  # not final: another node may succeed
+        if pending.digest:
+            self.saved_results[pending.digest] = encode_result(result)
+        return result
+
+    def _run_request(self, pending: PendingTransaction) -> TransactionResult:
+        """Run the operations of a request. Keep its writes only if all succeed."""
+        written: dict[str, Entry] = {}
+        entries: list[Entry | None] = []
+        failures: list[FailedCondition] = []
+        for index, operation in enumerate(pending.operations):
+            key = operation.key
+            current = self._if_live(written.get(key) or self._entries.get(key))
+            try:
+                if self._condition_holds(operation, current):
+                    entries.append(self._run_operation(pending, operation, current, written))
+                else:
+                    stored = self._if_live(self._entries.get(key))
+                    failures.append(FailedCondition(index, key, None if stored is None else stored.version))
+            except RequestError as error:
+                if not failures:  # otherwise it may be what the failed condition was to prevent
+                    return operation_error(error, index, is_batch=pending.is_batch)
+        if failures:
+            return _conditions_error(failures, is_batch=pending.is_batch)
+        self._keep_writes(pending, written)
+        return entries
+
+    def _keep_writes(self, pending: PendingTransaction, written: Mapping[str, Entry]) -> None:
+        for key, entry in written.items():
+            self._entries[key] = entry
+            self.writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
+
+    def _if_live(self, entry: Entry | None) -> Entry | None:
+        return entry if entry is not None and entry.is_live(self._now_ms) else None
+
+    def _condition_holds(self, operation: Operation, current: Entry | None) -> bool:
+        if isinstance(operation, Get):
+            return True
+        if isinstance(operation, Check) and operation.value is not None:
+            return current is not None and self._has_value(current, operation.value)
+        return operation.expected is None or version_matches(operation.expected, current)
+
+    def _has_value(self, entry: Entry, value: bytes) -> bool:
+        if entry.value == value:
+            return True
+        self._count_bytes(_size_bytes(entry))
+        return entry.media_type == JSON and is_same_json(entry.value or b"", value)
+
+    def _run_operation(
+        self, pending: PendingTransaction, operation: Operation, current: Entry | None, written: dict[str, Entry]
+    ) -> Entry | None:
+        """Return the result of an operation whose condition holds. Add its write to `written`."""
+        if isinstance(operation, Get):
+            self._count_bytes(_size_bytes(current))
+            return current
+        if isinstance(operation, Check):
+            return None if current is None else Entry(current.version)
+        key = operation.key
+        version = written[key].version if key in written else self._new_version(key, was_read=key in pending.read_keys)
+        if isinstance(operation, Write):
+            expires_at_ms = None if operation.ttl_s is None else self._now_ms + 1000 * operation.ttl_s
+            written[key] = Entry(version, operation.value, operation.media_type, expires_at_ms)
+            return Entry(version)
+        self._count_bytes(size_bytes := _size_bytes(current))
+        entry = patch_entry(operation, current, version, self._now_ms)
+        if (added_bytes := _size_bytes(entry) - size_bytes) > 0:
+            self._validator.check_value(entry.value or b"")
+            self._count_bytes(added_bytes)
+        written[key] = entry
+        return entry
+
+    def _new_version(self, key: str, *, was_read: bool) -> Version:
+        """Return the version of a write. After a read it follows what was read, so it undoes no queued write."""
+        entry = self._entries.get(key, _NEVER_WRITTEN)
+        fence = self._snapshot.fences.get(key, ZERO)
+        for version in (entry.version, fence, self._cached.get(key, ZERO)):
+            if version != ZERO:
+                self._clock.observe(version)
+        stamp = self._clock.stamp(self._now_ms)
+        if not was_read:
+            return stamp
+        replaced = entry.version if entry.is_live(self._now_ms) else max(entry.version, self._horizon, fence)
+        return successor(replaced, stamp)
+
+    def _count_bytes(self, size_bytes: int) -> None:
+        self._request_bytes += size_bytes
+        if self._request_bytes > self._max_bytes:
+            raise response_too_large_error(self._max_bytes)
+
+
+def _size_bytes(entry: Entry | None) -> int:
+    return 0 if entry is None else len(entry.value or b"")

@@ -1,0 +1,81 @@
+"""Listing with a delimiter. One existing key shows that a folder exists, so the next scan starts after the folder."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import msgspec
+
+from kvcore.backends import KeyMetadata, KeyRange, ScanPage
+
+__all__ = ("FolderPage", "FolderRequest", "scan_folder")
+
+_MAX_PAGE_S: Final = 1.0
+"""After this time, a page starts no further scan."""
+_SCAN_GROWTH: Final = 4
+
+
+class FolderRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """A request for the keys and folders directly below `prefix`. Only the keys in `key_range` count.
+
+    A page has at most `limit` keys and folders. If it has more than one, their names have at most `max_bytes` in JSON.
+    With `with_values`, the values of the keys count too.
+    """
+
+    prefix: str
+    delimiter: str
+    key_range: KeyRange = KeyRange()
+    limit: int
+    max_bytes: int
+    with_values: bool = False
+
+
+class FolderPage(msgspec.Struct, frozen=True):
+    """A page of keys and folders. `rest` is the range for the next page. None: this is the last one."""
+
+    items: Sequence[KeyMetadata]
+    folders: Sequence[str]
+    rest: KeyRange | None
+
+
+async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], request: FolderRequest) -> FolderPage:
+    """Return a page, using `scan` as `kvcore.backends.Listing.scan`."""
+    loop = asyncio.get_running_loop()
+    deadline_at = loop.time() + _MAX_PAGE_S
+    rest = request.key_range.with_prefix(request.prefix)
+    items: list[KeyMetadata] = []
+    folders: list[str] = []
+    page_bytes, scan_limit = 0, 1
+    while True:
+        page, folder = await scan(rest, scan_limit), None
+        for item in page.items:
+            if item.key not in rest:  # in the folder that was just listed
+                continue
+            folder = _get_folder(item.key, request)
+            value_bytes = item.size_bytes if request.with_values and folder is None else 0
+            page_bytes += len(msgspec.json.encode(folder or item.key)) + value_bytes
+            count = len(items) + len(folders)
+            if count == request.limit or (count and page_bytes > request.max_bytes):
+                return FolderPage(items, folders, rest)
+            if folder is None:
+                items.append(item)
+                rest = rest.after(item.key)
+            else:
+                folders.append(folder)
+                rest = rest.after_prefix(folder)
+        rest = rest.after(page.after)
+        if page.after is None or rest.is_empty:
+            return FolderPage(items, folders, None)
+        if not page.items or loop.time() > deadline_at:  # an empty scan has passed many deleted keys
+            return FolderPage(items, folders, rest)
+        # Expect more of the same kind. One item beyond the limit shows whether there is another page.
+        missing = request.limit - len(items) - len(folders) + 1
+        scan_limit = min(scan_limit * _SCAN_GROWTH, missing) if folder is None else 1
+        await asyncio.sleep(0)  # an embedded store never yields to other requests
+
+
+def _get_folder(key: str, request: FolderRequest) -> str | None:
+    index = key.find(request.delimiter, len(request.prefix))
+    return None if index < 0 else key[: index + len(request.delimiter)]

@@ -1,0 +1,61 @@
+"""The operations of a transaction, beside `kvcore.node.writes.Write`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from kvcore.errors import KvcoreError
+from kvcore.model import Entry, Version
+from kvcore.node.writes import Write
+
+__all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult")
+
+
+class Get(msgspec.Struct, frozen=True, gc=False):
+    """A read of a key."""
+
+    key: str
+
+
+class Check(msgspec.Struct, frozen=True, gc=False):
+    """A condition on a key: either `expected` (see `Mutation`), or the `value` that the key must have.
+
+    If the key has a JSON value, whitespace and the order of members do not matter.
+    """
+
+    key: str
+    expected: Version | None = None
+    value: bytes | None = None
+
+
+class Patch(msgspec.Struct, frozen=True, gc=False):
+    """An update of a key: add `increment` to a counter, apply the JSON merge patch `merge`, or only set the TTL.
+
+    `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the patch
+    creates the key. `expected` and `idempotency_key` are as in `Write`, but the key needs no condition.
+    """
+
+    key: str
+    increment: int | None = None
+    merge: bytes | None = None
+    ttl_s: int | UnsetType | None = UNSET
+    expected: Version | None = None
+    idempotency_key: bytes = b""
+
+
+Operation = Get | Check | Write | Patch
+
+
+class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
+    """Operations that succeed or fail together. `caller` separates the idempotency keys of different callers."""
+
+    operations: Sequence[Operation]
+    idempotency_key: bytes = b""
+    caller: str = ""
+
+
+TransactionResult = list[Entry | None] | KvcoreError
+"""The entry after each operation, or the error of the whole request."""

@@ -1,0 +1,475 @@
+"""The part of the suite for stores that is about transactions, for those that declare the capability."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+import pytest
+
+from kvcore.backends import Capability, Commit, Snapshot, Store, Transaction, Transactions, require
+from kvcore.errors import RejectedError, ResponseTooLargeError
+from kvcore.model import NEVER, ZERO, ApplyStatus, Entry, Mutation, successor, version_at
+from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, version
+from kvcore.testing.store.fixtures import StoreFixtures, purge_all, purge_up_to, unique_version
+from kvcore.testing.store.model import FUTURE_MS, STORED_ENTRIES
+from kvcore.testing.waiting import now_ms, read_all
+
+__all__ = ("TransactionTests", "commit_entries", "read_snapshot", "transact")
+
+T = TypeVar("T")
+
+_OLD: Final = Entry(version(1), b"old")
+_NEW: Final = Entry(version(7), b"new")
+_STEPS: Final = range(12)
+"""The arguments of `_pause`."""
+_MAX_CLOCK_SKEW_MS: Final = 60_000
+
+
+class _Store(Store, Transactions, Protocol): ...
+
+
+_Nodes = tuple[_Store, _Store]
+
+_both_modes = pytest.mark.parametrize("read_only", [False, True], ids=["read-write", "read-only"])
+_both_states = pytest.mark.parametrize("stored", [None, _OLD], ids=["missing", "existing"])
+
+
+async def transact(
+    store: Transactions,
+    keys: Iterable[str],
+    decide: Callable[[Snapshot], Commit],
+    digests: Sequence[bytes] = (),
+    **fields: object,
+) -> Snapshot:
+    """Run a transaction, and return its last snapshot. It reads all values, unless `fields` of `Transaction` say otherwise."""
+    snapshots: list[Snapshot] = []
+
+    def record(snapshot: Snapshot) -> Commit:
+        snapshots.append(snapshot)
+        return decide(snapshot)
+
+    ordered = sorted(keys)
+    transaction = Transaction(keys=ordered, value_keys=frozenset(ordered), max_bytes=64 << 20, digests=digests)
+    await store.transact(msgspec.structs.replace(transaction, **fields), record)
+    return snapshots[-1]
+
+
+async def read_snapshot(
+    store: Transactions, keys: Iterable[str], digests: Sequence[bytes] = (), **fields: object
+) -> Snapshot:
+    """Run a transaction that writes nothing."""
+    return await transact(store, keys, lambda _: Commit(), digests, **fields)
+
+
+async def commit_entries(
+    store: Transactions, entries: Mapping[str, Entry], results: Mapping[bytes, bytes] | None = None
+) -> Snapshot:
+    """Write entries and results in one transaction."""
+    commit = Commit([Mutation(key, entry) for key, entry in entries.items()], results or {})
+    return await transact(store, entries, lambda _: commit, list(commit.results))
+
+
+def _counter(number: int) -> Entry:
+    return Entry(version(number), b"%d" % number)
+
+
+def _increment(keys: Sequence[str], snapshot: Snapshot) -> Commit:
+    counts = {key: int(entry.value or 0) for key, entry in snapshot.entries.items()}
+    return Commit([Mutation(key, _counter(counts.get(key, 0) + 1)) for key in keys])
+
+
+def _write_if_unchanged(key: str, snapshot: Snapshot) -> Commit:
+    return Commit([Mutation(key, _NEW)] if _is_unchanged(snapshot) else [])
+
+
+def _is_unchanged(snapshot: Snapshot) -> bool:
+    return all(entry == _OLD for entry in snapshot.entries.values())
+
+
+async def _pause(step: int) -> None:
+    """Let another call get ahead: by iterations of the event loop, and from step 6 on by milliseconds."""
+    for _ in range(step):
+        await asyncio.sleep(0)
+    if step > 5:
+        await asyncio.sleep((step - 5) / 1000)
+
+
+class TransactionTests(StoreFixtures):
+    """Transactions are atomic and serializable, together with their results and the change log."""
+
+    @pytest.fixture
+    async def nodes(self, settings: msgspec.Struct) -> AsyncIterator[_Nodes | None]:
+        """Yield the store as two nodes see it, or the same one twice if it is not shared. None: it has no transactions."""
+        if Capability.TRANSACTIONS not in self.factory.capabilities:
+            yield None
+            return
+        async with self.open_twice(settings) as (first, second):
+            nodes = first, second if Capability.SHARED in first.capabilities else first
+            for node in nodes:
+                await node.ping()
+            yield nodes
+
+    async def run_concurrently(self, calls: Iterable[Awaitable[T]]) -> list[T]:
+        """Return the results of concurrent calls. A deadlock raises `TimeoutError`."""
+        async with asyncio.timeout(6 * self.timeout_s):
+            return await asyncio.gather(*calls)
+
+    # --- snapshots ---
+
+    @_both_modes
+    async def test_a_snapshot_has_entries_of_every_kind(
+        self, nodes: _Nodes | None, prefix: str, read_only: bool
+    ) -> None:
+        """It has tombstones and expired entries, and a value that was not requested does not look like a tombstone."""
+        if nodes is None:
+            return
+        keys = [prefix + name for name in STORED_ENTRIES]
+        entries = {prefix + name: entry for name, entry in STORED_ENTRIES.items() if entry is not None}
+        await self.write_entries(nodes[0], entries)
+        assert await read_snapshot(nodes[1], keys, read_only=read_only) == Snapshot(entries)
+        snapshot = await read_snapshot(nodes[1], keys, read_only=read_only, value_keys=frozenset())
+        assert snapshot.entries.keys() == entries.keys()
+        for key, entry in entries.items():
+            assert snapshot.entries[key] in (entry, msgspec.structs.replace(entry, value=entry.value and b""))
+
+    @_both_modes
+    async def test_a_snapshot_has_values_up_to_max_bytes(
+        self, nodes: _Nodes | None, prefix: str, read_only: bool
+    ) -> None:
+        """Only the requested values count, and `MAX_READ_BYTES` does not apply."""
+        if nodes is None:
+            return
+        entry, keys = Entry(version(1), bytes(65_536)), [f"{prefix}{n}" for n in range(71)]
+        await self.write_entries(nodes[0], dict.fromkeys(keys, entry))
+        read = partial(read_snapshot, nodes[0], keys, read_only=read_only, value_keys=frozenset(keys[1:]))
+        with pytest.raises(ResponseTooLargeError):
+            await read(max_bytes=70 * 65_536 - 1)
+        snapshot = await read(max_bytes=70 * 65_536)
+        assert [key for key in keys[1:] if snapshot.entries.get(key) != entry] == []
+
+    @pytest.mark.parametrize("writes", [0, 1])
+    async def test_keys_that_were_only_read_stay_as_they_are(
+        self, nodes: _Nodes | None, prefix: str, writes: int
+    ) -> None:
+        """Locking a key leaves no row, no new version and no record in the change log."""
+        if nodes is None:
+            return
+        store, keys = nodes[0], [f"{prefix}existing", f"{prefix}missing"]
+        await self.write_entries(store, {keys[0]: _OLD})
+        reader = await self.open_reader(store)
+        await transact(store, [prefix, *keys], lambda _: Commit([Mutation(prefix, _NEW)] * writes))
+        assert list(await store.get(keys)) == [_OLD, None]
+        assert list(await store.versions(keys)) == [_OLD.version, None]
+        assert reader is None or list(await reader.read_new()) == [prefix] * writes
+
+    # --- atomic commits ---
+
+    async def test_a_transaction_writes_entries_as_they_are(self, nodes: _Nodes | None, prefix: str) -> None:
+        """It creates, replaces and deletes 1,000 keys of every kind, logs them, and checks no condition."""
+        if nodes is None:
+            return
+        store = nodes[0]
+        keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(1000))][:1000]
+        await self.write_entries(store, dict.fromkeys(keys[::3], Entry(version(1), bytes(300), "a/b", FUTURE_MS + 1)))
+        new = successor(version(1), version(2))
+        kinds = [
+            Entry(new),
+            *(Entry(new, value[:1000]) for value in VALUES),
+            *(Entry(new, b"x", media_type, FUTURE_MS) for media_type in MEDIA_TYPES),
+            _NEW,
+        ]
+        entries = {key: kinds[n % len(kinds)] for n, key in enumerate(keys)}
+        reader = await self.open_reader(store)
+        await transact(store, keys, lambda _: Commit([Mutation(key, entries[key], NEVER) for key in keys]))
+        assert await read_all(nodes[1].get, keys) == list(entries.values())
+        assert (await read_snapshot(nodes[1], keys)).entries == entries
+        assert reader is None or await reader.read_new() == {key: entries[key].version for key in keys}
+
+    @pytest.mark.parametrize("too_large", ["key", "value"])
+    async def test_a_refused_write_aborts_the_transaction(
+        self, nodes: _Nodes | None, prefix: str, too_large: str
+    ) -> None:
+        """No write before or after it remains, nor a result or a record."""
+        if nodes is None:
+            return
+        store, digest, keys = nodes[0], secrets.token_bytes(32), [f"{prefix}{n:03}" for n in range(999)]
+        if too_large == "key":
+            refused = {make_key_of_size(keys[-2], store.limits.max_key_bytes + 1): _NEW}
+        else:
+            refused = {keys[-2]: Entry(version(2), bytes(store.limits.max_value_bytes + 1))}
+        await self.write_entries(store, {keys[0]: _OLD})
+        reader = await self.open_reader(store)
+        with pytest.raises(RejectedError):
+            await commit_entries(store, dict.fromkeys(keys, _NEW) | refused, {digest: b"result"})
+        snapshot = await read_snapshot(store, keys, [digest], read_only=True)
+        assert snapshot == Snapshot({keys[0]: _OLD})
+        assert reader is None or await reader.read_new() == {}
+
+    @pytest.mark.parametrize("error_type", [ZeroDivisionError, OSError])
+    async def test_an_exception_of_decide_is_passed_on(
+        self, nodes: _Nodes | None, prefix: str, error_type: type[Exception]
+    ) -> None:
+        """The store does not take it for an error of its driver, and releases its locks."""
+        if nodes is None:
+            return
+
+        def fail(_: Snapshot) -> Commit:
+            raise error_type("of the caller")
+
+        async with asyncio.timeout(self.timeout_s):
+            for read_only in (True, False):
+                with pytest.raises(error_type, match="of the caller"):
+                    await transact(nodes[0], [prefix], fail, read_only=read_only)
+            assert (await commit_entries(nodes[1], {prefix: _NEW})).entries == {}
+
+    @pytest.mark.parametrize("after_decide", [False, True], ids=["reading", "committing"])
+    async def test_a_cancelled_transaction_is_complete_or_absent(
+        self, nodes: _Nodes | None, prefix: str, after_decide: bool
+    ) -> None:
+        """Its writes, its result and its record stay together, and it leaves no lock."""
+        if nodes is None:
+            return
+        loop, reader = asyncio.get_running_loop(), await self.open_reader(nodes[1])
+
+        def decide(commit: Commit, decided: asyncio.Event, _: Snapshot) -> Commit:
+            loop.call_soon_threadsafe(decided.set)
+            return commit
+
+        for step in _STEPS:
+            keys, digest, decided = [f"{prefix}{step}/{n}" for n in range(20)], secrets.token_bytes(32), asyncio.Event()
+            commit = Commit([Mutation(key, _NEW) for key in keys], {digest: b"result"})
+            async with asyncio.timeout(self.timeout_s):
+                task = asyncio.create_task(transact(nodes[0], keys, partial(decide, commit, decided), [digest]))
+                if after_decide:
+                    await decided.wait()
+                await _pause(step)
+                task.cancel()
+                await asyncio.wait([task])
+                with suppress(asyncio.CancelledError):
+                    task.result()
+                # The commit may still be running, so the log is read before and after the snapshot.
+                logged = {} if reader is None else await reader.read_new()
+                snapshot = await read_snapshot(nodes[1], keys, [digest])
+            if snapshot == Snapshot({}):
+                assert logged.keys().isdisjoint(keys)
+            else:
+                assert snapshot == Snapshot(dict.fromkeys(keys, _NEW), commit.results)
+                assert reader is None or set(keys) <= set(logged | await reader.read_new())
+
+    @_both_modes
+    async def test_a_snapshot_sees_all_of_a_commit_or_nothing(
+        self, nodes: _Nodes | None, prefix: str, read_only: bool
+    ) -> None:
+        """While transactions commit, all keys and results of a snapshot are from the same moment."""
+        if nodes is None:
+            return
+        keys, digests = [f"{prefix}{n}" for n in range(20)], [secrets.token_bytes(32) for _ in _STEPS]
+
+        async def write() -> None:
+            for step, digest in enumerate(digests):
+                await _pause(step)
+                await commit_entries(nodes[0], dict.fromkeys(keys, _counter(step + 1)), {digest: b"result"})
+
+        async with asyncio.timeout(6 * self.timeout_s), asyncio.TaskGroup() as tasks:
+            writer = tasks.create_task(write())
+            while not writer.done():
+                snapshot = await read_snapshot(
+                    nodes[1], keys, digests, read_only=read_only, value_keys=frozenset(keys[::2])
+                )
+                versions = {snapshot.entries.get(key, Entry(ZERO)).version for key in keys}
+                assert versions == {version(len(snapshot.results))}
+                await asyncio.sleep(0)
+
+    async def test_the_log_shows_all_of_a_commit_at_once(self, nodes: _Nodes | None, prefix: str) -> None:
+        """No high watermark lies inside a transaction."""
+        if nodes is None or (reader := await self.open_reader(nodes[1])) is None:
+            return
+        entries = {f"{prefix}{n}": _NEW for n in range(1000)}
+        async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
+            tasks.create_task(commit_entries(nodes[0], entries))
+            while not (logged := await reader.read_new()):
+                await _pause(1)
+            assert logged.keys() == entries.keys()
+            assert set(await nodes[1].versions(list(entries))) == {_NEW.version}
+
+    # --- isolation ---
+
+    async def test_transactions_lose_no_update(self, nodes: _Nodes | None, prefix: str) -> None:
+        """Each of many concurrent increments counts once, including the one that creates the key."""
+        if nodes is None:
+            return
+        await self.run_concurrently(transact(node, [prefix], partial(_increment, [prefix])) for node in nodes * 15)
+        assert list(await nodes[0].get([prefix])) == [_counter(30)]
+
+    @_both_states
+    async def test_transactions_allow_no_write_skew(
+        self, nodes: _Nodes | None, prefix: str, stored: Entry | None
+    ) -> None:
+        """Of two transactions that each read the key that the other writes, one sees the other."""
+        if nodes is None:
+            return
+        for step in _STEPS:
+            keys = [f"{prefix}{step}/{n}" for n in range(2)]
+            await self.write_entries(nodes[0], dict.fromkeys(keys, stored) if stored else {})
+            await self.run_concurrently(
+                transact(node, keys, partial(_write_if_unchanged, key)) for node, key in zip(nodes, keys, strict=True)
+            )
+            assert list(await nodes[0].get(keys)).count(_NEW) == 1
+
+    @_both_states
+    @pytest.mark.parametrize("conditional", [False, True], ids=["plain", "conditional"])
+    async def test_a_transaction_loses_no_update_of_apply(
+        self, nodes: _Nodes | None, prefix: str, stored: Entry | None, conditional: bool
+    ) -> None:
+        """A concurrent write of the same key comes before the snapshot or after the commit."""
+        if nodes is None:
+            return
+        expected = (stored.version if stored else ZERO) if conditional else None
+        for step in _STEPS:
+            key = f"{prefix}{step}"
+            await self.write_entries(nodes[0], {key: stored} if stored else {})
+            async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
+                task = tasks.create_task(transact(nodes[0], [key], partial(_write_if_unchanged, key)))
+                await _pause(step)
+                (result,) = await nodes[1].apply([Mutation(key, _counter(9), expected)])
+            conflicts = conditional and _is_unchanged(task.result())
+            assert result.status is (ApplyStatus.CONFLICT if conflicts else ApplyStatus.APPLIED)
+            assert list(await nodes[0].get([key])) == [_NEW if conflicts else _counter(9)]
+
+    @_both_states
+    async def test_apply_changes_no_key_that_a_transaction_has_read(
+        self, nodes: _Nodes | None, prefix: str, stored: Entry | None
+    ) -> None:
+        """When `apply` returns, a concurrent transaction has either committed or will see the write."""
+        if nodes is None:
+            return
+        for step in _STEPS:
+            read_key, written_key = keys = f"{prefix}{step}/read", f"{prefix}{step}/written"
+            await self.write_entries(nodes[0], {read_key: stored} if stored else {})
+            async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
+                tasks.create_task(transact(nodes[0], keys, partial(_write_if_unchanged, written_key)))
+                await _pause(step)
+                await self.write_entries(nodes[1], {read_key: _NEW})
+                seen = list(await nodes[1].get([written_key]))
+            assert list(await nodes[1].get([written_key])) == seen
+
+    async def test_transactions_do_not_deadlock(self, nodes: _Nodes | None, prefix: str) -> None:
+        """Transactions and calls of `apply` write overlapping keys in opposite orders, and all succeed."""
+        if nodes is None:
+            return
+        keys = [f"{prefix}{n}" for n in range(10)]
+        orders = [keys, keys[::-1], keys[::2], keys[::-3], keys[5:] + keys[:2]] * 4
+        calls: list[Awaitable[object]] = []
+        for number, order in enumerate(orders):
+            node = nodes[number % 2]
+            calls.append(transact(node, order, partial(_increment, order)))
+            calls.append(node.apply([Mutation(key, Entry(successor(ZERO, version(1)), b"0")) for key in order[::-1]]))
+        await self.run_concurrently(calls)
+        assert list(await nodes[0].get(keys)) == [_counter(sum(key in order for order in orders)) for key in keys]
+
+    # --- saved results ---
+
+    @_both_modes
+    async def test_a_snapshot_has_the_saved_results(self, nodes: _Nodes | None, prefix: str, read_only: bool) -> None:
+        """A result is any bytes, needs no write, and belongs to its whole digest."""
+        if nodes is None:
+            return
+        start = secrets.token_bytes(31)
+        results = {start + bytes([n]): value for n, value in enumerate(VALUES)}
+        digests = [*results, start + b"\xff"]
+        await transact(nodes[0], [prefix], lambda _: Commit(results=results), digests)
+        assert await read_snapshot(nodes[1], [prefix], digests, read_only=read_only) == Snapshot({}, results)
+
+    @pytest.mark.parametrize("writes", [0, 1])
+    async def test_one_of_many_transactions_saves_a_result(
+        self, nodes: _Nodes | None, prefix: str, writes: int
+    ) -> None:
+        """Of concurrent attempts with one digest, all but one see the result."""
+        if nodes is None:
+            return
+        digest = secrets.token_bytes(32)
+
+        def decide(snapshot: Snapshot) -> Commit:
+            return (
+                Commit() if snapshot.results else Commit(_increment([prefix] * writes, snapshot).writes, {digest: b"x"})
+            )
+
+        snapshots = await self.run_concurrently(transact(node, [prefix], decide, [digest]) for node in nodes * 8)
+        assert sum(not snapshot.results for snapshot in snapshots) == 1
+
+    async def test_a_purge_removes_saved_results_by_the_time_of_the_commit(
+        self, nodes: _Nodes | None, prefix: str
+    ) -> None:
+        """The versions of the writes do not matter, and the results count towards the limit."""
+        if nodes is None:
+            return
+        store, results = nodes[0], {secrets.token_bytes(32): b"result" for _ in range(3)}
+        early, late = version_at(now_ms() - _MAX_CLOCK_SKEW_MS), version_at(now_ms() + _MAX_CLOCK_SKEW_MS)
+        await purge_all(store, late)
+        await commit_entries(store, {prefix: _NEW}, results)
+        await purge_all(store, early)
+        assert (await read_snapshot(store, [prefix], list(results))).results == results
+        calls = [await purge_up_to(store, late, 2) for _ in range(2)]
+        assert [(call.removed, call.more) for call in calls] == [(2, True), (1, False)]
+        assert await read_snapshot(store, [prefix], list(results)) == Snapshot({prefix: _NEW})
+
+    # --- fences ---
+
+    async def test_a_snapshot_has_the_highest_fence_of_each_key(self, nodes: _Nodes | None, prefix: str) -> None:
+        """Fences nest and repeat, and concern every key that is missing, is deleted or has an expiry."""
+        if nodes is None or Capability.FENCES not in self.factory.capabilities:
+            return
+        ends = ("a/b", "a", "a/a", "a/b/c", "%", "_", "\U0010ffff", "a/a", "stored/")
+        fences = {unique_version(20 + n): prefix + end for n, end in enumerate(ends)}
+        entries = {
+            f"{prefix}stored/{name}": entry for name, entry in STORED_ENTRIES.items() if entry and name != "live"
+        }
+        await self.write_entries(nodes[0], entries)
+        for fence, fenced_prefix in reversed(fences.items()):
+            await require(nodes[0], Capability.FENCES).fence(fenced_prefix, fence)
+        keys = [
+            *edge_case_keys(prefix, nodes[0].limits.max_key_bytes),
+            *(prefix + end for end in ("a/a", "a/b", "a/b/c/d", "a/b/d", "a/c")),
+            *entries,
+        ]
+        highest = {key: fence for fence, start in fences.items() for key in keys if key.startswith(start)}
+        assert (await read_snapshot(nodes[1], keys)).fences == highest
+
+    async def test_no_transaction_commits_behind_a_fence(self, nodes: _Nodes | None, prefix: str) -> None:
+        """When `fence` returns, a concurrent transaction has either committed or will see the fence."""
+        if nodes is None or Capability.FENCES not in self.factory.capabilities:
+            return
+        for step in _STEPS:
+            key = f"{prefix}{step}/"
+            async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
+                task = tasks.create_task(commit_entries(nodes[0], {key: Entry(version_at(30), b"new")}))
+                await _pause(step)
+                await require(nodes[1], Capability.FENCES).fence(key, unique_version(20))
+                (seen,) = await nodes[1].versions([key])
+            assert seen is not None or key in task.result().fences
+
+    # --- restarts and outages ---
+
+    async def test_a_transaction_survives_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
+        """A retry may arrive after a restart."""
+        if not {Capability.TRANSACTIONS, Capability.DURABLE} <= self.factory.capabilities:
+            return
+        results = {secrets.token_bytes(32): b"result"}
+        async with self.factory.open(settings) as store:
+            await commit_entries(require(store, Capability.TRANSACTIONS), {prefix: _NEW}, results)
+        async with self.factory.open(settings) as store:
+            snapshot = await read_snapshot(require(store, Capability.TRANSACTIONS), [prefix], list(results))
+        assert snapshot == Snapshot({prefix: _NEW}, results)
+
+    async def test_transact_raises_unavailable_while_the_server_is_down(self, unreachable: _Store | None) -> None:
+        """No exception of the driver escapes."""
+        if unreachable is not None and Capability.TRANSACTIONS in self.factory.capabilities:
+            await self.assert_unavailable(
+                commit_entries(unreachable, {"a": _NEW}), read_snapshot(unreachable, ["a"], read_only=True)
+            )

@@ -1,0 +1,3 @@
+DELETE FROM kv
+WHERE key = ANY (%(keys)b::text[]) AND version = ''
+RETURNING true;

@@ -1,0 +1,34 @@
+-- Reads entries with their highest fences, and saved results. If the requested values exceed `max_bytes`, returns none of them.
+SELECT
+    key,
+    version,
+    CASE WHEN total_bytes <= %(max_bytes)b::int8 THEN value END,
+    media_type,
+    expires_at_ms,
+    (
+        SELECT max(fence.version)
+        FROM kvcore_fences AS fence
+        WHERE (sized.value IS NULL OR sized.expires_at_ms IS NOT NULL) -- CockroachDB restricts subqueries in CASE
+            AND fence.version > %(fences_after)b::text
+            AND fence.version > sized.version
+            AND left(sized.key, length(fence.prefix)) = fence.prefix
+    ),
+    total_bytes,
+    NULL::bytea,
+    NULL::text
+FROM (
+    SELECT *, (sum(coalesce(octet_length(value), 0)) OVER ())::int8 AS total_bytes
+    FROM (
+        SELECT key, version, value, media_type, expires_at_ms
+        FROM kv
+        WHERE key = ANY (%(value_keys)b::text[])
+        UNION ALL
+        SELECT key, version, CASE WHEN value IS NOT NULL THEN ''::bytea END, media_type, expires_at_ms
+        FROM kv
+        WHERE key = ANY (%(other_keys)b::text[])
+    ) AS entries
+) AS sized
+UNION ALL
+SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, NULL::text, 0::int8, request_id, outcome
+FROM answered
+WHERE request_id = ANY (%(request_ids)b::bytea[]);

@@ -1,0 +1,149 @@
+"""Transactions in two round trips: the first locks the keys and reads them, and the second writes and commits.
+
+Each round trip is one message, not a pipeline. The server's idle timeout does not run in the middle of a pipeline, so a node that
+stopped there would keep its locks.
+"""
+
+from __future__ import annotations
+
+import time
+from base64 import b64decode, b64encode
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeVar
+
+from psycopg.rows import TupleRow
+from psycopg.types.numeric import Int8
+
+from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.errors import RejectedError, ResponseTooLargeError, UnavailableError
+from kvcore.model import ZERO, Entry
+from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, get_size_error
+from kvcore_store_cockroach.connection import Connection
+from kvcore_store_cockroach.errors import RefusedError
+from kvcore_store_cockroach.pool import Database
+from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
+
+__all__ = ("TransactionRunner",)
+
+_IDLE_TIMEOUT_MS: Final = 500
+"""How long a silent node keeps its locks. It is below the default `store.deadline_s` of those who wait for them."""
+_MAX_IDLE_TIMEOUT_MS: Final = 4_000
+_MESSAGE_BYTES: Final = 1 << 20
+"""Larger commits are split, so that the node builds and sends each message within the idle timeout."""
+_MAX_COCKROACH_MESSAGE_BYTES: Final = (16 << 20) - 1024
+"""CockroachDB closes the connection after a larger message."""
+_ID_SUFFIX: Final = b"t"
+"""Keeps these rows of `answered` apart from those of conditional writes, which have another format."""
+
+T = TypeVar("T")
+
+
+class TransactionRunner:
+    """One call of `Transactions.transact`."""
+
+    def __init__(self, database: Database, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        self._database = database
+        self._transaction = transaction
+        self._decide = decide
+        self._idle_timeout_ms = _IDLE_TIMEOUT_MS
+        self._has_sent_commit = False
+        self._snapshot_parameters = {
+            "value_keys": TextArray(transaction.value_keys),
+            "other_keys": TextArray(key for key in transaction.keys if key not in transaction.value_keys),
+            "max_bytes": Int8(transaction.max_bytes),
+            "request_ids": ByteaArray(digest + _ID_SUFFIX for digest in transaction.digests),
+            "fences_after": NO_FENCES if transaction.read_only else ZERO,
+        }
+
+    async def run(self) -> None:
+        """Run the transaction. See `kvcore.backends.Transactions.transact` for its errors."""
+        try:
+            if self._transaction.read_only:
+                self._decide(self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters)))
+            else:
+                await self._database.call(self._attempt, on_in_doubt=self._check_not_committed)
+        except RefusedError as error:
+            raise RejectedError(str(error)) from error
+
+    def _check_not_committed(self) -> None:
+        if self._has_sent_commit:
+            raise UnavailableError("the database did not confirm the commit", outcome="unknown")
+
+    async def _attempt(self, connection: Connection) -> None:
+        self._has_sent_commit = False
+        try:
+            script = await connection.render_begin(self._idle_timeout_ms)
+            # The node may be merely slow, so its next attempt gets more time.
+            self._idle_timeout_ms = min(self._idle_timeout_ms * 2, _MAX_IDLE_TIMEOUT_MS)
+            script += await connection.render("lock_keys", {"keys": TextArray(self._transaction.keys)})
+            script += await connection.render("snapshot", self._snapshot_parameters)
+            snapshot = self._parse_snapshot(await _send(connection, script))
+            commit = self._decide(snapshot)
+            if commit.writes or commit.results:
+                await self._commit(connection, snapshot, commit)
+        finally:
+            await connection.release_locks()
+
+    def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
+        entries, results, fences = {}, {}, {}
+        for key, version, value, media_type, expires_at_ms, fence, total_bytes, request_id, result in rows:
+            if total_bytes > self._transaction.max_bytes:
+                raise ResponseTooLargeError(f"the values are larger than {self._transaction.max_bytes} bytes together")
+            if version:
+                entries[key] = Entry(version, value, media_type, expires_at_ms)
+            if fence:
+                fences[key] = fence
+            if request_id:
+                results[request_id.removesuffix(_ID_SUFFIX)] = b64decode(result)
+        return Snapshot(entries, results, fences)
+
+    async def _commit(self, connection: Connection, snapshot: Snapshot, commit: Commit) -> None:
+        for mutation in commit.writes:
+            if reason := get_size_error(mutation, connection.server.limits):
+                raise RejectedError(reason)
+        script = ""
+        for name, parameters in self._build_statements(snapshot, commit):
+            script += await connection.render(name, parameters)
+            # A dropped connection fails here, where a new attempt is still safe.
+            if len(script) > _MESSAGE_BYTES or connection.was_dropped:
+                await _send(connection, script)
+                script = ""
+        self._has_sent_commit = True
+        await _send(connection, script + "COMMIT")
+
+    def _build_statements(self, snapshot: Snapshot, commit: Commit) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield the names and parameters of the statements of a commit. Writes come last: they lock a partition of the log."""
+        if unused := set(self._transaction.keys).difference(snapshot.entries, (write.key for write in commit.writes)):
+            yield "delete_placeholders", {"keys": TextArray(unused)}
+        for results in _split(commit.results.items(), lambda item: len(item[1])):
+            parameters = {
+                "request_ids": ByteaArray(digest + _ID_SUFFIX for digest, _ in results),
+                "times_ms": Int8Array([time.time_ns() // 1_000_000] * len(results)),
+                "outcomes": TextArray(b64encode(result).decode() for _, result in results),
+            }
+            yield "insert_results", parameters
+        partition = next(self._database.partitions)  # the same for all statements, or two commits could deadlock
+        for writes in _split(commit.writes, lambda write: write.size_bytes):
+            yield "write_locked", build_entry_parameters(writes, partition)
+
+
+async def _send(connection: Connection, script: str) -> Sequence[TupleRow]:
+    """Run a script, and return the rows of its last query."""
+    if connection.server.kind == "CockroachDB" and len(script.encode()) > _MAX_COCKROACH_MESSAGE_BYTES:
+        raise RejectedError("the keys or the saved result of the transaction are too large for CockroachDB")
+    results = await connection.run_script(script)
+    return results[-1] if results else []
+
+
+def _split(items: Iterable[T], get_size: Callable[[T], int]) -> Iterator[list[T]]:
+    """Yield groups of up to `_MESSAGE_BYTES`. A larger item is a group of its own."""
+    group: list[T] = []
+    size_bytes = 0
+    for item in items:
+        if group and size_bytes + get_size(item) > _MESSAGE_BYTES:
+            yield group
+            group, size_bytes = [], 0
+        group.append(item)
+        size_bytes += get_size(item)
+    if group:
+        yield group

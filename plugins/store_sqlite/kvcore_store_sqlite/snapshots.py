@@ -1,0 +1,53 @@
+"""Reads the snapshot and writes the commit of `transact`. Both need an open transaction."""
+
+from __future__ import annotations
+
+import apsw
+
+from kvcore.backends import Commit, Snapshot, Transaction, build_change_record
+from kvcore.model import ZERO, Entry
+from kvcore_store_sqlite import changelog, rows
+from kvcore_store_sqlite.fences import find_fences
+from kvcore_store_sqlite.sql import statement
+
+__all__ = ("read_snapshot", "write_commit")
+
+
+def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snapshot:
+    """Read what a transaction needs.
+
+    Raises:
+        ResponseTooLargeError: the values exceed its `max_bytes`.
+    """
+    keys, value_keys = transaction.keys, transaction.value_keys
+    entries = rows.read_metadata(connection, [key for key in keys if key not in value_keys])
+    size_bytes = 0
+    for key, entry in rows.iterate(connection, [key for key in keys if key in value_keys]):
+        entries[key] = entry
+        size_bytes += len(entry.value or b"")
+        if size_bytes > transaction.max_bytes:
+            break
+    transaction.check_size(size_bytes)
+    results: dict[bytes, bytes] = {}
+    if digests := tuple(transaction.digests):
+        results.update(connection.execute(statement("get_transaction_results"), (apsw.carray(digests),)))
+    if transaction.read_only:
+        return Snapshot(entries, results)
+    missing = Entry(ZERO)
+    bounds = (
+        (key, stored.version)
+        for key in keys
+        if (stored := entries.get(key, missing)).value is None or stored.expires_at_ms is not None
+    )
+    return Snapshot(entries, results, find_fences(connection, bounds))
+
+
+def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> None:
+    """Write the entries, their record in the change log, and the results."""
+    rows.put(connection, commit.writes)
+    changelog.append(connection, build_change_record(commit.writes))
+    if commit.results:
+        connection.executemany(
+            statement("insert_transaction_results"),
+            [(digest, now_ms, result) for digest, result in commit.results.items()],
+        )

@@ -1,3 +1,0 @@
-SELECT version, prefix
-FROM fences
-WHERE version > :oldest;

@@ -1,0 +1,283 @@
+"""The locks of both clients and of kvctl, on a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import httpx
+import pytest
+from anyio.from_thread import start_blocking_portal
+
+from deploy.servers.nodes import NodeProcess
+from deploy.servers.process import wait_until
+from kvcore.client import AsyncClient, Client, Increment, Retries
+from kvcore.errors import ConditionFailedError, LockLostError, LockTimeoutError, UnavailableError
+from tests.support.fake_node import Handler, kvctl, problem
+
+OpenLock = Callable[..., Any]
+
+
+class Link:
+    """Passes the requests of a lock to `handler`, which forwards them by default."""
+
+    def __init__(self, http: httpx.Client) -> None:
+        self.forward: Handler = http.send
+        self.handler: Handler = self.forward
+        self.requests: list[httpx.Request] = []
+        self.clock_offset_s = 0.0
+
+    def __call__(self, request: httpx.Request) -> httpx.Response:
+        self.requests.append(request)
+        response = self.handler(request)
+        return httpx.Response(response.status_code, headers=response.headers, content=response.content)
+
+    def clock(self) -> float:
+        return time.monotonic() + self.clock_offset_s
+
+
+@pytest.fixture
+def link() -> Iterator[Link]:
+    """Provide a link without faults."""
+    with httpx.Client(trust_env=False, verify=False) as http:  # noqa: S501 - no TLS
+        yield Link(http)
+
+
+@pytest.fixture
+def other(embedded: NodeProcess) -> Iterator[Client]:
+    """Provide a client that does not use the link."""
+    with Client(embedded.url) as client:
+        yield client
+
+
+@pytest.fixture(params=["sync", "async"])
+def open_lock(request: pytest.FixtureRequest, embedded: NodeProcess, link: Link, key: str) -> Iterator[OpenLock]:
+    """Provide a function that returns a lock on the key, and check that no thread or task is left."""
+    settings: dict[str, Any] = {"retries": Retries(tries=2, initial_delay_s=0.01), "clock": link.clock}
+    if request.param == "sync":
+        client = Client(embedded.url, http=httpx.Client(transport=httpx.MockTransport(link)), **settings)
+        yield lambda **options: client.lock(key, **options)
+        assert "kvcore-lock" not in [thread.name for thread in threading.enumerate()]
+        return
+
+    async def send(request: httpx.Request) -> httpx.Response:
+        return await asyncio.to_thread(link, request)
+
+    async_client = AsyncClient(embedded.url, http=httpx.AsyncClient(transport=httpx.MockTransport(send)), **settings)
+    with start_blocking_portal() as portal:
+        yield lambda **options: portal.wrap_async_context_manager(async_client.lock(key, **options))
+        assert "kvcore-lock" not in [task.get_name() for task in portal.call(asyncio.all_tasks)]
+
+
+def test_a_lock_has_one_holder(open_lock: OpenLock, other: Client) -> None:
+    """The next holder has a higher token, and the previous one cannot commit."""
+    with open_lock() as first, pytest.raises(LockTimeoutError), open_lock(timeout_s=0.1):
+        pass
+    with open_lock(timeout_s=0) as second, pytest.raises(ConditionFailedError):
+        other.transaction([first.check()])
+    assert second.token > first.token
+    assert not first.lost.is_set()
+
+
+@pytest.mark.parametrize("has_feed", [True, False])
+@pytest.mark.parametrize("requests", [1, 2, 3])
+def test_a_waiter_misses_no_release(
+    open_lock: OpenLock, link: Link, other: Client, key: str, requests: int, has_feed: bool
+) -> None:
+    """The release can come after any of its requests."""
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        response = link.forward(request) if has_feed or request.method == "POST" else problem(501, "unsupported")
+        if len(link.requests) == requests:
+            other.delete(key)
+        return response
+
+    other.put(key, "other")
+    link.handler = handle
+    with open_lock(timeout_s=10):
+        assert len(link.requests) <= 6
+
+
+@pytest.mark.slow
+def test_a_waiter_wakes_at_the_expiry(open_lock: OpenLock, link: Link, other: Client, key: str) -> None:
+    """It does not poll, and needs no event from the feed."""
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/changes":
+            request.url = request.url.copy_set_param("prefix", "silent/")
+        return link.forward(request)
+
+    other.put(key, "crashed", ttl_s=2)
+    link.handler = handle
+    with open_lock(timeout_s=10):
+        assert len(link.requests) <= 10
+
+
+@pytest.mark.slow
+def test_a_lock_is_renewed_until_it_is_taken(open_lock: OpenLock, link: Link, other: Client, key: str) -> None:
+    """Its check stays valid, and the key of the next holder is not renewed or deleted."""
+    with ExitStack() as stack:
+        lock = stack.enter_context(open_lock(ttl_s=3))
+        wait_until(lambda: len(link.requests) > 4, timeout_s=20, what="four renewals")
+        other.transaction([lock.check(), Increment(f"{key}/count")])
+        version = other.put(key, "other").version
+        wait_until(lock.lost.is_set, timeout_s=20, what="the loss")
+        with pytest.raises(LockLostError, match="was changed"):
+            stack.close()
+    assert other.get(key, if_none_match=version) == version
+
+
+def test_a_release_notices_a_loss(open_lock: OpenLock, other: Client, key: str) -> None:
+    """It leaves the key of the next holder alone."""
+    with pytest.raises(LockLostError), open_lock():
+        other.put(key, "other")
+    assert other.get(key)
+
+
+@pytest.mark.slow
+def test_a_hanging_renewal_is_a_loss_before_the_expiry(open_lock: OpenLock, link: Link, other: Client) -> None:
+    """The holder learns of it while the node still has its key."""
+    resume = threading.Event()
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        if b'"patch"' in request.content:
+            resume.wait(30)
+        return link.forward(request)
+
+    link.handler = handle
+    with ExitStack() as stack:
+        lock = stack.enter_context(open_lock(ttl_s=5))
+        stack.callback(resume.set)
+        wait_until(lock.lost.is_set, timeout_s=20, what="the loss")
+        other.transaction([lock.check()])
+        with pytest.raises(LockLostError, match="in time"):
+            stack.close()
+
+
+def test_the_ttl_counts_from_the_first_attempt(open_lock: OpenLock, link: Link) -> None:
+    """A retry only gets the saved response, so it does not extend the lock."""
+
+    def lose_response(request: httpx.Request) -> httpx.Response:
+        link.forward(request)
+        link.handler, link.clock_offset_s = link.forward, 20
+        raise httpx.ReadTimeout("")
+
+    link.handler = lose_response
+    with pytest.raises(LockLostError), open_lock(ttl_s=100):
+        link.clock_offset_s = 80
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+def test_an_unknown_acquisition_leaves_no_lock(
+    open_lock: OpenLock, link: Link, other: Client, key: str, is_delayed: bool
+) -> None:
+    """The request can arrive before or after the cleanup."""
+
+    def handle(request: httpx.Request) -> httpx.Response:
+        if len(link.requests) > 2:
+            return link.forward(request)
+        if not is_delayed:
+            link.forward(request)
+        raise httpx.ReadTimeout("")
+
+    link.handler = handle
+    with pytest.raises(UnavailableError), open_lock():
+        pass
+    link.forward(link.requests[0])
+    assert other.get(key) is None
+
+
+async def test_a_cancelled_acquisition_leaves_no_lock(
+    embedded: NodeProcess, link: Link, other: Client, key: str
+) -> None:
+    """Further cancellations do not stop the cleanup."""
+
+    async def send(request: httpx.Request) -> httpx.Response:
+        response = link(request)
+        task.cancel()
+        await asyncio.sleep(0)
+        return response
+
+    client = AsyncClient(embedded.url, http=httpx.AsyncClient(transport=httpx.MockTransport(send)))
+    task = asyncio.create_task(client.lock(key).__aenter__())
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    assert other.get(key) is None
+
+
+# --- kvctl ------------------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def locked_shell(node: NodeProcess, key: str, script: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a script under `kvctl lock`, and yield after it has printed an empty line."""
+    command = [
+        sys.executable,
+        "-m",
+        "kvcore.cli",
+        "lock",
+        key,
+        "--ttl=5",
+        f"--url={node.url}",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as process:
+        try:
+            assert process.stdout
+            assert process.stdout.readline() == b"\n"
+            yield process
+        finally:
+            process.kill()
+
+
+def test_kvctl_reports_a_command_that_does_not_run(embedded: NodeProcess, other: Client, key: str) -> None:
+    """The program is missing, or the lock is taken."""
+    arguments = ("lock", key, "--url", embedded.url, "--timeout", 0, "--", "/no/such/program", "--help")
+    assert kvctl(*arguments).exit_code == 127
+    with other.lock(key, timeout_s=0):
+        assert kvctl(*arguments).exit_code == 4
+
+
+@pytest.mark.slow
+def test_kvctl_connects_the_command(embedded: NodeProcess, other: Client, key: str) -> None:
+    """It passes stdin, the token, the holder and the exit code on."""
+    with locked_shell(embedded, key, "echo; cat; echo $KV_LOCK_TOKEN $KV_LOCK_HOLDER; exit 7") as process:
+        value = other.get(key)
+        assert value
+        text, token, holder = process.communicate(b"input\n", 20)[0].decode().split()
+    assert (text, holder, process.returncode, other.get(key)) == ("input", value.json(), 7, None)
+    assert token <= value.version
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGTERM, 9), (signal.SIGKILL, -9)])
+def test_a_signal_to_kvctl_reaches_the_command(
+    embedded: NodeProcess, other: Client, key: str, signum: int, code: int
+) -> None:
+    """No child is left to keep stdout open."""
+    with locked_shell(embedded, key, "trap 'exit 9' TERM; (echo; exec sleep 60) & wait") as process:
+        value = other.get(key)
+        wait_until(
+            lambda: other.get(key) != value, timeout_s=20, what="a renewal"
+        )  # kvctl has finished starting the command
+        process.send_signal(signum)
+        process.communicate(timeout=20)
+    assert process.returncode == code
+
+
+@pytest.mark.slow
+def test_kvctl_stops_the_command_after_a_loss(embedded: NodeProcess, other: Client, key: str) -> None:
+    """A child that ignores SIGTERM is killed, although its parent has exited."""
+    with locked_shell(embedded, key, "trap 'echo term; exit' TERM; (trap '' TERM; echo; sleep 60) & wait") as process:
+        other.delete(key)
+        assert (process.communicate(timeout=20)[0], process.returncode) == (b"term\n", 5)

@@ -1,0 +1,158 @@
+"""Ranges, directions and folders of `GET /keys`."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import AsyncIterator, Iterable
+from typing import Any
+
+import httpx
+import pytest
+from hypothesis import strategies as st
+
+from kvcore.backends import KeyRange, ScanPage
+from kvcore.model import Entry, Mutation
+from kvcore.node import folders
+from kvcore.node.folders import FolderRequest, scan_folder
+from kvcore.testing.samples import version
+from kvcore.testing.waiting import for_all
+from kvcore_store_memory import store as memory
+from kvcore_store_memory.store import MemoryStore
+from tests.unit.http.nodes import serve_node
+
+LIVE, DELETED, EXPIRED = Entry(version(1), b"1"), Entry(version(1)), Entry(version(1), b"1", expires_at_ms=1)
+MAX = "\U0010ffff"
+ALPHABETS = ("/0a", "/\x01", "\ud7ff\ue000", f"a{MAX}")
+Case = tuple[dict[str, Entry], dict[str, Any]]
+
+
+@pytest.fixture
+def anyio_backend() -> str:
+    """Use real time, because Hypothesis runs in a thread."""
+    return "asyncio"
+
+
+class Lister:
+    """A node that lists the entries of a test."""
+
+    def __init__(self, client: httpx.AsyncClient) -> None:
+        self.client = client
+        self.store = MemoryStore()
+
+    async def check(self, case: Case) -> None:
+        """Compare all pages of a query with the model."""
+        entries, query = case
+        self.store = await build_store(entries)
+        expected = list_model((key for key, entry in entries.items() if entry is LIVE), query)
+        cursor: dict[str, str] = {}
+        for _ in range(len(entries) + 1):
+            page = (await self.client.get("/keys", params=query | cursor)).raise_for_status().json()
+            assert ("prefixes" in page) == ("delimiter" in query)
+            keys, prefixes = [item["key"] for item in page["data"]], page.get("prefixes", [])
+            count = len(keys) + len(prefixes)
+            assert count <= query["limit"]
+            assert keys == [name for name, is_folder in expected[:count] if not is_folder]
+            assert prefixes == [name for name, is_folder in expected[:count] if is_folder]
+            del expected[:count]
+            if page["cursor"] is None:
+                assert expected == []
+                return
+            cursor = {"cursor": page["cursor"]}
+        pytest.fail("the listing does not end")
+
+
+@pytest.fixture
+async def lister(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Lister]:
+    """Yield a node with tiny scans and pages, so that they end at all kinds of places."""
+    scan = MemoryStore.scan
+    async with serve_node(limits__page_bytes="24") as (_, client):
+        lister = Lister(client)
+        monkeypatch.setattr(memory, "_MAX_SCAN_KEYS", 2)
+        monkeypatch.setattr(MemoryStore, "scan", lambda _, key_range, limit: scan(lister.store, key_range, limit))
+        yield lister
+
+
+async def build_store(entries: dict[str, Entry]) -> MemoryStore:
+    """Return a store with these entries."""
+    store = MemoryStore()
+    await store.apply([Mutation(key, entry) for key, entry in entries.items()])
+    return store
+
+
+def list_model(keys: Iterable[str], query: dict[str, Any]) -> list[tuple[str, bool]]:
+    """Return the names in a listing, and whether each is a folder."""
+    prefix, names = query.get("prefix", ""), set()
+    for key in keys:
+        if key.startswith(prefix) and key >= query.get("start", "") and ("end" not in query or key < query["end"]):
+            name, delimiter, _ = key.removeprefix(prefix).partition(query.get("delimiter", "\0"))
+            names.add((prefix + name + delimiter, bool(delimiter)))
+    return sorted(names, key=lambda item: item[0].encode(), reverse=query["reverse"])
+
+
+@st.composite
+def cases(draw: st.DrawFn) -> Case:
+    """Draw entries and a query from a few characters, so that they often meet."""
+    alphabet = draw(st.sampled_from(ALPHABETS))
+    keys, states = st.text(alphabet, min_size=1, max_size=4), st.sampled_from([LIVE, LIVE, DELETED, EXPIRED])
+    options: dict[str, st.SearchStrategy[Any]] = {"prefix": st.text(alphabet, max_size=1), "start": keys, "end": keys}
+    query = {name: draw(strategy) for name, strategy in options.items() if draw(st.booleans())}
+    if delimiter := draw(st.text(alphabet, max_size=2)):
+        query["delimiter"] = delimiter
+    query |= {"limit": draw(st.integers(1, 5)), "reverse": draw(st.booleans())}
+    return draw(st.dictionaries(keys, states, min_size=6, max_size=20)), query
+
+
+@pytest.mark.slow
+async def test_any_listing_matches_the_model(lister: Lister) -> None:
+    """The pages have each key and folder once and in order, for any keys and parameters."""
+    await for_all(cases(), lister.check, examples=400)
+
+
+async def test_folders_end_at_the_right_key(lister: Lister) -> None:
+    """Folders keep their neighbours, need a live key, and stay within the prefix that the token was checked for."""
+    examples: list[Case] = [
+        (dict.fromkeys(["a", "a/", f"a/{MAX}x", "a0"], LIVE), {}),
+        ({"a/1": EXPIRED, "b/": DELETED, "b/\x01": LIVE, "c/1": DELETED}, {}),
+        (dict.fromkeys(["\ud7ff", "\ud7ffa", "\ue000"], LIVE), {"delimiter": "\ud7ff"}),
+        (dict.fromkeys([f"a{MAX}a", "b", MAX, MAX * 2], LIVE), {"delimiter": MAX}),
+        (dict.fromkeys(["a/1", "b/1/1", "b/2", "b0"], LIVE), {"prefix": "b/", "start": "a", "end": "z"}),
+    ]
+    for (entries, query), reverse in itertools.product(examples, (False, True)):
+        await lister.check((entries, {"delimiter": "/", "limit": 1, "reverse": reverse} | query))
+
+
+async def test_a_cursor_belongs_to_its_parameters(lister: Lister) -> None:
+    """A cursor is refused with another range, direction or delimiter, and that of a plain listing keeps its format."""
+    lister.store = await build_store(dict.fromkeys("abc", LIVE))
+    queries = ["prefix=", "start=a", "end=z", "reverse=true", "delimiter=/", "delimiter=z"]
+    cursors = {query: (await lister.client.get(f"/keys?limit=1&{query}")).json()["cursor"] for query in queries}
+    assert cursors["prefix="] == "3dnEB2f5YQ"
+    for origin, query in itertools.product(queries, repeat=2):
+        response = await lister.client.get(f"/keys?{query}&cursor={cursors[origin]}")
+        assert response.status_code == (200 if query == origin else 400)
+
+
+@pytest.mark.parametrize(("delimiter", "expected"), [("/", [1] * 10), (":", [1, 4, 16, 64, 16])])
+async def test_scans_are_small_for_folders_and_grow_for_keys(delimiter: str, expected: list[int]) -> None:
+    """A folder costs one key, plain keys cost few scans, and other tasks run in between."""
+    store = await build_store({f"{number % 10}/{number}": LIVE for number in range(200)})
+    limits: list[int] = []
+
+    async def scan(key_range: KeyRange, limit: int) -> ScanPage:
+        limits.append(limit)
+        return await store.scan(key_range, limit)
+
+    other_task = asyncio.create_task(asyncio.sleep(0))
+    request = FolderRequest(prefix="", delimiter=delimiter, key_range=KeyRange(end="90"), limit=100, max_bytes=9999)
+    await scan_folder(scan, request)
+    assert (limits, other_task.done()) == (expected, True)
+
+
+async def test_a_page_of_folders_is_limited_in_bytes_and_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Values count unless they are in a folder, and a page that is out of time says where to continue."""
+    store = await build_store(dict.fromkeys(["a/1", "b", "c"], Entry(version(1), bytes(60))))
+    request = FolderRequest(prefix="", delimiter="/", limit=100, max_bytes=100, with_values=True)
+    assert (await scan_folder(store.scan, request)).rest == KeyRange().after("b")
+    monkeypatch.setattr(folders, "_MAX_PAGE_S", -1.0)
+    assert (await scan_folder(store.scan, request)).rest == KeyRange("a0")

@@ -1,0 +1,270 @@
+"""Transactions and patches on fake tiers."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+import pytest
+
+from kvcore.backends import Commit, Snapshot, Transaction
+from kvcore.config.settings import LimitSettings
+from kvcore.errors import (
+    ClockSkewError,
+    ConditionFailedError,
+    CounterOverflowError,
+    DiskFullError,
+    FailedCondition,
+    KeyNotFoundError,
+    KvcoreError,
+    RejectedError,
+    RequestError,
+    ResponseTooLargeError,
+    UnavailableError,
+    ValueTooLargeError,
+    WrongTypeError,
+    unwrap,
+)
+from kvcore.model import PRESENT, ZERO, Entry
+from kvcore.node.clock import HybridClock
+from kvcore.node.service import Check, Get, Operation, Patch, TransactionRequest, Write
+from tests.support.fake_cluster import FakeCluster, make_settings
+from tests.support.fakes import FakeStore, loop_ms
+
+SMALL_LIMITS = make_settings(limits=LimitSettings(max_value_bytes=100, page_bytes=100))
+
+
+class ScriptedStore(FakeStore):
+    """Records its transactions, decides each twice as after a rollback, and fails on demand."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.transactions: list[Transaction] = []
+        self.put_error: Exception | None = None
+        self.error_after_commit: Exception | None = None
+        self.delay_s = 0.0
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        def decide_twice(snapshot: Snapshot) -> Commit:
+            if any(write.entry.value for write in decide(snapshot).writes) and self.put_error:
+                raise self.put_error
+            return decide(snapshot)
+
+        self.transactions.append(transaction)
+        await asyncio.sleep(self.delay_s)
+        await super().transact(transaction, decide_twice)
+        if self.error_after_commit:
+            raise self.error_after_commit
+
+
+def values(entries: Sequence[Entry | KvcoreError | None] | KvcoreError) -> list[bytes | None]:
+    """Return the values of results, or raise their error."""
+    return [None if entry is None else unwrap(entry).value for entry in unwrap(entries)]
+
+
+async def read(cluster: FakeCluster, *keys: str) -> list[bytes | None]:
+    """Return the values of cached reads."""
+    return values([(await cluster.service.get(key)).entry for key in keys])
+
+
+async def test_operations_see_earlier_writes() -> None:
+    """The cache then has the written key, and no lease on the other one."""
+    cluster = FakeCluster()
+    entries = await cluster.service.batch.transact(
+        [Get("b"), Write("a", b"1"), Patch("a", 2), Check("a", value=b" 3"), Get("a")]
+    )
+    assert values(entries) == [None, None, b"3", None, b"3"]
+    assert (cluster.cache.slot("a"), cluster.cache.slot("b")) == (entries[-1], None)
+
+
+async def test_all_failed_conditions_are_reported() -> None:
+    """They have the stored versions, hide later errors, and nothing changes."""
+    cluster = FakeCluster()
+    version = (await cluster.service.put("a", b"1", ack="stored")).version
+    with pytest.raises(ConditionFailedError) as raised:
+        await cluster.service.batch.transact(
+            [Write("a", b"2"), Check("b", PRESENT), Patch("b", ttl_s=1), Write("a", expected=ZERO)]
+        )
+    assert raised.value.operations == (FailedCondition(1, "b", None), FailedCondition(3, "a", version))
+    assert await read(cluster, "a") == [b"1"]
+
+
+async def test_concurrent_requests_share_a_commit() -> None:
+    """Each has its own version, a failed one leaves no trace, and a copy counts once."""
+    cluster = FakeCluster()
+    service = cluster.service.batch
+    failed, results = await asyncio.gather(
+        service.transact_many([TransactionRequest([Patch("a", 100), Patch("b", ttl_s=1)])]),
+        service.patch([Patch("a", 1, idempotency_key=key) for key in (b"x", b"x", b"y", b"")]),
+    )
+    assert str(failed[0]) == "operation 1: Key not found"
+    assert values(results) == [b"1", b"1", b"2", b"3"]
+    versions = [unwrap(result).version for result in results]
+    assert versions[0] == versions[1] < versions[2] < versions[3]
+    assert [write.entry for write in cluster.store.history] == results[-1:]
+
+
+async def test_a_counter_keeps_its_expiry() -> None:
+    """It starts again when it has expired, and only a TTL alone changes the expiry."""
+    service = FakeCluster().service.batch
+    for _ in range(2):
+        results = await service.patch([Patch("a", 1, ttl_s=5), Patch("a", 1, ttl_s=60)])
+        assert values(results) == [b"1", b"2"]
+        assert unwrap(results[1]).expires_at_ms == loop_ms() + 5000
+        await asyncio.sleep(6)
+    results = await service.patch([Patch("a", 1), Patch("a", ttl_s=1), Patch("a", ttl_s=None)])
+    assert [unwrap(result).expires_at_ms for result in results] == [None, loop_ms() + 1000, None]
+
+
+@pytest.mark.parametrize("operation", [Get("a"), Patch("a", 0)])
+async def test_a_transaction_sees_accepted_writes(operation: Operation) -> None:
+    """It needs no worker, and a reader locks nothing."""
+    cluster = FakeCluster(store=(store := ScriptedStore()))
+    await cluster.service.put("a", b"7", ack="accepted")
+    assert values(await cluster.node().batch.transact([operation])) == [b"7"]
+    assert [transaction.read_only for transaction in store.transactions] == [isinstance(operation, Get)] * 2
+
+
+async def test_only_a_blind_write_replaces_a_hidden_accepted_write() -> None:
+    """A write after a read sorts directly after what was read, or after the fence of a deleted prefix."""
+    cluster = FakeCluster()
+    await cluster.service.put("read", b"1", ack="stored")
+    keys = ("read", "new", "blind", "fenced")
+    await cluster.service.batch.write([Write(key, b"7") for key in keys], ack="accepted")
+    cluster.cache.slots.clear()
+    await cluster.service.batch.delete_prefix("fenced", limit=10)
+    await cluster.service.batch.transact(
+        [Get("read"), Write("read", b"2"), Patch("new", 2), Write("blind", b"2"), Patch("fenced", 2)]
+    )
+    async with cluster.run_worker():
+        await cluster.wait_until_drained()
+    assert await read(cluster, *keys) == [b"7", b"7", b"2", b"2"]
+
+
+@pytest.mark.parametrize("error", [KeyError("bug"), UnavailableError("lost"), DiskFullError("full", outcome="unknown")])
+async def test_an_unknown_outcome_is_not_repeated(error: Exception) -> None:
+    """The client's retry gets the saved result, and repairs the cache."""
+    cluster = FakeCluster(store=(store := ScriptedStore()))
+    await cluster.service.put("a", b"0", ack="stored")
+    patches = [Patch("a", 1, idempotency_key=b"x"), Patch("a", 1)]
+    store.error_after_commit = error
+    results = await cluster.service.batch.patch(patches)
+    assert [isinstance(result, UnavailableError) and result.outcome for result in results] == ["unknown"] * 2
+    store.error_after_commit = None
+    assert values(await cluster.node().batch.patch(patches[:1])) == [b"1"]
+    assert await read(cluster, "a") == [b"2"]
+    assert values(await cluster.service.batch.patch(patches[:1], caller="other")) == [b"3"]
+
+
+@pytest.mark.parametrize(
+    ("value", "operations", "error_type"),
+    [
+        (b"1", [Check("a", value=b"0")], ConditionFailedError),
+        (None, [Patch("a", ttl_s=1)], KeyNotFoundError),
+        (b"[]", [Patch("a", 1)], WrongTypeError),
+        (b"1", [Patch("a", 2**63 - 1)], CounterOverflowError),
+        (b'{"a":%d}' % 10**90, [Patch("a", merge=b'{"b":1}')], ValueTooLargeError),
+        (b"1" * 60, [Get("a"), Get("a")], ResponseTooLargeError),
+    ],
+)
+async def test_a_failure_is_saved(value: bytes | None, operations: list[Operation], error_type: type) -> None:
+    """A retry gets the same error, even if it could succeed now."""
+    service = FakeCluster(settings=SMALL_LIMITS).service.batch
+    await service.transact([Write("a", value)])
+    (first,) = await service.transact_many([TransactionRequest(operations, b"x")])
+    await service.transact([Write("a", b"0")])
+    (second,) = await service.transact_many([TransactionRequest(operations, b"x")])
+    assert type(first) is type(second) is error_type
+    assert (str(first), vars(first)) == (str(second), vars(second))
+
+
+@pytest.mark.parametrize("error", [RejectedError("no"), DiskFullError("full")])
+async def test_a_refusal_fails_only_its_request(error: KvcoreError) -> None:
+    """The deletes of the group succeed, and no lease remains."""
+    cluster = FakeCluster(store=(store := ScriptedStore()))
+    store.put_error = error
+    requests = [TransactionRequest([write]) for write in (Write("a"), Write("b", b"1"), Write("c"))]
+    assert list(map(type, await cluster.service.batch.transact_many(requests))) == [list, type(error), list]
+    assert cluster.cache.slot("b") is None
+
+
+async def test_large_values_fail_only_a_new_request_that_reads_too_many() -> None:
+    """A retry gets its saved result although the values have grown."""
+    service = FakeCluster(settings=SMALL_LIMITS).service.batch
+    both, large = [Get("a"), Get("b")], b"1" * 60
+    await service.transact(both, idempotency_key=b"x")
+    await service.transact([Write("a", large), Write("b", large)])
+    *singles, new, retry = await service.transact_many(
+        [
+            *(TransactionRequest([Get(key)]) for key in "aaaabb"),
+            TransactionRequest(both),
+            TransactionRequest(both, b"x"),
+        ]
+    )
+    assert list(map(values, singles)) == [[large]] * 6
+    assert isinstance(new, ResponseTooLargeError)
+    assert retry == [None, None]
+
+
+async def test_a_group_is_bounded() -> None:
+    """Requests beyond its bytes or its operations go into the next group."""
+    service = FakeCluster(settings=SMALL_LIMITS, store=(store := ScriptedStore())).service.batch
+    assert values(await service.patch([Patch("a", 10**15)] * 9))[-1] == b"%d" % (9 * 10**15)
+    await service.transact_many([TransactionRequest([Get(f"{name}{n}") for n in range(600)]) for name in "ab"])
+    assert [len(transaction.keys) for transaction in store.transactions] == [1, 1, 600, 600]
+
+
+async def test_a_request_does_not_run_after_its_deadline() -> None:
+    """Its caller has stopped waiting."""
+    settings = make_settings(limits=LimitSettings(write_deadline_s=0.2))
+    service = FakeCluster(settings=settings, store=(store := ScriptedStore())).service.batch
+    store.delay_s = 0.5
+    with pytest.raises(UnavailableError):
+        await service.transact([Patch("a", 1)])
+    await service.aclose()
+    assert not store.history
+
+
+async def test_clock_skew_fails_one_request_and_is_not_saved() -> None:
+    """Another node can run the retry."""
+    cluster = FakeCluster()
+    ahead = cluster.node(ahead_ms=100_000)
+    await ahead.put("a", b"1", ack="stored")
+    patches = [Patch("a", 1, idempotency_key=b"x"), Patch("b", 1)]
+    assert list(map(type, await cluster.service.batch.patch(patches))) == [ClockSkewError, Entry]
+    assert values(await ahead.batch.patch(patches)) == [b"2", b"2"]
+
+
+def test_forks_of_a_clock_stamp_unique_versions() -> None:
+    """They are not the node's own versions, whose order would prove that writes were concurrent."""
+    clock = HybridClock(max_ahead_ms=1, now_ms=lambda: 1, tag="fffffff0")
+    first, second = clock.fork(), clock.fork()
+    assert len({clock.stamp(), first.stamp(), second.stamp()}) == 3
+    newest = max(first.stamp() for _ in range(3))
+    assert not clock.is_own_version(newest)
+    clock.absorb(first)
+    assert clock.stamp() > newest
+
+
+@pytest.mark.parametrize(
+    "operation",
+    [
+        Get(""),
+        Check("a"),
+        Check("a", ZERO, b"1"),
+        Patch("a"),
+        Patch("a", 2**64),
+        Patch("a", 1, b"{}"),
+        Patch("a", ttl_s=0),
+        Patch("a", merge=b'{"a":1,"a":2}'),
+        Patch("a", merge=b'{"a":"\\ud800"}'),
+        Patch("a", merge=b'{"a":' * 100 + b"1" + b"}" * 100),
+        Write("a", expected=ZERO, idempotency_key=b"x"),
+    ],
+)
+async def test_an_invalid_operation_does_not_reach_the_store(operation: Operation) -> None:
+    """The error names the operation."""
+    service = FakeCluster(store=(store := ScriptedStore())).service.batch
+    with pytest.raises(RequestError, match="operation 1: "):
+        await service.transact([Write("b", b"1"), operation], idempotency_key=b"x")
+    assert not store.transactions
