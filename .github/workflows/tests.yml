@@ -29,6 +29,20 @@ jobs:
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
 
+  # These tests are slow ones, but the nightly run cannot report that its own workflow is invalid.
+  workflows:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - name: Install micromamba, for actionlint
+        uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: ./test.sh -e install -- -k "actionlint or shellcheck"
+
   matrix:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
