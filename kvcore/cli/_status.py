@@ -46,7 +46,8 @@ def _format_figures(cluster: Cluster) -> str:
         rows.append(("hit rate", "-" if metrics.hit_ratio is None else f"{metrics.hit_ratio:.1%}"))
         rows.append(("cache staleness", _format_duration(metrics.cache_staleness_s)))
     if "queue" in cluster.tiers:
-        rows.append(("queue lag", _format_duration(metrics.queue_lag_s)))
+        is_stuck = cluster.queue_waiting and not metrics.workers and metrics.queue_lag_s is None
+        rows.append(("queue lag", "no worker" if is_stuck else _format_duration(metrics.queue_lag_s)))
         rows.append(("waiting messages", "-" if cluster.queue_waiting is None else f"{cluster.queue_waiting:,}"))
     return format_table(rows)
 

@@ -34,9 +34,7 @@ class CacheStatistics:
         self._sent_counts = (0, 0)
         self._send_lock = asyncio.Lock()
         self._stats = cache.guarded_slow("stats", _TIMEOUT_S, lambda _: cache.backend.stats())
-        self._send_counts = cache.with_own_breaker("counting reads").guarded(
-            "stats", self._count_reads, bypass_breaker=True
-        )
+        self._send_counts = cache.without_breaker().guarded("stats", self._count_reads)
 
     async def read(self) -> CacheStats:
         """Return the statistics. Raises `UnavailableError` if the cache does not respond."""

@@ -10,6 +10,7 @@ import asyncio
 import copy
 import logging
 import math
+import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
@@ -164,6 +165,12 @@ class Tier(Generic[B]):
         tier.breaker = CircuitBreaker(
             name, failures=self.settings.failures, recovery_s=self.settings.recovery_s, clock=self._clock
         )
+        return tier
+
+    def without_breaker(self) -> Tier[B]:
+        """Return the tier with a circuit breaker that never opens, for rare calls that say nothing about the others."""
+        tier = copy.copy(self)
+        tier.breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
         return tier
 
     def guarded_slow(

@@ -103,6 +103,9 @@ def test_a_crash_is_shown_while_the_store_hangs(topology: Topology, wait_for: Wa
     crashed.kill()
     view = wait_for(lambda view: get_statuses(view)[crashed.address] == "gone" and view.tiers["store"].status == "down")
     assert (view.metrics.nodes, view.metrics.workers) == (2, 1)
+    wait_for(
+        lambda view: {get_statuses(view).get(server.address) for server in topology.database.processes} == {"down"}
+    )
     wait_for(lambda view: get_statuses(view)[running.address] == "unhealthy")
     topology.restore()
     assert len(wait_for(lambda view: view.status == "healthy").processes) == 4

@@ -9,6 +9,7 @@ import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -35,19 +36,17 @@ _WINDOW_SAMPLES: Final = 6
 _HEALTH_INTERVAL_S: Final = 15.0
 """A health check writes to the store and the queue, so it is rare while nothing points to a problem."""
 _PURGE_INTERVAL_S: Final = 60.0
-_CALL_TIMEOUT_S: Final = 30.0
+_CALL_TIMEOUT_S: Final = 4.0
+"""Well below `GONE_AFTER_S`: if one server of a tier hangs, the next report must reach another one in time."""
 _LAST_REPORT_TIMEOUT_S: Final = 0.5
 _ALL_INTERFACES: Final = ("0.0.0.0", "::", "")  # noqa: S104 - only compared
 
 
 def background_call(
-    tier: Tier[Any], operation: str, call: Callable[[], Awaitable[Any]]
+    tier: Tier[Any], operation: str, call: Callable[[], Awaitable[Any]], timeout_s: float = _CALL_TIMEOUT_S
 ) -> Callable[[], Awaitable[Any]]:
     """Return `call` with a long deadline. It neither opens nor closes the circuit breaker of requests."""
-    guarded = tier.with_own_breaker(f"the cluster view's {tier.kind}").guarded(
-        operation, lambda _: call(), deadline_s=_CALL_TIMEOUT_S, bypass_breaker=True
-    )
-    return lambda: guarded(None)
+    return partial(tier.without_breaker().guarded_slow(operation, timeout_s, lambda _: call()), None)
 
 
 class Reporter:

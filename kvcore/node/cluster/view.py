@@ -29,6 +29,8 @@ T = TypeVar("T")
 _INTERVAL_S: Final = 1.0
 _SERVER_INTERVALS_S: Final[dict[Kind, float]] = {"cache": _INTERVAL_S, "queue": 5.0, "store": 5.0}
 """Brokers and database servers are asked over new connections, which cost them more."""
+_SERVERS_TIMEOUT_S: Final = 30.0
+"""Only a last resort: a backend gives up on each server after its own connect timeout."""
 _RESULT_INTERVAL_S: Final = 0.25
 """How often the reports are added up. That takes time in proportion to their number."""
 _NOT_RUNNING: Final = ("stopped", "gone", "unknown")
@@ -53,7 +55,7 @@ class ClusterView:
             for kind, tier in reporter.report_tiers.items()
         }
         self._servers: dict[Kind, SharedCall[Sequence[ServerState]]] = {
-            kind: SharedCall(background_call(tier, "servers", tier.backend.servers))
+            kind: SharedCall(background_call(tier, "servers", tier.backend.servers, _SERVERS_TIMEOUT_S))
             for kind, tier in tiers.items()
             if Capability.SERVERS in tier.backend.capabilities
         }
@@ -159,8 +161,12 @@ class ClusterView:
         return None if isinstance(stats, UnavailableError) else stats
 
     async def _read_servers(self, kind: Kind) -> Sequence[ServerState]:
-        states = await self._servers[kind].get(_SERVER_INTERVALS_S[kind]) if kind in self._servers else ()
-        return () if isinstance(states, UnavailableError) else states
+        if (call := self._servers.get(kind)) is None:
+            return ()
+        result = await call.get(_SERVER_INTERVALS_S[kind])
+        if isinstance(result, UnavailableError):
+            return [msgspec.structs.replace(state, status="down", detail=str(result)) for state in call.last or ()]
+        return result
 
     def _describe_tier(
         self, kind: Kind, health: Health | UnavailableError, states: Sequence[ServerState]

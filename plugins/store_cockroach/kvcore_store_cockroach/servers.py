@@ -26,7 +26,8 @@ async def ask_servers(database: Database, target: Target) -> Sequence[ServerStat
         try:
             # With one host the pool will do. A new connection might take the last one that the server allows.
             query = database.run("server_role") if len(target.hosts) == 1 else _ask_directly(target, host)
-            ((version, is_standby),) = await query
+            async with asyncio.timeout(target.timeout_s):
+                ((version, is_standby),) = await query
         except TimeoutError:
             detail = f"no reply within {target.timeout_s:g} s"
         except psycopg.Error as error:
@@ -43,9 +44,8 @@ async def ask_servers(database: Database, target: Target) -> Sequence[ServerStat
 
 
 async def _ask_directly(target: Target, host: str) -> Sequence[TupleRow]:
-    async with asyncio.timeout(target.timeout_s):
-        connection = await Connection.connect(autocommit=True, **target.parameters_for(host))
-        try:
-            return (await connection.run_script(statement("server_role")))[0]
-        finally:
-            await connection.close()
+    connection = await Connection.connect(autocommit=True, **target.parameters_for(host))
+    try:
+        return (await connection.run_script(statement("server_role")))[0]
+    finally:
+        await connection.close()

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from kvcore.backends import Capability, Kind, SavedReport
+from kvcore.backends import Capability, Kind, SavedReport, ServerState
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.metrics import Metrics
@@ -192,6 +192,44 @@ async def test_nobody_is_gone_because_the_only_store_is_down() -> None:
             await asyncio.sleep(0.5)
             assert "gone" not in (await first.statuses()).values()
         assert await first.statuses() == {"a": "healthy", "b": "healthy"}
+
+
+async def test_a_process_is_not_gone_because_one_server_of_the_store_hangs() -> None:
+    """Its next report reaches another server."""
+    store = Server()
+    async with running({"store": store}) as (first, _):
+        save_report, has_hung = store.save_report, False
+
+        async def hang_once(process_id: str, data: bytes) -> None:
+            nonlocal has_hung
+            if process_id == "b" and not has_hung:
+                has_hung = True
+                await asyncio.Event().wait()
+            await save_report(process_id, data)
+
+        store.save_report = hang_once  # type: ignore[method-assign]  # a fault for one process
+        for _second in range(30):
+            await asyncio.sleep(1)
+            assert await first.statuses() == {"a": "healthy", "b": "healthy"}
+
+
+async def test_servers_stay_in_the_view_while_their_backend_hangs() -> None:
+    """They keep their addresses and versions."""
+
+    class ListingServer(Server):
+        capabilities = Server.capabilities | {Capability.SERVERS}
+
+        async def servers(self) -> Sequence[ServerState]:
+            state = ServerState(address="db:5432", role="primary", status="up", version="Fake 1.0")
+            return await self.faults.call("servers", lambda: [state])
+
+    store = ListingServer()
+    async with running({"store": store}) as (first, _):
+        await first.view.read()
+        store.faults.always = "hang"
+        await asyncio.sleep(15)
+        (server,) = (await first.view.read()).tiers["store"].servers
+    assert (server.address, server.version, server.status) == ("db:5432", "Fake 1.0", "down")
 
 
 async def test_the_cost_does_not_grow_with_the_number_of_consoles() -> None:

@@ -137,13 +137,14 @@ function update(parent, children) {
 /** @param {Cluster} cluster */
 function createFigures({ metrics, tiers, queue_waiting: waiting }) {
   const sum = (/** @type {Record<string, number>} */ rates) => Object.values(rates).reduce((a, b) => a + b, 0);
+  const isStuck = waiting && !metrics.workers && metrics.queue_lag_s === null;
   const figures = [
     ["Requests", `${formatNumber(sum(metrics.requests_per_s))}/s`],
     ["Errors", `${formatNumber(sum(metrics.errors_per_s))}/s`],
     ["Latency, p99", formatDuration(metrics.latency_p99_s)],
     tiers.cache && ["Hit rate", metrics.hit_ratio === null ? "–" : `${formatNumber(metrics.hit_ratio * 100)}%`],
     tiers.cache && ["Cache staleness", formatDuration(metrics.cache_staleness_s)],
-    tiers.queue && ["Queue lag", formatDuration(metrics.queue_lag_s)],
+    tiers.queue && ["Queue lag", isStuck ? "no worker" : formatDuration(metrics.queue_lag_s)],
     tiers.queue && ["Waiting messages", formatNumber(waiting)],
   ];
   return figures
