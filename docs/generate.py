@@ -94,6 +94,9 @@ and say what to type.
 Three things differ. Two keys are two keys, not a range. Only `keys` takes a pattern; elsewhere `*` is part of the key.
 And `set n 5` stores text: to start a counter, add `--json-value`.
 
+To delete what `list` prints, use `delete --prefix`. Plain `xargs` splits keys at spaces, so a key that somebody else wrote could add
+options, such as a `--url` that gets your token. If you need it, use `xargs -d '\\n' kvctl delete --`.
+
 """
 
 SETTINGS_INTRO: Final = """\

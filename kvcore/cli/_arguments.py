@@ -20,6 +20,8 @@ _LONG_OPTION: Final = re.compile(r"--[a-z][\w-]*(=.*)?", re.ASCII | re.IGNORECAS
 _SHORT_OPTION: Final = re.compile(r"-[a-z]\S*", re.ASCII | re.IGNORECASE)
 _DURATION: Final = re.compile(r"([1-9][0-9]{0,10})([smhd]?)", re.ASCII)
 _MISSING_VALUE: Final = "\0"  # no argument of a process contains NUL
+_SINGLE_OPTIONS: Final = ("--prefix", "--if-match", "--ttl")
+"""If the last one won, as with other options, a command would silently drop a prefix or a condition."""
 _UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
 
 Yes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
@@ -52,8 +54,8 @@ def _has_terminal() -> bool:
 class FreeTextCommand(TyperCommand):
     """A command whose arguments may begin with a hyphen, such as -5 or a PEM certificate.
 
-    An unknown `--word` is refused, because it is probably a mistyped option. So is `-word` among several keys. After `--`
-    everything is text.
+    An unknown `--word` is refused, because it is probably a mistyped option. So is `-word` as one of several keys, or as a key
+    before a value. After `--` everything is text.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -62,13 +64,18 @@ class FreeTextCommand(TyperCommand):
         if options[-1:] == [_MISSING_VALUE]:
             return super().parse_args(ctx, options[:-1])  # which reports it
         if not ctx.resilient_parsing:
-            if self.name == "put":
-                positionals, options = positionals[:2], options + translate_set_options(ctx, positionals[2:])
-            elif len(positionals) + len(text) > 1 and self.name in ("get", "delete", "list", "watch"):
-                # `delete k -p 6379` must not delete three keys on the default node.
-                for word in filter(_SHORT_OPTION.fullmatch, positionals):
+            if len(positionals) + len(text) > 1:
+                # `delete k -p 6379` must not delete three keys, and `put -x k` must not write the key -x.
+                keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
+                for word in filter(_SHORT_OPTION.fullmatch, keys):
                     hint = OPTION_HINTS.get(word[:2], "If it is a key, put -- before it.")
                     ctx.fail(f"No such option: {word[:2]}. {hint}")
+            if self.name == "put":
+                positionals, options = positionals[:2], options + translate_set_options(ctx, positionals[2:])
+            names = [option.partition("=")[0] for option in options]
+            for name in _SINGLE_OPTIONS:
+                if names.count(name) > 1:
+                    ctx.fail(f"Give {name} only once.{' EX and XX also count.' if self.name == 'put' else ''}")
         positionals += text
         try:
             return super().parse_args(ctx, [*options, "--", *positionals])
@@ -90,7 +97,7 @@ class FreeTextCommand(TyperCommand):
         has_prefix_argument = "--prefix" not in takes_value and any(param.name == "prefix" for param in self.params)
         options: list[str] = []
         positionals: list[str] = []
-        rest = deque(args)
+        rest, is_prefix_a_flag = deque(args), False
         while rest and (arg := rest.popleft()) != "--":
             following = rest[0] if rest else ""
             if has_prefix_argument and arg.partition("=")[0] == "--prefix":
@@ -98,16 +105,19 @@ class FreeTextCommand(TyperCommand):
             elif (
                 arg == "--prefix"
                 and arg in takes_value
-                and len(positionals) == 1
                 and (not rest or following in takes_value or _LONG_OPTION.fullmatch(following))
             ):
-                options += [arg, positionals.pop()]  # as in `etcdctl get app/ --prefix`
+                is_prefix_a_flag = True  # as in `etcdctl get app/ --prefix`
             elif takes_value.get(arg):
                 options += [arg, rest.popleft() if rest else _MISSING_VALUE]
             elif arg in takes_value or _LONG_OPTION.fullmatch(arg):
                 if arg == "-h" and not ctx.resilient_parsing:
                     refuse_host_option(ctx, following)
+                    if positionals:  # `put k "$value"` must not succeed without writing
+                        ctx.fail("For the help, use --help. If -h is text, put -- before it.")
                 options.append(arg)
             else:
                 positionals.append(arg)
+        if is_prefix_a_flag:
+            options += ["--prefix", positionals.pop() if positionals else _MISSING_VALUE]
         return options, positionals, list(rest)

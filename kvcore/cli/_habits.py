@@ -68,6 +68,7 @@ OPTION_HINTS: Final = _by_word(
         "-p -u --host --port --endpoint --endpoints": _URL_HINT,
         "-a --pass --password --user --token": "Set a token with KVCORE_TOKEN or --token-file.",
         "-n": "kvcore has no numbered databases: use key prefixes.",
+        "-x": "Use `kvctl put KEY --file -` to read the value from standard input.",
         "-w --write-out": "Use --json.",
         "--tls --cacert": "Use --url https://HOST, and SSL_CERT_FILE for the certificate of your CA.",
         "--scan --pattern --keys-only": "Use `kvctl list PREFIX`.",

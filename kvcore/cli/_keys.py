@@ -479,8 +479,7 @@ def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> 
 
 def _report_missing(key: str) -> None:
     print_message(f"the key {key!r} does not exist")
-    if "*" in key:
-        hint_at_pattern(key)
+    hint_at_pattern(key)
 
 
 def _exit_if_missing(key: str, result: T | None) -> T:
