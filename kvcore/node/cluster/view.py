@@ -153,7 +153,7 @@ class ClusterView:
         for call in self._reports.values():
             for saved in call.last or ():
                 if (age_s := max(0, saved.age_ms) / 1000 + now_s - call.last_at) < FORGET_AFTER_S:
-                    with suppress(msgspec.DecodeError):  # of a version with another format
+                    with suppress(msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or in another format
                         yield msgspec.json.decode(saved.data, type=Report), age_s
 
     async def _read_queue_stats(self) -> QueueStats | None:
@@ -250,7 +250,7 @@ def _describe_process(process: _Process) -> ClusterProcess:
         address=report.address,
         version=report.version,
         status=status,
-        detail=report.detail if is_running else silence,
+        detail=redact(report.detail) if is_running else silence,
         age_s=round(age_s, 1),
         uptime_s=round(report.uptime_s, 1),
         requests_per_s=round(sum(report.rates.requests.values()), 3) if is_running else None,

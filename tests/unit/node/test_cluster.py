@@ -244,11 +244,12 @@ async def test_the_cost_does_not_grow_with_the_number_of_consoles() -> None:
         assert max(store.faults.calls["reports"], store.faults.calls["ping"]) <= 11
 
 
-async def test_a_report_in_another_format_is_left_out() -> None:
+@pytest.mark.parametrize("data", [b'{"id": 1}', b'{"id": "\xff"}', b'{"new": ' + b"[" * 100_000], ids=len)
+async def test_a_report_in_another_format_is_left_out(data: bytes) -> None:
     """It does not break the view."""
     store = Server()
     async with running({"store": store}) as (first, _):
-        await store.save_report("c", b'{"id": 1}')
+        await store.save_report("c", data)
         assert await first.statuses() == {"a": "healthy", "b": "healthy"}
 
 
