@@ -39,6 +39,7 @@ from kvcore.tracing import (
 
 __all__ = (
     "ABORT",
+    "LIMIT_UNSENT",
     "LONG_LIVED",
     "ORIGINAL_METHOD",
     "SAMPLED",
@@ -56,6 +57,8 @@ SEND_RESPONSE: Final = "kvcore.send_response"
 """In the scope: a function of our server that sends a `Response` with more headers."""
 ABORT: Final = "kvcore.abort"
 """In the scope: a function of our server that closes the connection at once, and drops what the client has not read."""
+LIMIT_UNSENT: Final = "kvcore.limit_unsent"
+"""In the scope: a function of our server. After a call, `send` blocks only while the client reads nothing."""
 SAMPLED: Final = "kvcore.sampled"
 """In the scope: whether the request gets spans, if the fast path has decided that already."""
 LONG_LIVED: Final = "kvcore.long_lived"

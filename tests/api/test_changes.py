@@ -7,6 +7,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -156,7 +157,7 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
             request = RAW_STREAM % b"1.1"
             if kind != "beginning":
                 request = request.replace(b"beginning", cursors[n % 15].encode())
-            if kind == "long poll":  # the buffers of the kernel take the first page
+            if kind == "long poll":  # in case the buffers of the kernel take the first page
                 request = request.replace(b"text/event-stream", b"*/*") * 3
             connection = stack.enter_context(socket.socket())
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -173,6 +174,30 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
         stack.close()
         wait_until(lambda: metric(client, "kvcore_watcher_bytes") == 0, timeout_s=20, what="all room is returned")
     assert "ERROR" not in node.log_tail()
+
+
+@pytest.mark.slow
+def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
+    """It reads 650 KB per second while stuck ones fill the budget."""
+    with running_node({"profile": "memory"}) as node, make_client(node) as client, ExitStack() as stack:
+        for n in range(8):
+            client.put(f"/kv/{n}?ack=stored", content=bytes(900_000)).raise_for_status()
+
+        def watch() -> socket.socket:
+            connection = stack.enter_context(socket.socket())
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
+            connection.settimeout(20)
+            connection.connect(("127.0.0.1", node.port))
+            connection.sendall(RAW_STREAM % b"1.1")
+            return connection
+
+        slow = watch()
+        for number in range(180):  # more than the buffers of the kernel can hold
+            if number % 3 == 0:  # so rarely that none has to wait in line
+                watch()
+            assert slow.recv(32768), f"disconnected at read {number}"
+            time.sleep(0.05)
+        assert metric(client, 'kvcore_http_limited_total{limit="watcher-bytes"}') > 0
 
 
 def test_shortened_pages_have_every_change_once() -> None:

@@ -15,7 +15,7 @@ from kvcore.access import Grant
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
-from kvcore.http.middleware import ABORT, LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
+from kvcore.http.middleware import ABORT, LIMIT_UNSENT, LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
 from kvcore.http.page_budget import PIECE_BYTES
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
@@ -131,6 +131,8 @@ class _WatchResponse(LongLivedResponse):
         """Send a page, or a stream that ends with the reason."""
         response = _DRAINING
         self._task = asyncio.current_task()
+        if LIMIT_UNSENT in self._scope:  # so that the budget can tell a slow client from a stuck one
+            self._scope[LIMIT_UNSENT]()
         try:
             with self._limiter.track_watcher(get_grant(self._scope)):
                 if self._is_stream:

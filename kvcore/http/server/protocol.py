@@ -13,12 +13,13 @@ from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrad
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
 from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
-from kvcore.http.middleware import ABORT, LONG_LIVED, SAMPLED, SEND_RESPONSE
+from kvcore.http.middleware import ABORT, LIMIT_UNSENT, LONG_LIVED, SAMPLED, SEND_RESPONSE
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
 from kvcore.http.server.connections import Connection, ConnectionManager, WaitState
 from kvcore.http.server.fast_path import FastRequest
+from kvcore.http.server.system import limit_unsent_bytes
 from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
 from kvcore.node.metrics import Limit
 
@@ -174,6 +175,7 @@ class HttpProtocol(Connection, UvicornProtocol):
         scope = self.build_scope(self.parser.get_method().decode(), version, self.headers)
         scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
         scope[SEND_RESPONSE], scope[ABORT] = self._send_handler_response, self._abort
+        scope[LIMIT_UNSENT] = self._limit_unsent
         if is_sampled is not None:
             scope[SAMPLED] = is_sampled
         expects_continue = version == "1.1" and any(  # RFC 9110, section 10.1.1
@@ -270,6 +272,9 @@ class HttpProtocol(Connection, UvicornProtocol):
             self.flow.resume_reading()
         if self._pending:
             self._serve_next()
+
+    def _limit_unsent(self) -> None:
+        limit_unsent_bytes(self.transport)
 
     def pause_writing(self) -> None:
         """Note that the client does not read its responses as fast as it gets them."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import logging
 import os
@@ -15,12 +16,13 @@ from typing import Final
 
 from kvcore.errors import SettingsError
 
-__all__ = ("bind_socket", "ignore_new_connections", "notify_ready", "raise_file_limit")
+__all__ = ("bind_socket", "ignore_new_connections", "limit_unsent_bytes", "notify_ready", "raise_file_limit")
 
 logger = logging.getLogger(__name__)
 
 _RESERVED_FILES: Final = 1024
 """Open files, at most, that are not connections of clients: databases, connections to servers."""
+_MAX_UNSENT_BYTES: Final = 64 << 10
 
 
 def bind_socket(section: str, host: str, port: int) -> socket.socket:
@@ -73,6 +75,16 @@ def raise_file_limit(max_connections: int) -> int:
             max_connections,
         )
     return allowed
+
+
+def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
+    """Make the kernel take more data as soon as the client has read a little: see TCP_NOTSENT_LOWAT in tcp(7).
+
+    Otherwise it waits until a third of a buffer of megabytes is free, and a slow client looks like one that does not read.
+    """
+    if (connection := transport.get_extra_info("socket")) is not None:
+        with suppress(OSError):  # the connection has just ended
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
 
 
 def notify_ready() -> None:
