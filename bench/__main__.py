@@ -75,7 +75,9 @@ def _parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
-    add("--runs", type=int, help="repetitions (default: 3 for goals, systems, clients and the guard, otherwise 1)")
+    add(
+        "--runs", type=int, help="repetitions (default: 7 for the guard, 3 for goals, systems and clients, otherwise 1)"
+    )
     add("--seconds", type=int, help="length of each measurement (default: 2; 1 for the guard)")
     add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
@@ -95,7 +97,7 @@ def _guard(options: argparse.Namespace) -> bool:
         with ExitStack() as stack:
             context = BenchContext(stack, options.seconds or 1, options.quick, options.only)
             samples += _log_samples(
-                "guard", goals.ratios(context, stack, range(1, 1 + (options.runs or 3)), latency=False)
+                "guard", goals.ratios(context, stack, range(1, 1 + (options.runs or 7)), latency=False)
             )
     else:
         progress(_NO_WRK)

@@ -15,7 +15,7 @@ BASELINE: Final = Path(__file__).with_name("baseline.json")
 
 
 def medians(samples: Sequence[Sample]) -> dict[str, float]:
-    """Return the median ratio of each case. A run with errors counts as 0, so one bad run in three is tolerated."""
+    """Return the median ratio of each case. A run with errors counts as 0, so only a minority of runs may be bad."""
     return {
         case: round(
             median(0 if sample.errors else sample.figures["ratio"] for sample in samples if sample.case == case), 3
