@@ -17,7 +17,7 @@ from bench.client import Operation, request, run_load
 from bench.comparisons import stores
 from bench.context import BenchContext
 from bench.data import make_value, new_batches, upsert_rate
-from bench.measure import HOT_KEYS, Sample, full_load, half_load, memory_mb, reads, wait_until_idle
+from bench.measure import HOT_KEYS, Sample, fixed_load, full_load, half_load, memory_mb, reads, wait_until_idle
 from bench.systems import Embedded, EmptyAsgi, Kvcore, Production, start_available
 from deploy.servers import ServerError
 from deploy.servers.process import clean_environment
@@ -57,6 +57,9 @@ GOALS: Final = (
     Goal("GET hit, memory cache, half load", "p99_ms", 5, is_maximum=True),
     Goal("GET hit, Redis, half load", "p99_ms", 5, is_maximum=True),
     Goal("PUT accepted, RabbitMQ, half load", "p99_ms", 15, is_maximum=True),
+    Goal("GET hit, Redis, 1,000 per second", "p99_ms", 10, is_maximum=True),
+    Goal("GET miss, PostgreSQL, 100 per second", "p99_ms", 50, is_maximum=True),
+    Goal("PUT accepted, RabbitMQ, 200 per second", "p99_ms", 30, is_maximum=True),
     *(
         Goal(f"{case}, large {store}", figure, limit, is_maximum=True)
         # Memory must not grow. 1 MB allows for the difference between two identical processes.
@@ -70,7 +73,7 @@ GOALS: Final = (
 
 def goals(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """The performance goals of kvcore."""
-    for step in (_idle_memory, ratios, _bulk, _growth):
+    for step in (_idle_memory, ratios, _fixed_rates, _bulk, _growth):
         with stack.enter_context(ExitStack()) as step_stack:
             yield from step(context, step_stack, runs)
 
@@ -107,6 +110,17 @@ def _requests(node: Kvcore, run: int) -> Iterator[Sample]:
     wait_until_idle(node)
     yield reads(node, "hit").with_labels(node, hit, run)
     yield full_load(node, node.put).with_labels(node, write, run)
+
+
+def _fixed_rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    for node in start_available([Production(context, stack)]):
+        for run in runs:
+            node.load(HOT_KEYS)
+            wait_until_idle(node)
+            yield fixed_load(node, node.get, 1000).with_labels(node, "GET hit, Redis, 1,000 per second", run)
+            yield fixed_load(node, node.put, 200).with_labels(node, "PUT accepted, RabbitMQ, 200 per second", run)
+            node.clear_cache()  # each key misses once, which is enough for turns of up to 10 seconds
+            yield fixed_load(node, node.get, 100).with_labels(node, "GET miss, PostgreSQL, 100 per second", run)
 
 
 def _idle_memory(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:

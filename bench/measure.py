@@ -137,7 +137,11 @@ def reads(node: Kvcore, result: Literal["hit", "miss"], keys: int = HOT_KEYS) ->
 
 def half_load(system: System, method: Method, full: Sample) -> Sample:
     """Measure latency in an open loop, at half the throughput of `full`."""
-    rate = full.figures["per_s"] / 2
+    return fixed_load(system, method, full.figures["per_s"] / 2)
+
+
+def fixed_load(system: System, method: Method, rate: float) -> Sample:
+    """Measure latency in an open loop, at `rate` requests per second."""
     count = max(1, round(rate * system.context.seconds))
     stats = run_load(system.port, islice(repeat(method), count), rate=rate)
     wait_until_idle(system)
