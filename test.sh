@@ -44,10 +44,10 @@ case "${1:-} ${2:-}" in
     trap 'exit 130' INT
     failed=
     tox run-parallel --parallel "$parallel" -- --slow || failed="$failed parts"
+    tox run -e newest-servers & # it mostly waits for servers
     tox run-parallel --parallel "$parallel" -m matrix || failed="$failed matrix"
-    for name in speed newest-servers; do # these need the machine to themselves
-        tox run -e "$name" || failed="$failed $name"
-    done
+    wait $! || failed="$failed newest-servers"
+    tox run -e speed || failed="$failed speed" # it needs the machine to itself
     [ -z "$failed" ] || fail "failed:$failed"
     ;;
 "-e all") exec tox run-parallel --parallel "$parallel" -- --slow ;;

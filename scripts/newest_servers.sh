@@ -17,5 +17,5 @@ fi
     micromamba create --yes --quiet --prefix "$NEWEST_SERVERS" --channel conda-forge rabbitmq-server=4 redis-server=8 postgresql=18
 
 python=$(command -v python)
-export NEWEST_SERVERS PATH="$NEWEST_SERVERS/bin:$PATH"
+export SERVERS_PATH="$NEWEST_SERVERS/bin" PATH="$NEWEST_SERVERS/bin:$PATH"
 "$python" -m pytest --slow tests/servers/cache_redis tests/servers/queue_rabbitmq tests/servers/store_cockroach "$@"

@@ -28,8 +28,7 @@ def find_executable(name: str, *, package: str, first: str = "", last: str = "")
     Raises:
         MissingServerError: the executable was not found.
     """
-    if newest := os.environ.get("NEWEST_SERVERS"):  # see scripts/newest_servers.sh
-        first = f"{newest}/bin"
+    first = os.environ.get("SERVERS_PATH") or first  # see scripts/newest_servers.sh
     search_path = os.pathsep.join(folder for folder in (first, os.environ.get("PATH", os.defpath), last) if folder)
     executable = shutil.which(name, path=search_path)
     if executable is None:
