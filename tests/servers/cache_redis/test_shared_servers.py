@@ -97,7 +97,7 @@ async def test_counts_the_reads_of_clients_on_all_nodes(private_server: ServerPr
             cache__backend="redis",
             cache__redis__url=f"redis://{private_server.address}",
         ) as (node, client):
-            await eventually(partial(uses_cache, node), what="the cache")  # building the app blocks its checks
+            await eventually(partial(uses_cache, node), what="the cache")
             (await client.put("/kv/key", json=1)).raise_for_status()
             for path in ("/health", "/kv/key", "/kv/key", "/kv/unknown"):
                 await client.get(path)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -30,7 +31,10 @@ async def open_app(plugin: object | None = None, **settings: str) -> AsyncIterat
         plugins, clock = fake_plugins(plugin), HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
         flags = {"cache.backend": "fake", "queue.backend": "none", "store.backend": "fake"}
     async with open_node(resolve(plugins, environment={}, flags=flags | overrides), plugins, clock=clock) as node:
-        yield node, build_app(node, plugins)
+        if "cache.redis.url" in overrides:  # the checks of a real server would time out while the loop is blocked
+            yield node, await asyncio.to_thread(build_app, node, plugins)
+        else:
+            yield node, build_app(node, plugins)
 
 
 @asynccontextmanager
