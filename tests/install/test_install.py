@@ -106,6 +106,12 @@ def test_the_client_resolves_for_windows_without_the_server() -> None:
     assert not packages & {"litestar", "uvicorn", "uvloop"}
 
 
+def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
+    """It is 3.11.2, and some libraries need a later 3.11."""
+    options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED)
+    assert "pytest==" in run("uv", "pip", "compile", *options, "requirements-dev.txt", cwd=ROOT)
+
+
 @pytest.mark.parametrize(
     "versions",
     [
