@@ -23,6 +23,8 @@ logger = logging.getLogger(__name__)
 _RESERVED_FILES: Final = 1024
 """Open files, at most, that are not connections of clients: databases, connections to servers."""
 _MAX_UNSENT_BYTES: Final = 64 << 10
+_TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
+"""A Python that was built with old headers, such as conda-forge's, lacks the name. The number is from linux/tcp.h."""
 
 
 def bind_socket(section: str, host: str, port: int) -> socket.socket:
@@ -82,9 +84,9 @@ def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
 
     Otherwise it waits until a third of a buffer of megabytes is free, and a slow client looks like one that does not read.
     """
-    if (connection := transport.get_extra_info("socket")) is not None:
+    if _TCP_NOTSENT_LOWAT is not None and (connection := transport.get_extra_info("socket")) is not None:
         with suppress(OSError):  # the connection has just ended
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
+            connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _MAX_UNSENT_BYTES)
 
 
 def notify_ready() -> None:
