@@ -63,7 +63,7 @@ def wait_until_idle(system: System) -> None:
 
     def is_idle() -> bool:
         before_s = cpu_s([system.server, *system.workers])
-        time.sleep(0.05)
+        time.sleep(0.05)  # the interval over which CPU time is compared
         quiet = cpu_s([system.server, *system.workers]) == before_s
         return quiet and (not system.queue or system.context.backends.is_drained(system.queue))
 

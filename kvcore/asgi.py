@@ -104,7 +104,7 @@ class Application:
             async with self.lifespan():
                 await send({"type": "lifespan.startup.complete"})
                 event = await receive()
-        except Exception:
+        except Exception:  # the ASGI server must learn of any failure; raised again
             await send({"type": f"{event['type']}.failed", "message": redact(traceback.format_exc())})
             raise
         await send({"type": "lifespan.shutdown.complete"})

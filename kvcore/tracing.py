@@ -140,7 +140,7 @@ def start_span(
     failure = ""
     try:
         yield
-    except BaseException as error:
+    except BaseException as error:  # a cancellation also fails the span; raised again
         failure = type(error).__name__
         raise
     finally:

@@ -169,7 +169,7 @@ def logs(
             typer.echo(line)
         if not follow or not is_in_use(workdir):
             break
-        time.sleep(POLL_INTERVAL_S)
+        time.sleep(POLL_INTERVAL_S)  # files do not announce new lines
 
 
 @app.command()

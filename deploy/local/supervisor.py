@@ -112,7 +112,7 @@ class _Supervisor:
             for line in (*follower.lines(), *state_changes):
                 typer.echo(line)
             before = states
-            time.sleep(POLL_INTERVAL_S)
+            time.sleep(POLL_INTERVAL_S)  # logs and processes do not announce changes
 
     def stop(self) -> None:
         self._manager.close()

@@ -88,7 +88,7 @@ class Topology:
         self._reaper = Reaper(self.folder, keep_fds=keep_fds)
         try:
             self._create_servers(nodes, workers, free_port() if port is None else port, settings or {})
-        except BaseException:
+        except BaseException:  # clean up after Ctrl-C too; raised again
             self._reaper.close()
             raise
 

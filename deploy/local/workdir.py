@@ -47,7 +47,7 @@ def claim_workdir(folder: Path) -> Iterator[int]:
     while (lock := _try_claim(folder)) is None:
         if time.monotonic() > deadline_at:
             raise WorkdirError(f"{folder} is still locked by the previous run after {_CLEANUP_TIMEOUT_S:g} s")
-        time.sleep(0.05)
+        time.sleep(0.05)  # a file lock has no timeout, so poll
     try:
         yield lock
     finally:

@@ -111,7 +111,7 @@ class NginxProxy(ServerGroup):
             self._configuration.write_text(configuration, encoding="utf-8")
         try:
             self.check()
-        except BaseException:
+        except BaseException:  # restore the file after Ctrl-C too; raised again
             self._configuration.write_text(previous_config, encoding="utf-8")
             raise
         old = self._workers()

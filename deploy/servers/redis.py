@@ -57,7 +57,7 @@ def redis_command(port: int, *command: str, password: str | None = None) -> Repl
     import redis  # noqa: PLC0415 - the other servers work without the `production` extra
 
     # Unlike `redis.Redis`, a connection neither retries commands nor converts replies.
-    connection: Any = redis.Connection(  # type: ignore[no-untyped-call]
+    connection: Any = redis.Connection(  # type: ignore[no-untyped-call]  # of redis-py
         host=HOST,
         port=port,
         password=password,

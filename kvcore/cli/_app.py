@@ -34,7 +34,7 @@ def _edit_usage_errors(ctx: Any) -> Iterator[None]:
     """Add hints to the errors that typer prints itself, and hide passwords in the arguments that they quote."""
     try:
         yield
-    except Exception as error:
+    except Exception as error:  # the class is Click's or Typer's, depending on the version of Typer
         if hasattr(error, "format_message") and hasattr(error, "message"):
             message = redact(error.message)
             if ctx.meta.get("kvcore.may_have_password") and "unexpected extra argument" in message:

@@ -65,17 +65,10 @@ class FreeTextCommand(TyperCommand):
             return super().parse_args(ctx, options[:-1])  # which reports it
         if not ctx.resilient_parsing:
             if len(positionals) + len(text) > 1:
-                # `delete k -p 6379` must not delete three keys, and `put -x k` must not write the key -x.
-                keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
-                for word in filter(_SHORT_OPTION.fullmatch, keys):
-                    hint = OPTION_HINTS.get(word[:2], "If it is a key, put -- before it.")
-                    ctx.fail(f"No such option: {word[:2]}. {hint}")
+                self._refuse_short_options(ctx, positionals)
             if self.name == "put":
                 positionals, options = positionals[:2], options + translate_set_options(ctx, positionals[2:])
-            names = [option.partition("=")[0] for option in options]
-            for name in _SINGLE_OPTIONS:
-                if names.count(name) > 1:
-                    ctx.fail(f"Give {name} only once.{' EX and XX also count.' if self.name == 'put' else ''}")
+            self._refuse_repeated_options(ctx, options)
         positionals += text
         try:
             return super().parse_args(ctx, [*options, "--", *positionals])
@@ -85,6 +78,19 @@ class FreeTextCommand(TyperCommand):
                     error, message=f"{error.message.rstrip('.')}. If it is text, put -- before it."
                 ) from None
             raise
+
+    def _refuse_short_options(self, ctx: Any, positionals: list[str]) -> None:
+        """Fail if a key looks like an option. `delete k -p 6379` must not delete three keys, nor `put -x k` write -x."""
+        keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
+        for word in filter(_SHORT_OPTION.fullmatch, keys):
+            hint = OPTION_HINTS.get(word[:2], "If it is a key, put -- before it.")
+            ctx.fail(f"No such option: {word[:2]}. {hint}")
+
+    def _refuse_repeated_options(self, ctx: Any, options: list[str]) -> None:
+        names = [option.partition("=")[0] for option in options]
+        for name in _SINGLE_OPTIONS:
+            if names.count(name) > 1:
+                ctx.fail(f"Give {name} only once.{' EX and XX also count.' if self.name == 'put' else ''}")
 
     def _split(self, ctx: Any, args: list[str]) -> tuple[list[str], list[str], list[str]]:
         """Return the options with their values, the other arguments before `--`, and those after it."""

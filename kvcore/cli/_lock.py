@@ -159,4 +159,4 @@ def _stop(process: subprocess.Popen[bytes], kill_after_s: float) -> None:
         if time.monotonic() >= kill_at:
             _signal_group(process, signal.SIGKILL)
             return
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_S)  # there is no call that waits for a process group

@@ -121,7 +121,7 @@ def _configure_logging(resolved: ResolvedSettings) -> Iterator[None]:
     logs.configure(resolved.settings.log)
     try:
         yield
-    except Exception as error:
+    except Exception as error:  # a log in JSON must have no plain traceback
         if not logs.is_json_format():
             raise
         cause = None if isinstance(error, KvcoreError) else error

@@ -70,7 +70,7 @@ def watch(
     if command is not None and not command.strip():
         raise typer.BadParameter("the command is empty", param_hint="--exec")
     position = _Position(cursor_file, after)
-    if "*" in prefix:  # other signs are common in keys, and nothing tells yet whether any key matches
+    if "*" in prefix:  # ? and brackets are common in real keys
         hint_at_pattern(prefix)
     with signal_handler(signal.SIGTERM, _exit), open_client(url, token_file) as client:
         threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()

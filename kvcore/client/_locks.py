@@ -85,7 +85,7 @@ class Lock(_BaseLock[threading.Event]):
                 thread = threading.Thread(target=target, name="kvcore-lock", daemon=True)
                 thread.start()
                 self._threads.append(thread)
-        except BaseException:
+        except BaseException:  # release the lock after Ctrl-C too; raised again
             self._close()
             raise
         return self
@@ -134,7 +134,7 @@ class AsyncLock(_BaseLock[asyncio.Event]):
         try:
             with closing(self._state.acquire()) as steps:
                 await self._run_steps(steps)
-        except BaseException:
+        except BaseException:  # release the lock after a cancellation too; raised again
             await _finish_despite_cancellation(self._close())
             raise
         self._tasks = [asyncio.create_task(run(), name="kvcore-lock") for run in (self._watch_clock, self._renew)]

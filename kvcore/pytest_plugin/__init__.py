@@ -3,7 +3,7 @@
 pytest loads this module wherever kvcore is installed, so each fixture imports what it needs when it runs.
 """
 
-# ruff: noqa: PLC0415
+# ruff: noqa: PLC0415 - fixtures import when they run, see above
 
 from __future__ import annotations
 

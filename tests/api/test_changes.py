@@ -196,7 +196,7 @@ def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
             if number % 3 == 0:  # so rarely that none has to wait in line
                 watch()
             assert slow.recv(32768), f"disconnected at read {number}"
-            time.sleep(0.05)
+            time.sleep(0.05)  # sets the rate of reading
         assert metric(client, 'kvcore_http_limited_total{limit="watcher-bytes"}') > 0
 
 

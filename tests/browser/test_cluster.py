@@ -38,3 +38,18 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
     page.route("**/admin/cluster", lambda route: route.abort())
     expect(page.get_by_role("main").get_by_role("status")).to_contain_text("last known state")
     expect(servers).to_have_count(2)
+
+
+def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """Only workers measure it, so the page says that they are missing."""
+
+    def with_backlog(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"]["queue_waiting"] = 5
+        document["data"]["metrics"] |= {"workers": 0, "queue_lag_s": None}
+        route.fulfill(json=document)
+
+    console = open_console(node.url, "health")
+    console.page.route("**/admin/cluster", with_backlog)
+    console.open("cluster")
+    expect(console.get_property("Queue lag", parent=console.page.get_by_role("main"))).to_have_text("no worker")

@@ -33,7 +33,7 @@ def _search(seeds: range) -> bool:
     for seed in seeds:
         try:
             run = simulate(seed)
-        except Exception as error:
+        except Exception as error:  # any failure needs its seed; raised again
             error.add_note(f"seed {seed}")
             raise
         counts.update(

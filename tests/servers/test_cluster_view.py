@@ -8,8 +8,10 @@ from collections.abc import Callable, Iterator
 
 import httpx
 import pytest
+from typer.testing import CliRunner
 
 from deploy.servers.process import wait_until
+from kvcore.cli._app import app
 from kvcore.client import Client, Cluster
 from tests.support.topology import Topology
 
@@ -116,3 +118,17 @@ def test_a_broker_that_is_down_is_shown(topology: Topology, wait_for: Wait) -> N
     broker = topology.rabbit.nodes[0]
     broker.pause()
     wait_for(lambda view: get_statuses(view)[broker.address] == "down" and view.tiers["queue"].status == "degraded")
+
+
+def test_the_lag_is_not_blank_while_no_worker_runs(topology: Topology, wait_for: Wait) -> None:
+    """Only workers measure it, so `kvctl status` says that they are missing."""
+    for worker in topology.service.workers:
+        worker.stop()
+    with Client(topology.proxy.url) as client:
+        client.put("cluster-view", 1, ack="accepted")
+
+    def says_so() -> bool:
+        lines = CliRunner().invoke(app, ["status", "--url", topology.proxy.url]).stdout.splitlines()
+        return ["queue", "lag", "no", "worker"] in map(str.split, lines)
+
+    wait_until(says_so, timeout_s=30, what="kvctl status shows that no worker runs")

@@ -26,7 +26,7 @@ def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> Load
     def serve() -> None:
         with listener.accept()[0] as connection:
             connection.recv(4096)
-            time.sleep(stall_s)
+            time.sleep(stall_s)  # the stall under test
             for status in statuses:
                 connection.sendall(b"HTTP/1.1 %d X\r\nContent-Length: 0\r\n\r\n" % status)
                 connection.recv(4096)

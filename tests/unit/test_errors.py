@@ -17,7 +17,7 @@ class ShardError(UnavailableError):
 def test_the_outcome_is_read_only() -> None:
     """An assignment fails."""
     with pytest.raises(AttributeError):
-        UnavailableError("down").outcome = "not-applied"  # type: ignore[misc]
+        UnavailableError("down").outcome = "not-applied"  # type: ignore[misc]  # the mistake under test
 
 
 def test_a_copy_keeps_the_class_and_the_other_attributes() -> None:

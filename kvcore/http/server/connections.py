@@ -201,7 +201,7 @@ class ConnectionManager(ServerState):
         for connection in tuple(self._by_activity):
             try:
                 connection.check(now)
-            except Exception:
+            except Exception:  # logged; the other connections must still be checked
                 logger.exception("checking a connection failed, so it is closed")
                 self._crashes.inc()
                 connection.transport.abort()

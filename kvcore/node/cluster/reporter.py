@@ -45,7 +45,10 @@ _ALL_INTERFACES: Final = ("0.0.0.0", "::", "")  # noqa: S104 - only compared
 def background_call(
     tier: Tier[Any], operation: str, call: Callable[[], Awaitable[Any]], timeout_s: float = _CALL_TIMEOUT_S
 ) -> Callable[[], Awaitable[Any]]:
-    """Return `call` with a long deadline. It neither opens nor closes the circuit breaker of requests."""
+    """Return `call`, which leaves the circuit breaker of requests alone.
+
+    It raises `UnavailableError` if the backend fails, or takes longer than both `timeout_s` and the tier's deadline.
+    """
     return partial(tier.without_breaker().guarded_slow(operation, timeout_s, lambda _: call()), None)
 
 

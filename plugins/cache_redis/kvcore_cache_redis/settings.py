@@ -142,7 +142,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
 
 def _parse_url(text: str) -> Url:
     # Every process loads this module, but only those that use Redis should import the driver.
-    from redis.asyncio.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url, to_bool  # noqa: PLC0415
+    from redis.asyncio.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url, to_bool  # noqa: PLC0415 - see above
 
     text = re.sub("^valkey", "redis", text)
     parts = urlsplit(text)

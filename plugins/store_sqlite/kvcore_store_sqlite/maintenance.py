@@ -158,7 +158,7 @@ def _create_file(target: Path) -> Iterator[None]:
     try:
         yield
         os.fsync(file)
-    except BaseException:
+    except BaseException:  # leave no partial file after Ctrl-C either; raised again
         target.unlink()
         raise
     finally:

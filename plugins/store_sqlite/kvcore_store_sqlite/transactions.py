@@ -109,7 +109,7 @@ class Transactions:
         with translate_write_errors("unknown"):
             try:
                 self._writer.execute("COMMIT")
-            except BaseException as error:
+            except BaseException as error:  # no failure may leave the transaction open
                 self.committed_at = float("-inf")
                 self._roll_back()
                 if isinstance(error, apsw.IOError):  # this is how a full disk shows when the -shm file must grow

@@ -27,7 +27,8 @@ def test_an_embedded_node_levels_off() -> None:
 @pytest.mark.parametrize(
     ("value_at", "unit", "is_leak"),
     [
-        pytest.param(lambda minute: 120 + 0.7 * minute, "MB", True, id="0.7 MB per minute"),
+        pytest.param(lambda minute: 80 + minute / 2, "MB", True, id="half a megabyte per minute"),
+        pytest.param(lambda minute: 120 + 0.7 * minute, "MB", True, id="0.7 MB per minute in a larger node"),
         pytest.param(lambda minute: 80 + 20 * (minute // 8), "MB", True, id="steps"),
         pytest.param(lambda minute: 80 + 3 * max(0, minute - 22), "MB", True, id="a late leak"),
         pytest.param(lambda minute: 80 + minute + 30 * (minute % 1), "MB", True, id="a leak below a sawtooth"),

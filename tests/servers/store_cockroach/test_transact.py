@@ -117,7 +117,7 @@ async def test_a_slow_node_gets_more_time(remote: CockroachStore, store: Cockroa
     """A transaction that outlasts the first idle timeout commits once, in a later attempt."""
 
     def decide(snapshot: Snapshot) -> Commit:
-        time.sleep(0.8)
+        time.sleep(0.8)  # the slowness under test
         return increment(snapshot)
 
     await store.transact(locking("a"), decide)

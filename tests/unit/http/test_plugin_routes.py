@@ -204,7 +204,7 @@ async def test_a_route_can_log_and_replace_the_common_headers() -> None:
     @get("/a")
     async def handler(request: Request[Any, Any, Any]) -> None:
         request.logger.info("called")
-        raise HTTPException(status_code=429, headers={"Retry-After": 5, "X-Request-Id": "mine"})  # type: ignore[dict-item]
+        raise HTTPException(status_code=429, headers={"Retry-After": 5, "X-Request-Id": "mine"})  # type: ignore[dict-item]  # a plugin's mistake
 
     async with serve(
         handler, stub(get("/b", response_headers={"Cross-Origin-Resource-Policy": "cross-origin"}))
