@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, ClassVar
 
+import msgspec
 import pytest
 
 from kvcore.backends import Capability, Kind, SavedReport, ServerState
@@ -251,6 +252,18 @@ async def test_a_report_in_another_format_is_left_out(data: bytes) -> None:
     async with running({"store": store}) as (first, _):
         await store.save_report("c", data)
         assert await first.statuses() == {"a": "healthy", "b": "healthy"}
+
+
+async def test_a_password_in_the_report_of_another_process_is_hidden() -> None:
+    """A report can quote the error of a backend."""
+    store = Server()
+    async with running({"store": store}) as (first, second):
+        detail = "cannot connect to redis://kvcore:hunter2@cache:6379"
+        report = msgspec.structs.replace(await second.reporter.report(), id="c", address="10.0.0.2:1", detail=detail)
+        await store.save_report("c", msgspec.json.encode(report))
+        details = {process.id: process.detail for process in (await first.view.read()).processes}
+    assert details["c"].startswith("cannot connect to redis://")
+    assert "hunter2" not in details["c"]
 
 
 async def test_a_shared_store_without_the_capability_shows_this_node_and_says_so() -> None:
