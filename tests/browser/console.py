@@ -54,6 +54,15 @@ class Console:
         """Wait until the editor shows a string. Spaces at the ends of lines are not compared."""
         expect(self.value.locator(".cm-line")).to_have_text(text.split("\n"))
 
+    def enter_value(self, text: str) -> None:
+        """Replace the text in the editor."""
+        # Not `fill`: it selects through the DOM, and an update of CodeMirror at that moment resets the selection.
+        self.value.press("ControlOrMeta+A")
+        if text:
+            self.page.keyboard.insert_text(text)
+        else:
+            self.value.press("Delete")
+
     def button(self, name: str) -> Locator:
         """Return the button with a name."""
         return self.page.get_by_role("button", name=name, exact=True)
@@ -74,7 +83,7 @@ class Console:
         """Fill in the form for a new key."""
         self.page.get_by_role("link", name="New key").click()
         self.key.fill(key)
-        self.value.fill(text)
+        self.enter_value(text)
 
     def save(self) -> None:
         """Save, and wait until the console reports success."""

@@ -16,7 +16,7 @@ def conflict(console: Console, client: Client, key: str) -> Console:
     """Provide an edit that was refused because another client came first."""
     client.put(key, "first")
     console.read(key, '"first"')
-    console.value.fill('"mine"')
+    console.enter_value('"mine"')
     client.put(key, "theirs")
     console.press("Save")
     expect(console.alert).to_contain_text('"theirs"')
@@ -30,7 +30,7 @@ def test_a_refused_edit_can_be_discarded(conflict: Console, client: Client, key:
     conflict.press("Discard my change")
     conflict.expect_value('"theirs"')
     expect(conflict.alert).to_have_count(0)
-    conflict.value.fill('"both"')
+    conflict.enter_value('"both"')
     conflict.save()
     assert get_text(client, key) == '"both"'
 
@@ -80,7 +80,7 @@ def test_a_save_that_the_browser_repeats_is_not_a_conflict(console: Console, cli
 
     client.put(key, "first")
     console.read(key, '"first"')
-    console.value.fill('"mine"')
+    console.enter_value('"mine"')
     console.page.route("**/raw*", send_twice)
     with console.page.expect_response(lambda response: response.request.method == "PUT") as repeated:
         console.press("Save")
@@ -99,13 +99,13 @@ def test_the_queue_takes_a_change_while_the_store_is_down(console: Console, clie
 
     client.put(key, "first")
     console.read(key, '"first"')
-    console.value.fill('"mine"')
+    console.enter_value('"mine"')
     console.page.route("**/raw*", refuse_conditions)
     console.press("Save")
     expect(console.button("Save anyway")).to_be_visible()
     with console.page.expect_response(lambda response: response.request.method == "PUT") as saved:
         console.press("Save anyway")
-    assert saved.value.status == 202
+    assert saved.value.status == 202, saved.value.text()
 
 
 def test_a_long_version_has_the_time_of_its_write_and_fits_a_phone(console: Console, client: Client, key: str) -> None:

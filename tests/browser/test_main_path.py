@@ -23,7 +23,7 @@ def test_a_key_is_created_found_changed_and_deleted(console: Console, client: Cl
     client.delete("elsewhere")
     console.item(key.removeprefix("test/")).click()
     console.expect_value('{\n"n": 1\n}')
-    console.value.fill('{"n": 2}')
+    console.enter_value('{"n": 2}')
     console.save()
     assert get_text(client, key) == '{"n": 2}'
 

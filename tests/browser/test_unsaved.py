@@ -19,8 +19,8 @@ BLOCKS_UNLOAD: Final = "() => !dispatchEvent(new Event('beforeunload', {cancelab
 FILE: Final[FilePayload] = {"name": "notes.txt", "mimeType": "text/plain", "buffer": b"from a file"}
 
 EDITS: Final[dict[str, Callable[[Console], object]]] = {
-    "another text": lambda console: console.value.fill('"mine"'),
-    "no text": lambda console: console.value.fill(""),
+    "another text": lambda console: console.enter_value('"mine"'),
+    "no text": lambda console: console.enter_value(""),
     "another media type": lambda console: console.media_type.fill("text/plain"),
     "another time to live": lambda console: console.ttl.fill("60"),
     "a file": lambda console: console.file.set_input_files(FILE),
@@ -57,7 +57,7 @@ def test_going_back_keeps_an_edit_or_discards_it(console: Console, client: Clien
     for name in ("a", "b"):
         client.put(f"{key}/{name}", name)
         console.read(f"{key}/{name}", f'"{name}"')
-    console.value.fill('"mine"')
+    console.enter_value('"mine"')
     console.page.go_back()
     keep_editing(console)
     console.expect_value('"mine"')
@@ -75,7 +75,7 @@ def test_a_late_response_does_not_replace_what_was_typed(console: Console, clien
     console.read(f"{key}/a", '"a"')
     with console.delay_responses(f"/raw?key={quote(f'{key}/b', safe='')}"):
         console.open_key(f"{key}/b")
-        console.value.fill('"mine"')
+        console.enter_value('"mine"')
     keep_editing(console)
     console.expect_value('"mine"')
 
@@ -85,7 +85,7 @@ def test_what_is_typed_during_a_save_is_still_unsaved(console: Console, client: 
     console.create(key, '"sent"')
     with console.delay_responses(f"/raw?key={quote(key, safe='')}"):
         console.press("Save")
-        console.value.fill('"and more"')
+        console.enter_value('"and more"')
     expect(console.result).to_contain_text("Saved")
     assert console.page.evaluate(BLOCKS_UNLOAD)
     console.save()

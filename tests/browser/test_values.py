@@ -97,7 +97,7 @@ def test_invalid_json_is_marked_and_refused(console: Console, client: Client, ke
     console.press("Save")
     expect(console.alert).to_contain_text("JSON")
     assert client.get(key) is None
-    console.value.fill("{}")
+    console.enter_value("{}")
     console.save()
     expect(console.alert).to_have_count(0)
 

@@ -63,7 +63,7 @@ def populated_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[PoisonN
 def make_edit_stale(console: Console) -> None:
     """Edit a key that another writer then changes."""
     console.read(NOTE, "two\nlines")
-    console.value.fill("three\nlines")
+    console.enter_value("three\nlines")
     with Client(console.url) as client:
         client.put(NOTE, b"two\nlines", media_type="text/plain")
     expect(console.notice).to_be_visible()
