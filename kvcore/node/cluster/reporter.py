@@ -150,10 +150,12 @@ class Reporter:
         await background_call(tier, "save_report", lambda: backend.save_report(self.process_id, data))()
 
     def _suspects_problem(self) -> bool:
-        """Return True if a tier may be down or recovering, without I/O."""
-        components = self.health.last.components.values() if self.health.last else ()
+        """Return True if this process or a tier may be failing or recovering, without I/O."""
+        last = self.health.last
+        components = last.components.values() if last else ()
         return (
             math.inf in self._saving_since.values()
+            or bool(last and last.detail)
             or any(component.status != "up" or component.breaker != BreakerState.CLOSED for component in components)
             or any(tier.breaker.state is not BreakerState.CLOSED for tier in self._tiers.values())
             or self._metrics.tiers.has_disconnected_backend()

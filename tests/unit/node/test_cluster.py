@@ -53,6 +53,7 @@ class Process:
 
     def __init__(self, name: str, port: int, servers: dict[Kind, Server]) -> None:
         self.metrics = Metrics()
+        self.problem = ""
         self.tiers: dict[Kind, Tier[Any]] = {
             kind: Tier(kind, server, getattr(make_settings(), kind)) for kind, server in servers.items()
         }
@@ -83,8 +84,9 @@ class Process:
 
     async def _health(self) -> Health:
         components = {str(kind): await ping(tier) for kind, tier in self.tiers.items()}
-        status = "healthy" if all(component.status == "up" for component in components.values()) else "degraded"
-        return Health(status=status, components=components, version="", node="", profile="")
+        is_healthy = not self.problem and all(component.status == "up" for component in components.values())
+        status = "healthy" if is_healthy else "degraded"
+        return Health(status=status, components=components, version="", node="", profile="", detail=self.problem)
 
 
 @asynccontextmanager
@@ -212,6 +214,18 @@ async def test_a_process_is_not_gone_because_one_server_of_the_store_hangs() -> 
         for _second in range(30):
             await asyncio.sleep(1)
             assert await first.statuses() == {"a": "healthy", "b": "healthy"}
+
+
+async def test_a_process_is_healthy_within_seconds_after_its_own_problem_ends() -> None:
+    """Its tiers are up all the time, as they are while a worker confirms the cache after a failover."""
+    async with running({"store": Server()}) as (first, second):
+        second.problem = "the cache was not confirmed"
+        await second.reporter.health.get(0)
+        await asyncio.sleep(3)
+        assert (await first.statuses())["b"] == "degraded"
+        second.problem = ""
+        await asyncio.sleep(3)
+        assert (await first.statuses())["b"] == "healthy"
 
 
 async def test_servers_stay_in_the_view_while_their_backend_hangs() -> None:
