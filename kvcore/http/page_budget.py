@@ -78,14 +78,14 @@ class PageBudget:
         async with self._line:
             while self.used_bytes and self.used_bytes + size > self._max_bytes * 3 // 4:
                 if not self._evict_stalled(_URGENT_STALL_S):
-                    await asyncio.sleep(_RECHECK_S)
+                    await asyncio.sleep(_RECHECK_S)  # a holder counts as stalled only after some time
             self._reserved_bytes[holder] = size
             self.used_bytes += size
 
     async def send_piece(self, holder: Holder, send: Callable[[], Awaitable[None]]) -> None:
         """Wait for a turn, and call `send`. While that blocks, the holder can be evicted."""
         async with self._turns:
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # let other requests run between two pieces
         if holder in self._pages:
             self._blocked_since[holder] = self._clock()
         await send()

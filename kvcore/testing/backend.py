@@ -227,6 +227,6 @@ async def _pool_stats_during(pooled: Pooled, calls: Iterable[Coroutine[Any, Any,
     samples = []
     while not future.done():
         samples.append(pooled.pool())
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # sample at each iteration of the event loop
     await future
     return [*samples, pooled.pool()]

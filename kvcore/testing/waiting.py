@@ -31,7 +31,7 @@ async def eventually(probe: Callable[[], Awaitable[T]], *, timeout_s: float = 60
     while not (result := await probe()):
         if loop.time() > deadline_at:
             raise AssertionError(f"{what} did not come true within {timeout_s:g} s; the last probe returned {result!r}")
-        await asyncio.sleep(0.005)
+        await asyncio.sleep(0.005)  # a backend does not announce the change, so poll
     return result
 
 
@@ -51,7 +51,7 @@ async def cancel_midway(calls: Iterable[Coroutine[Any, Any, Any]]) -> None:
     for index, task in enumerate(tasks):
         task.cancel()
         if index % 3 == 0:
-            await asyncio.sleep(0)
+            await asyncio.sleep(0)  # let the remaining calls get one step further
     await asyncio.gather(*tasks, return_exceptions=True)
 
 

@@ -284,7 +284,7 @@ class TransactionTests(StoreFixtures):
                 )
                 versions = {snapshot.entries.get(key, Entry(ZERO)).version for key in keys}
                 assert versions == {version(len(snapshot.results))}
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # let the writer run, even if the store never yields
 
     async def test_the_log_shows_all_of_a_commit_at_once(self, nodes: _Nodes | None, prefix: str) -> None:
         """No high watermark lies inside a transaction."""

@@ -303,7 +303,7 @@ class Pool:
                 await asyncio.sleep(_RETRY_DELAY_S)  # until `aclose` if the server is down
             except Exception:  # else the waiting calls would get no connection
                 logger.exception("unexpected error while connecting to Redis")
-                await asyncio.sleep(_RETRY_DELAY_S)
+                await asyncio.sleep(_RETRY_DELAY_S)  # do not flood the log
             else:
                 self._connections.add(connection)
                 self._free.put_nowait(connection)

@@ -80,7 +80,7 @@ async def _wait_for_writers(database: Database) -> None:
     writers = set(await database.run("writers"))
     delay_s = 0.002
     while writers:
-        await asyncio.sleep(delay_s)
+        await asyncio.sleep(delay_s)  # the database does not announce their end, so poll
         delay_s = min(delay_s * 2, _MAX_POLL_S)
         writers.intersection_update(await database.run("writers"))
 
