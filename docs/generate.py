@@ -21,8 +21,8 @@ from typer.testing import CliRunner
 from kvcore.cli._app import app
 from kvcore.cli._config import format_toml
 from kvcore.config import Setting, describe
-from kvcore.node.metric_types import LabelValues
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.metrics.types import LabelValues
 from kvcore.plugins import load_plugins
 from kvcore.secret import Secret
 from kvcore.wire.problems import PROBLEMS

@@ -1,7 +1,7 @@
 """A key-value service in front of servers you already run, and the framework under it.
 
 `import kvcore` imports nothing else: take what you need from its modules. What backends are written against is
-`kvcore.backends`, `kvcore.model`, `kvcore.slots`, `kvcore.errors` and `kvcore.hookspecs`; their tests are
+`kvcore.backends`, `kvcore.model`, `kvcore.backends.slots`, `kvcore.errors` and `kvcore.hookspecs`; their tests are
 `kvcore.testing`.
 """
 

@@ -17,8 +17,6 @@ __all__ = (
     "FENCED",
     "JSON",
     "MAX_TTL_S",
-    "NEVER",
-    "PRESENT",
     "VERSION_PATTERN",
     "ZERO",
     "Ack",
@@ -29,7 +27,6 @@ __all__ = (
     "Mutation",
     "Version",
     "evaluate_mutation",
-    "is_final",
     "is_version",
     "successor",
     "to_datetime",
@@ -43,20 +40,14 @@ __all__ = (
 Version = NewType("Version", str)
 """One or two timestamps in lowercase hex. The versions of a key sort as text.
 
-A timestamp has 24 digits: 48 bits of Unix milliseconds, 16 bits of counter, 32 bits of node tag. A plain write has one. A
-conditional write has two: see `successor`. Its last digit is 1 if its condition was `PRESENT`, and 0 otherwise.
+A timestamp has 24 digits: 48 bits of Unix milliseconds, 16 bits of counter, 32 bits of node tag. An unconditional write
+has one. A write that depends on what it replaces has two: see `successor`.
 """
 
 VERSION_PATTERN: Final = "[0-9a-f]{24}(?:[0-9a-f]{24})?"
 
 ZERO: Final = Version("0" * 24)
-"""The version of a key that was never written. As `expected`: the key must not exist."""
-
-PRESENT: Final = Version("*")
-"""As `expected`: the key must exist."""
-
-NEVER: Final = Version(f"{1:024x}")
-"""As `expected`: a condition that never holds."""
+"""The version of a key that was never written."""
 
 FENCED: Final = "fenced"
 """The `reason` of a mutation that a fence has superseded."""
@@ -78,7 +69,7 @@ def is_version(text: str) -> bool:
 
 
 def version_base(version: Version) -> Version:
-    """Return the first timestamp of a version. It orders the write among plain writes."""
+    """Return the first timestamp of a version. It orders the write among unconditional writes."""
     return Version(version[:24])
 
 
@@ -90,7 +81,7 @@ def version_stamp(version: Version) -> Version:
 def successor(replaced: Version, stamp: Version) -> Version:
     """Return the version of a conditional write. `stamp` must be above the last timestamp of `replaced`.
 
-    No plain write sorts between the two versions, so a plain write that is still on its way is not lost. These are the
+    No unconditional write sorts between the two versions, so one that is still on its way is not lost. These are the
     "carstamps" of Burke, Cheng and Lloyd, "Gryff: Unifying Consensus and Shared Registers" (NSDI 2020).
     """
     return Version(version_base(replaced) + stamp)
@@ -112,6 +103,14 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     max_key_bytes: int
     max_value_bytes: int
 
+    def size_error(self, mutation: Mutation) -> str:
+        """Return why a mutation exceeds the limits, or an empty string if it does not."""
+        if (key_bytes := len(mutation.key.encode())) > self.max_key_bytes:
+            return f"the key has {key_bytes} bytes; the limit is {self.max_key_bytes}"
+        if (value_bytes := len(mutation.entry.value or b"")) > self.max_value_bytes:
+            return f"the value has {value_bytes} bytes; the limit is {self.max_value_bytes}"
+        return ""
+
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The content of a key at one version.
@@ -131,27 +130,22 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A write or delete of a key.
+    """A write or delete of a key. It has no condition: the newest version wins.
 
     Attributes:
         key: The key.
         entry: The new entry. A tombstone deletes the key.
-        expected: The condition. None: a plain write. A version: the key must have it. Or `ZERO` or `PRESENT`.
-        idempotency_digest: A 32-byte digest that identifies a conditional request which may be sent again, or nothing. Several
-            mutations may belong to one request: see `is_final`.
         traceparent: The trace of the write, or nothing. See `kvcore.tracing`.
         restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
-            written later, even if that has a lower base.
-        token: The token of the writer's lease in the cache, if it has one. A worker that is faster than the writer fills it.
+            written later, even if that has a lower base. Fences do not stop it.
+        lease_id: The writer's lease in the cache, if it has one. A worker that is faster than the writer fills it.
     """
 
     key: str
     entry: Entry
-    expected: Version | None = None
-    idempotency_digest: bytes = b""
     traceparent: str = ""
     restored: bool = False
-    token: str = ""
+    lease_id: str = ""
 
     @property
     def version(self) -> Version:
@@ -160,20 +154,8 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_probe(self) -> bool:
-        """Return True if this is a test of the queue or the store, and not a client's write."""
-        return self.expected == NEVER and not self.idempotency_digest
-
-    @property
-    def is_plain(self) -> bool:
-        """Return True if only its version decides. Conditional and restored writes may have old bases on purpose."""
-        return self.expected is None and not self.restored
-
-    @property
-    def fenced_above(self) -> Version | None:
-        """Fences above this version concern the mutation. None: it is restored, or cannot create its key."""
-        if self.restored or self.expected not in (None, ZERO):
-            return None
-        return self.entry.version
+        """Whether this only tests the queue or the store. Its version is `ZERO`, so it replaces and creates nothing."""
+        return self.entry.version == ZERO
 
     @property
     def size_bytes(self) -> int:
@@ -188,8 +170,6 @@ class ApplyStatus(StrEnum):
     """The key has the new version."""
     SUPERSEDED = "superseded"
     """The store had a newer version. Nothing was changed."""
-    CONFLICT = "conflict"
-    """The condition did not hold. Nothing was changed."""
     REJECTED = "rejected"
     """The store refuses this mutation, and always will. `reason` says why."""
     UNKNOWN = "unknown"
@@ -199,13 +179,12 @@ class ApplyStatus(StrEnum):
 class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a mutation.
 
-    `version` is the version in the store now (`ZERO`: nothing). `exists` says whether the key exists. A repeated request gets
-    the result of the first time. A mutation that a fence has stopped gets the version of the fence.
+    `version` is the version in the store now (`ZERO`: nothing). A mutation that a fence has stopped gets the version of
+    the fence, and the `reason` `FENCED`.
     """
 
     status: ApplyStatus
     version: Version = ZERO
-    exists: bool = False
     reason: str = ""
 
 
@@ -214,40 +193,17 @@ def evaluate_mutation(
 ) -> ApplyResult:
     """Decide what a store that has the entry `current` does with a mutation.
 
-    If the status is APPLIED, the store writes `mutation.entry`. Otherwise it does not change the key. `fences` are the
-    versions of the fences whose prefix the key has: see `kvcore.backends.Fences`.
+    If the status is APPLIED, the store writes `mutation.entry`, unless it has that version already. Otherwise it does
+    not change the key. `fences` are the versions of the fences whose prefix the key has: see `kvcore.backends.Fences`.
     """
-    stored = ZERO if current is None else current.version
-    exists = current is not None and current.is_live(now_ms)
-    expected = mutation.expected
-    if stored == mutation.version:
-        return ApplyResult(ApplyStatus.APPLIED, stored, exists)
-    if expected is not None:
-        condition_met = (
-            exists if expected == PRESENT else not exists if expected == ZERO else exists and stored == expected
-        )
-        if not condition_met:
-            return ApplyResult(ApplyStatus.CONFLICT, stored, exists)
-    elif mutation.restored and version_stamp(stored) > version_stamp(mutation.version):
-        return ApplyResult(ApplyStatus.SUPERSEDED, stored, exists)
-    if stored > mutation.version:
-        return ApplyResult(ApplyStatus.SUPERSEDED, stored, exists)
+    stored, version = ZERO if current is None else current.version, mutation.version
+    if stored > version or mutation.is_probe or (mutation.restored and version_stamp(stored) > version_stamp(version)):
+        return ApplyResult(ApplyStatus.SUPERSEDED, stored)
     # No key is created below a fence. So a key that exists here did before the fence too, and the deletion finds it.
-    if not exists and (bound := mutation.fenced_above) and (fence := max(fences, default=ZERO)) > bound:
-        return ApplyResult(ApplyStatus.SUPERSEDED, fence, exists, FENCED)
-    return ApplyResult(ApplyStatus.APPLIED, mutation.version, mutation.entry.is_live(now_ms))
-
-
-def is_final(mutation: Mutation, result: ApplyResult) -> bool:
-    """Return True if a result is final for its request.
-
-    A store with the capability IDEMPOTENCY remembers it with the `idempotency_digest`, in the same transaction. Other results lead to
-    another try of the node, with a new version.
-    """
-    if result.status is ApplyStatus.CONFLICT:
-        expected = mutation.expected
-        return expected is None or expected in (ZERO, PRESENT, NEVER) or result.version >= expected
-    return result.status is ApplyStatus.APPLIED
+    creates_key = stored != version and (current is None or not current.is_live(now_ms))
+    if creates_key and not mutation.restored and (fence := max(fences, default=ZERO)) > version:
+        return ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)
+    return ApplyResult(ApplyStatus.APPLIED, version)
 
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

@@ -13,20 +13,22 @@ Every method takes and returns **many** items, since the core batches concurrent
 * Opening a backend must work while its server is down. `ping` reports that.
 * Times are Unix milliseconds, TTLs are milliseconds.
 
-A class lists in `capabilities` what it can do beyond its contract. The conformance suites in `kvcore.testing` test these, and
-that everything else is refused.
+A backend inherits from its contract. It lists in `capabilities` what it can do beyond that. The conformance suites in
+`kvcore.testing` test these, and that everything else is refused.
 """
 
 from kvcore.backends.cache import (
+    AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
+    Checkpoint,
     InstallRequest,
     ReadCounts,
     RefreshRequest,
     ReserveRequest,
 )
-from kvcore.backends.capabilities import Capability, Pooled, PoolStats, Warnings
+from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import (
     ChangeLog,
     ChangeRecord,
@@ -35,10 +37,11 @@ from kvcore.backends.changelog import (
     RecordId,
     build_change_record,
 )
-from kvcore.backends.cluster import Reports, SavedReport, Servers, ServerState
 from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, Kind, LazyImport, require
 from kvcore.backends.key_range import KeyRange
-from kvcore.backends.queue import Channel, DeadLetter, DeadLetters, Delivery, Message, Queue, QueueStats
+from kvcore.backends.queue import Channel, DeadLetter, DeadLetters, Delivery, Message, Probes, Queue, QueueStats
+from kvcore.backends.reports import Reports, SavedReport
+from kvcore.backends.status import PoolStats, ServerState, Status
 from kvcore.backends.store import (
     MAX_KEY_BYTES,
     MAX_READ_BYTES,
@@ -48,14 +51,14 @@ from kvcore.backends.store import (
     PurgeResult,
     ScanPage,
     Store,
-    StoreStats,
 )
-from kvcore.backends.transactions import Commit, Snapshot, Transaction, Transactions
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
 from kvcore.model import Limits
 
 __all__ = (
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
+    "AcceptedWrites",
     "BackendFactory",
     "Cache",
     "CachePage",
@@ -65,6 +68,7 @@ __all__ = (
     "ChangeRecord",
     "ChangeRecordHeader",
     "Channel",
+    "Checkpoint",
     "Commit",
     "DeadLetter",
     "DeadLetters",
@@ -82,7 +86,7 @@ __all__ = (
     "Listing",
     "Message",
     "PoolStats",
-    "Pooled",
+    "Probes",
     "PurgeResult",
     "Queue",
     "QueueStats",
@@ -94,13 +98,10 @@ __all__ = (
     "SavedReport",
     "ScanPage",
     "ServerState",
-    "Servers",
     "Snapshot",
+    "Status",
     "Store",
-    "StoreStats",
     "Transaction",
-    "Transactions",
-    "Warnings",
     "build_change_record",
     "require",
 )

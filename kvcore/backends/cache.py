@@ -2,31 +2,32 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, Protocol
 
 import msgspec
 
 from kvcore.backends.capabilities import Capability
+from kvcore.backends.slots import Reservation
 from kvcore.model import Entry, Version
-from kvcore.slots import Reservation
 
 
 class ReserveRequest(msgspec.Struct, frozen=True, gc=False):
     """A request for the lease on a key. A writer takes over another's lease, a reader does not."""
 
     key: str
-    token: str
+    lease_id: str
     reader: bool
     ttl_ms: int
 
 
 class InstallRequest(msgspec.Struct, frozen=True, gc=False):
-    """An entry for a key, with the token of a lease. `accepted`: it comes from a write that is still queued."""
+    """An entry for a key, with the id of a lease. `accepted`: it comes from a write that is still queued."""
 
     key: str
     entry: Entry
-    token: str
+    lease_id: str
     ttl_ms: int
     accepted: bool = False
 
@@ -38,7 +39,7 @@ class RefreshRequest(msgspec.Struct, frozen=True, gc=False):
     version: Version
     entry: Entry | None
     ttl_ms: int
-    token: str = ""
+    lease_id: str = ""
 
 
 class CachePage(msgspec.Struct, frozen=True):
@@ -61,79 +62,100 @@ class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 class Cache(Protocol):
-    """Slots with an entry or a lease, each with a TTL. `kvcore.slots` has the rules.
+    """Slots with an entry or a lease, each with a TTL. `kvcore.backends.slots` has the rules.
 
     Each operation is atomic per key. A cache may lose any slot at any time. It must never bring back a slot that it has lost
     or replaced, as a restart from an old snapshot or a failover to an old replica would.
 
-    A full cache is not unavailable. It behaves as if it had evicted each new slot at once, and still drops old entries and
-    saves the checkpoint.
+    A full cache is not unavailable. It behaves as if it had evicted each new slot at once, and still drops old entries.
+
+    Attributes:
+        capabilities: What the cache can do beyond this contract.
+        in_process: `read` never waits. A node then calls it at once, without a batcher and without a deadline.
     """
 
-    capabilities: ClassVar[frozenset[Capability]]
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
+    in_process: ClassVar[bool] = False
 
+    @abstractmethod
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Return the entries, including tombstones and entries with version `ZERO`. None: an empty slot or a lease.
 
         May return results for the first keys only.
         """
-        ...
 
+    @abstractmethod
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         """Take leases, as `slots.reserve` does."""
-        ...
 
+    @abstractmethod
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         """Fill slots, as `slots.install` does. If an entry does not fit into the cache, empty the slot.
 
         Return for each whether the slot now has this version or a newer one (`slots.has_at_least`).
         """
-        ...
 
+    @abstractmethod
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
         """Update slots, as `slots.refresh` does. Return for each whether it had an older entry (`slots.is_stale`)."""
-        ...
 
-    async def fence(self, version: Version) -> None:
-        """From now on, let `install` skip `accepted` entries below this version. The highest fence counts.
-
-        A deletion by prefix calls this before `scan`, so that no older write appears behind the scan. A cache may forget
-        the fence after a minute, or lose it like a slot.
-        """
-        ...
-
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        """Return a page of the entries whose keys begin with `prefix`, including tombstones, in any order. Start with None.
-
-        The pages have every key that had an entry during the whole scan, at least once. A page may be empty. A call takes a
-        fraction of a second at most.
-        """
-        ...
-
-    async def checkpoint(self) -> str:
-        """Return the saved checkpoint, or an empty string. It says how far the cache has followed the store's change log.
-
-        A cache may lose its checkpoint, but should not evict it: the core then clears the cache.
-        """
-        ...
-
-    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
-        """Replace the checkpoint atomically if it is still `previous`. Return whether it was. Both are ASCII, below 1 KiB."""
-        ...
-
+    @abstractmethod
     async def clear(self) -> None:
-        """Empty all slots, including leases. Keep the checkpoint."""
-        ...
+        """Empty all slots, including leases. Keep the checkpoint, if there is one."""
 
+    @abstractmethod
     async def stats(self) -> CacheStats:
         """Return the statistics of the cache."""
-        ...
 
+    @abstractmethod
     async def ping(self) -> str:
         """Return the server's name, such as "Redis 7.0.15, master 10.0.0.4:6379".
 
         Raises:
             UnavailableError: the server cannot read and write.
+        """
+
+
+class AcceptedWrites(Protocol):
+    """The capability ACCEPTED_WRITES of a cache: it shows writes that are still queued.
+
+    With a cache that lacks it, a node also stores each accepted write before it responds.
+    """
+
+    async def raise_floor(self, version: Version) -> None:
+        """From now on, let `install` skip `accepted` entries below this version. The highest floor counts.
+
+        A deletion by prefix calls this before `scan`, so that no older write appears behind the scan. A cache may
+        forget the floor after a minute, or lose it like a slot.
+        """
+        ...
+
+    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
+        """Return a page of the entries whose keys begin with `prefix`, with tombstones, in any order. Start with None.
+
+        The pages have every key that had an entry during the whole scan, at least once. A page may be empty. A call
+        takes a fraction of a second at most.
+        """
+        ...
+
+
+class Checkpoint(Protocol):
+    """The capability CHECKPOINT of a cache: it keeps how far it has followed the store's change log.
+
+    With a shared cache that lacks it, each process clears the cache when it starts, and follows the whole log itself.
+    """
+
+    async def checkpoint(self) -> str:
+        """Return the saved checkpoint, or an empty string.
+
+        A cache may lose its checkpoint, but should not evict it, even when it is full: the core then clears the cache.
+        """
+        ...
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        """Replace the checkpoint atomically if it is still `previous`, and return whether it was.
+
+        Both are ASCII, below 1 KiB.
         """
         ...
 

@@ -5,18 +5,17 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from pkgutil import resolve_name
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar, overload
 
 import msgspec
 
-from kvcore.backends.cache import (
-    Cache,
-)
+from kvcore.backends.cache import AcceptedWrites, Cache, Checkpoint, ReadCounts
 from kvcore.backends.capabilities import Capability
-from kvcore.backends.queue import Queue
-from kvcore.backends.store import (
-    Store,
-)
+from kvcore.backends.changelog import ChangeLog
+from kvcore.backends.queue import DeadLetters, Probes, Queue
+from kvcore.backends.reports import Reports
+from kvcore.backends.status import Status
+from kvcore.backends.store import Fences, Listing, Store
 from kvcore.errors import PluginError, UnsupportedError
 from kvcore.extras import install_hint, require_server
 
@@ -102,8 +101,28 @@ class LazyImport(msgspec.Struct, frozen=True):
         return self.load()(*arguments)
 
 
-def require(backend: Cache | Queue | Store, capability: Capability) -> Any:
-    """Return the backend for the use of a capability, such as `Listing`.
+@overload
+def require(backend: Cache | Queue | Store, capability: Literal[Capability.STATUS]) -> Status: ...
+@overload
+def require(backend: Cache | Queue | Store, capability: Literal[Capability.REPORTS]) -> Reports: ...
+@overload
+def require(backend: Cache, capability: Literal[Capability.ACCEPTED_WRITES]) -> AcceptedWrites: ...
+@overload
+def require(backend: Cache, capability: Literal[Capability.CHECKPOINT]) -> Checkpoint: ...
+@overload
+def require(backend: Cache, capability: Literal[Capability.READ_COUNTS]) -> ReadCounts: ...
+@overload
+def require(backend: Queue, capability: Literal[Capability.DEAD_LETTERS]) -> DeadLetters: ...
+@overload
+def require(backend: Queue, capability: Literal[Capability.PROBES]) -> Probes: ...
+@overload
+def require(backend: Store, capability: Literal[Capability.LISTING]) -> Listing: ...
+@overload
+def require(backend: Store, capability: Literal[Capability.FENCES]) -> Fences: ...
+@overload
+def require(backend: Store, capability: Literal[Capability.CHANGES]) -> ChangeLog: ...
+def require(backend: Cache | Queue | Store, capability: Capability) -> object:
+    """Return the backend as the protocol of a capability, such as `Listing`.
 
     Raises:
         UnsupportedError: the backend does not have the capability.

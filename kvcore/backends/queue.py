@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import ClassVar, Literal, Protocol
@@ -32,7 +33,7 @@ class Delivery(Protocol):
     async def settle(self, results: Sequence[ApplyResult]) -> None:
         """Acknowledge the messages, with a result for each.
 
-        In this order: rejected mutations become dead letters, if the queue has these; calls of `probe`
+        In this order: rejected mutations become dead letters, if the queue has these; calls of `Probes.probe`
         return; the messages are acknowledged. If this raises, messages may be delivered again.
         """
         ...
@@ -56,8 +57,9 @@ class Queue(Protocol):
     "writes" has accepted writes for the store. "refreshes" has keys and versions that a worker could not send to the cache.
     """
 
-    capabilities: ClassVar[frozenset[Capability]]
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
 
+    @abstractmethod
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
         """Put mutations on a channel. Return when the queue has confirmed all of them.
 
@@ -65,17 +67,8 @@ class Queue(Protocol):
             OverloadedError: the queue is full. It has taken none of them.
             UnavailableError: with outcome "unknown" unless the queue has certainly taken none of them.
         """
-        ...
 
-    async def probe(self, mutation: Mutation) -> None:
-        """Put a mutation on "writes", and return when a worker has settled it. The core measures the queue's lag with this.
-
-        Raises:
-            OverloadedError: the queue is full.
-            UnavailableError: the server does not reply, or the queue was closed meanwhile.
-        """
-        ...
-
+    @abstractmethod
     def consume(self, channel: Channel, limit: int) -> AbstractAsyncContextManager[AsyncIterator[Delivery]]:
         """Return a context in which the caller is a consumer of a channel. Consumers compete.
 
@@ -83,17 +76,29 @@ class Queue(Protocol):
         the queue delivers unacked messages again. The iterator raises `UnavailableError` if the server does not reply;
         then enter a new context.
         """
-        ...
 
+    @abstractmethod
     async def stats(self) -> QueueStats:
         """Return the statistics of the queue."""
-        ...
 
+    @abstractmethod
     async def ping(self) -> str:
         """Return the server's name, as `Cache.ping`.
 
         Raises:
             UnavailableError: the queue cannot take messages.
+        """
+
+
+class Probes(Protocol):
+    """The capability PROBES of a queue. The core needs it to measure the queue's lag on demand."""
+
+    async def probe(self, mutation: Mutation) -> None:
+        """Put a mutation on "writes", and return when a worker has settled it. Concurrent probes may be equal.
+
+        Raises:
+            OverloadedError: the queue is full.
+            UnavailableError: the server does not reply, or the queue was closed meanwhile.
         """
         ...
 

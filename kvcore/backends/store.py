@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import time
+from abc import abstractmethod
+from collections.abc import Callable, Sequence
 from typing import ClassVar, Final, Protocol
 
 import msgspec
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
-from kvcore.model import ApplyResult, Entry, Limits, Mutation, Version
+from kvcore.backends.transactions import Commit, Snapshot, Transaction
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
 MAX_KEY_BYTES: Final = 65_536
 
@@ -19,6 +22,8 @@ MAX_READ_BYTES: Final = 4 << 20
 It keeps large values from filling the memory and delaying other requests. A backend that has its data in memory can
 return all of it.
 """
+
+_DEFAULT_LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=1 << 30)
 
 
 class KeyMetadata(msgspec.Struct, frozen=True, gc=False):
@@ -38,13 +43,6 @@ class ScanPage(msgspec.Struct, frozen=True, gc=False):
     after: str | None
 
 
-class StoreStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """The statistics of a store. None: not known, or too expensive."""
-
-    size_bytes: int | None = None
-    newest: Version | None = None
-
-
 class PurgeResult(msgspec.Struct, frozen=True, gc=False):
     """The number of freed values and removed rows, and whether there may be `more`."""
 
@@ -55,66 +53,104 @@ class PurgeResult(msgspec.Struct, frozen=True, gc=False):
 class Store(Protocol):
     """Durably keeps the newest entry of each key, including tombstones.
 
-    The core enforces the lower of `limits` and the configured limits. A store without the capability SHARED refuses a second
-    `open` of the same data, with `SettingsError` or `UnavailableError`.
+    Inherit from this class, and implement `get`, `transact`, `purge` and `ping`. `versions` and `apply` are built on
+    these. Override them if the server has a faster way.
+
+    A store without the capability SHARED refuses a second `open` of the same data, with `SettingsError` or
+    `UnavailableError`.
     """
 
-    capabilities: ClassVar[frozenset[Capability]]
+    capabilities: ClassVar[frozenset[Capability]] = frozenset()
 
-    @property
-    def limits(self) -> Limits:
-        """The largest key and value that `apply` accepts.
-
-        While the server is unknown, return the lowest limits of all supported servers.
-        """
-        ...
-
+    @abstractmethod
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Return the entries, including tombstones and expired ones. None: the store has no entry for the key.
 
-        Every `get` that starts after an `apply` has returned sees its result. May return results for the first keys only.
+        Every `get` that starts after a write has returned sees its result. May return results for the first keys only.
         """
-        ...
 
-    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        """Return the versions without reading the values. None: the store has no entry for the key."""
-        ...
+    @abstractmethod
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        """Read a snapshot, pass it to `decide`, and commit all of its result or nothing. Return when that is durable.
 
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        """Apply mutations as `kvcore.model.evaluate_mutation` decides, atomically per key. Return when all results are durable.
+        Between the snapshot and the commit, no other write may change or create one of the keys, or save a result under
+        one of the digests. Transactions with different keys can have the same digest. Either lock the keys in their
+        order, or detect the conflict and start again. Never raise for a conflict or a deadlock that a new attempt
+        resolves.
 
-        Applying a mutation again changes nothing. A mutation that the store refuses is REJECTED with a reason, and the others
-        are applied. A store may repeat a call that got no reply. If it then finds CONFLICT or SUPERSEDED, the result is
-        UNKNOWN: the first try may have been applied, and overwritten since.
+        `decide` does no I/O. The store may call it from any thread, and again after a rollback; the last call counts.
+        Never start again if the commit may have succeeded. If `decide` raises, roll back and pass the exception on.
 
-        With the capability IDEMPOTENCY, the store remembers a result that is final (`kvcore.model.is_final`) with the
-        mutation's `idempotency_digest`, in the same transaction. A mutation with a known `idempotency_digest` changes
-        nothing and gets that result, whatever its version. A store without this capability never gets an `idempotency_digest`.
+        With the capability CHANGES, all writes appear in the change log at the same moment.
+
+        Raises:
+            ResponseTooLargeError: the values or the saved results exceed `max_bytes`. Nothing was changed.
+            RejectedError: the store refuses a key or a value, and always will. Nothing was changed.
+            UnavailableError: with outcome "unknown" if the commit may have succeeded.
         """
-        ...
 
+    @abstractmethod
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         """Free expired values, then remove old rows: up to `limit` of both together.
 
-        An entry that has expired becomes a tombstone with the same version. Tombstones, remembered results and fences are
-        removed if they are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has expired.
+        An entry that has expired becomes a tombstone with the same version. Tombstones, saved results and fences are
+        removed if they are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has
+        expired.
 
-        Every node calls this every second. So its cost must depend on what it finds, not on the size of the store. A call takes
-        a fraction of a second at most. `more` is True only if it stopped early.
+        Every node calls this every second. So its cost must depend on what it finds, not on the size of the store. A
+        call takes a fraction of a second at most. `more` is True only if it stopped early.
         """
-        ...
 
-    async def stats(self) -> StoreStats:
-        """Return the statistics of the store."""
-        ...
-
+    @abstractmethod
     async def ping(self) -> str:
         """Return the server's name, as `Cache.ping`.
 
         Raises:
             UnavailableError: the store cannot read and write.
         """
-        ...
+
+    @property
+    def limits(self) -> Limits:
+        """The largest key and value that the store takes. The core enforces the lower of these and its own limits.
+
+        While the server is unknown, return the lowest limits of all supported servers.
+        """
+        return _DEFAULT_LIMITS
+
+    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
+        """Return the versions of all keys. None: the store has no entry for the key."""
+        versions: list[Version | None] = []
+        while len(versions) < len(keys):
+            versions += [entry and entry.version for entry in await self.get(keys[len(versions) :])]
+        return versions
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
+
+        This is atomic per key, and applying a mutation again changes nothing. A mutation beyond `limits` is REJECTED
+        with a reason, and the others are applied. A store may repeat a call that got no reply. If a mutation is then
+        superseded, its result is UNKNOWN: the first attempt may have been applied, and overwritten since.
+
+        Raises:
+            RejectedError: the server refuses one of the mutations, and always will. The core finds out which.
+        """
+        limits = self.limits
+        reasons = {mutation.key: reason for mutation in mutations if (reason := limits.size_error(mutation))}
+        results = {key: ApplyResult(ApplyStatus.REJECTED, ZERO, reason) for key, reason in reasons.items()}
+        valid = {mutation.key: mutation for mutation in mutations if mutation.key not in reasons}
+
+        def decide(snapshot: Snapshot) -> Commit:
+            now_ms, writes = time.time_ns() // 1_000_000, []
+            for key, mutation in valid.items():
+                current = snapshot.entries.get(key)
+                result = results[key] = evaluate_mutation(mutation, current, now_ms, [snapshot.fences.get(key, ZERO)])
+                if result.status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
+                    writes.append(mutation)
+            return Commit(writes)
+
+        if valid:
+            await self.transact(Transaction(keys=sorted(valid), value_keys=frozenset(), max_bytes=0), decide)
+        return [results[mutation.key] for mutation in mutations]
 
 
 class Listing(Protocol):

@@ -14,7 +14,7 @@ from kvcore.secret import redact_all
 
 if TYPE_CHECKING:
     from kvcore.cli._findings import NodeFindings
-    from kvcore.node.doctor import TierReport
+    from kvcore.node.admin.doctor import TierReport
 
 __all__ = ("doctor", "store")
 
@@ -56,7 +56,7 @@ def doctor(
     """
     reports: list[TierReport | NodeFindings] = []
     if not url or profile or config or overrides or store or cache or queue:
-        from kvcore.node.doctor import examine
+        from kvcore.node.admin.doctor import examine
 
         resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
         print_message("checking the servers of cache, queue and store")
@@ -76,7 +76,7 @@ def doctor(
 
 
 def _format_report(report: TierReport | NodeFindings) -> str:
-    from kvcore.node.doctor import TierReport
+    from kvcore.node.admin.doctor import TierReport
 
     if isinstance(report, TierReport):
         lines = [f"{report.tier} ({report.backend})" if report.tier else "this machine"]

@@ -16,7 +16,7 @@ from kvcore.access import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError, RateLimitedError
 from kvcore.http.page_budget import PageBudget
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 
 __all__ = ("ClientAddressResolver", "Limiter", "RateLimit")
 

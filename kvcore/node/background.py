@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 
 __all__ = ("BackgroundTasks",)
 

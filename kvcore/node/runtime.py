@@ -20,20 +20,20 @@ from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Mutation
-from kvcore.node.admin import Administration
+from kvcore.node.admin.migrations import Migration
+from kvcore.node.admin.operations import Administration
 from kvcore.node.background import BackgroundTasks
-from kvcore.node.batcher import Batcher
-from kvcore.node.circuit_breaker import BreakerState
+from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.no_cache import NoCache
+from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
-from kvcore.node.feed import Feed
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.metrics import Metrics
-from kvcore.node.migrations import Migration
-from kvcore.node.no_cache import NoCache
+from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
-from kvcore.node.tier import Tier, ping
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.worker import Worker
 from kvcore.plugins import PluginRegistry
 from kvcore.secret import redact, redact_all

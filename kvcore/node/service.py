@@ -1,11 +1,11 @@
 """The key-value service: reads and writes through the cache, the queue and the store.
 
 Every operation takes many keys and returns a result or an error for each. A request for one key is a call with one key.
-Concurrent calls are joined into bulk calls to each backend (see `kvcore.node.batcher`).
+Concurrent calls are joined into bulk calls to each backend (see `kvcore.node.tiers.batcher`).
 
 A read asks the cache, then the store, and fills the cache under a lease. A write reserves the key's slot in the cache,
 gets a version, and goes to the queue ("accepted") or to the store ("stored"). Conditional writes never use the queue,
-where they could succeed after they were refused. `kvcore.slots` explains why the steps have this order.
+where they could succeed after they were refused. `kvcore.backends.slots` explains why the steps have this order.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from kvcore.backends import Cache, Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Mutation, Version
-from kvcore.node.apply import TtlPolicy, WriteReporter
+from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.clock import HybridClock
-from kvcore.node.direct_writes import DirectWriter
-from kvcore.node.folders import FolderPage, FolderRequest
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.metrics import Metrics
-from kvcore.node.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.prefixes import PrefixOperations
-from kvcore.node.queued_writes import QueuedWriter
-from kvcore.node.read_path import EntryCallback, ReadPath, ReadResult
-from kvcore.node.tier import Tier
-from kvcore.node.transactions import TransactionPath
-from kvcore.node.write_path import WritePath
-from kvcore.node.writes import EarlyResultCallback, RestoreStatus, Write, WriteResult
+from kvcore.node.listing.folders import FolderPage, FolderRequest
+from kvcore.node.listing.prefixes import PrefixOperations
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.reads.path import EntryCallback, ReadPath, ReadResult
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.transactions.path import TransactionPath
+from kvcore.node.writes.apply import TtlPolicy, WriteReporter
+from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.path import WritePath
+from kvcore.node.writes.queued import QueuedWriter
+from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult
 from kvcore.validation.entries import EntryValidator
 
 __all__ = (

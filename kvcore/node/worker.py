@@ -19,7 +19,12 @@ from kvcore.backoff import exponential_delays
 from kvcore.config.settings import NO_CACHE, Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
-from kvcore.node.apply import (
+from kvcore.node.cache.invalidator import follows_log
+from kvcore.node.metrics.families import Metrics, RetryOperation
+from kvcore.node.metrics.types import Counter
+from kvcore.node.tiers.poison import PROBE_KEY, isolated_apply, isolated_refresh
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.writes.apply import (
     TtlPolicy,
     WriteReporter,
     apply_all,
@@ -27,11 +32,6 @@ from kvcore.node.apply import (
     build_trace_context,
     mutation_log_fields,
 )
-from kvcore.node.invalidator import follows_log
-from kvcore.node.metric_types import Counter
-from kvcore.node.metrics import Metrics, RetryOperation
-from kvcore.node.poison import PROBE_KEY, isolated_apply, isolated_refresh
-from kvcore.node.tier import Tier
 from kvcore.tracing import REQUEST_CONTEXT, should_sample, start_span
 
 __all__ = ("Worker",)

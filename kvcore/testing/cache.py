@@ -20,8 +20,8 @@ from kvcore.backends import (
     ReserveRequest,
     require,
 )
+from kvcore.backends.slots import Lease, Reservation, Slot
 from kvcore.model import ZERO, Entry, Version, successor
-from kvcore.slots import Lease, Reservation, Slot
 from kvcore.testing.backend import BackendConformance
 from kvcore.testing.cache_model import LONG_MS, Request, histories, perform, transition, with_prefix
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
@@ -76,7 +76,7 @@ class CacheConformance(BackendConformance):
     async def test_slot_transitions_match_the_model(
         self, cache: Cache, prefix: str, slot_name: str, request_name: str
     ) -> None:
-        """Every operation finds and leaves every kind of slot as `kvcore.slots` has it."""
+        """Every operation finds and leaves every kind of slot as `kvcore.backends.slots` has it."""
         before, request = SLOTS[slot_name], with_prefix(prefix, REQUESTS[request_name])
         await _set_slot(cache, prefix, before)
         after, result = transition(before, request)

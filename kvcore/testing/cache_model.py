@@ -1,4 +1,4 @@
-"""The reference for caches: one dictionary of slots, and the pure functions of `kvcore.slots`."""
+"""The reference for caches: one dictionary of slots, and the pure functions of `kvcore.backends.slots`."""
 
 from __future__ import annotations
 
@@ -7,10 +7,9 @@ from collections.abc import Sequence
 import msgspec
 from hypothesis import strategies as st
 
-from kvcore import slots
-from kvcore.backends import Cache, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends import Cache, InstallRequest, RefreshRequest, ReserveRequest, slots
+from kvcore.backends.slots import Reservation, Slot
 from kvcore.model import Entry, successor
-from kvcore.slots import Reservation, Slot
 from kvcore.testing.samples import version
 
 __all__ = ("LONG_MS", "Request", "histories", "perform", "transition", "with_prefix")

@@ -32,10 +32,10 @@ from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.hookspecs import hookimpl
 from kvcore.model import PRESENT, ZERO, Ack, Entry, Version
 from kvcore.node import service, tier
-from kvcore.node.circuit_breaker import CircuitBreaker
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.node.service import KeyValueService, ReadResult, WriteResult
+from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.plugins import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 
 from kvcore.node import write_path
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.queued_writes import QueuedWriter
+from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.writes.queued import QueuedWriter
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation import simulate

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 
 from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.node import decision, transactions
-from kvcore.node.decision import Decision
-from kvcore.node.transactions import TransactionPath
+from kvcore.node.transactions.evaluation import Decision
+from kvcore.node.transactions.path import TransactionPath
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.network import StoreLink
 from tests.consistency.simulation import simulate

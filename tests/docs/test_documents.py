@@ -21,7 +21,7 @@ from kvcore import hookspecs
 from kvcore.backends import Capability
 from kvcore.cli._app import app as kvctl_app
 from kvcore.config import describe, resolve
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from kvcore.plugins import load_plugins
 from tests.docs.monitoring.monitoring import alerts
 

@@ -1,8 +1,8 @@
 """Explores every interleaving of what can happen to one key, using the product's own functions.
 
 The actors are writers (through the queue, straight to the store, or both when a confirm is lost), readers, workers,
-invalidators, an evictor, an outage of the cache, and crashes of nodes and workers, whose messages are delivered again. `kvcore.slots`
-decides about the slot, `kvcore.model.evaluate_mutation` about the store, and `kvcore.node.apply.build_refreshes` what the cache is told.
+invalidators, an evictor, an outage of the cache, and crashes of nodes and workers, whose messages are delivered again. `kvcore.backends.slots`
+decides about the slot, `kvcore.model.evaluate_mutation` about the store, and `kvcore.node.writes.apply.build_refreshes` what the cache is told.
 Versions are assigned beforehand, so clocks need not agree.
 
 At rest, the store has the newest acknowledged version, and the slot is absent, a lease, or the version in the store.
@@ -18,8 +18,8 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Literal, NamedTuple, TypeVar
 
-from kvcore import slots
-from kvcore.backends import RefreshRequest
+from kvcore.backends import RefreshRequest, slots
+from kvcore.backends.slots import Reservation, Slot
 from kvcore.config.settings import CacheSettings
 from kvcore.model import (
     ZERO,
@@ -33,8 +33,7 @@ from kvcore.model import (
     version_base,
     version_ms,
 )
-from kvcore.node.apply import TtlPolicy, build_refreshes
-from kvcore.slots import Reservation, Slot
+from kvcore.node.writes.apply import TtlPolicy, build_refreshes
 
 __all__ = (
     "ACCEPTED",

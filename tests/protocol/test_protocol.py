@@ -1,4 +1,4 @@
-"""The protocol of `kvcore.slots`, explored exhaustively, and proof that each of its rules is needed."""
+"""The protocol of `kvcore.backends.slots`, explored exhaustively, and proof that each of its rules is needed."""
 
 from __future__ import annotations
 
@@ -6,11 +6,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from kvcore import slots
-from kvcore.backends import RefreshRequest
+from kvcore.backends import RefreshRequest, slots
+from kvcore.backends.slots import Lease, Slot
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.apply import TtlPolicy
-from kvcore.slots import Lease, Slot
+from kvcore.node.writes.apply import TtlPolicy
 from tests.protocol.interleavings import (
     ACCEPTED,
     AMBIGUOUS,

@@ -220,7 +220,7 @@ async def test_a_thousand_readers_of_a_missing_key_cost_one_read_of_the_database
         return await get(store, keys)
 
     monkeypatch.setattr(CockroachStore, "get", recording_get)
-    monkeypatch.setattr("kvcore.node.read_path._FILL_WAIT_S", 60.0)  # however slow the store is
+    monkeypatch.setattr("kvcore.node.reads.path._FILL_WAIT_S", 60.0)  # however slow the store is
     plugins = load_plugins()
     resolved = resolve(plugins, file=topology.service.config, environment={})
     async with open_node(resolved, plugins) as first_node, open_node(resolved, plugins) as second_node:

@@ -10,11 +10,11 @@ from typing import Any, TypeVar
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Ack, Entry
+from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.clock import HybridClock
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
-from kvcore.node.tier import Tier
+from kvcore.node.tiers.tier import Tier
 from kvcore.node.worker import Worker
 from tests.support.fakes import FakeCache, FakeQueue, FakeStore, Fault, loop_ms
 

@@ -10,7 +10,6 @@ from typing import ClassVar, Final, Literal, NoReturn, TypeVar
 
 from msgspec.structs import replace
 
-from kvcore import slots
 from kvcore.backends import (
     CachePage,
     CacheStats,
@@ -35,10 +34,11 @@ from kvcore.backends import (
     StoreStats,
     Transaction,
     build_change_record,
+    slots,
 )
+from kvcore.backends.slots import Reservation, Slot
 from kvcore.errors import OverloadedError, RejectedError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, is_final
-from kvcore.slots import Reservation, Slot
 
 __all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
 

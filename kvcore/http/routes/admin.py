@@ -24,7 +24,7 @@ from kvcore.http.large_bodies import BodyParser
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import AnyRequest
 from kvcore.model import JSON, PRESENT, ZERO, Entry, Version, to_datetime, to_unix_ms
-from kvcore.node.admin import Administration
+from kvcore.node.admin.operations import Administration
 from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService, RestoreStatus
 from kvcore.plugins import PluginRegistry

@@ -25,7 +25,7 @@ from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.routes.kv import write_status
 from kvcore.model import JSON, PRESENT, ZERO, Ack, Entry, Version, is_version
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import (
     Check,
     Get,

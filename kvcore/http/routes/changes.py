@@ -31,8 +31,8 @@ from kvcore.http.sse import (
     retry_line,
 )
 from kvcore.model import JSON, Entry, to_datetime
-from kvcore.node.changelog import Position
-from kvcore.node.feed import Feed
+from kvcore.node.changes.feed import Feed
+from kvcore.node.changes.log import Position
 from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value

@@ -12,9 +12,9 @@ from kvcore.http.endpoint import endpoint
 from kvcore.http.problems import problem
 from kvcore.http.rate_limit import RateLimit
 from kvcore.http.responses import NO_STORE, Response, json_response, make_response
-from kvcore.node.admin import Administration
-from kvcore.node.cache_stats import get_read_counts
-from kvcore.node.metrics import Metrics
+from kvcore.node.admin.cache_stats import get_read_counts
+from kvcore.node.admin.operations import Administration
+from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Instance, Node
 from kvcore.wire.cluster import ClusterMetrics
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready

@@ -19,7 +19,7 @@ from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, to_datetime
-from kvcore.node.folders import FolderRequest
+from kvcore.node.listing.folders import FolderRequest
 from kvcore.node.service import KeyValueService
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery

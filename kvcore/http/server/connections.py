@@ -15,7 +15,7 @@ from kvcore.http.responses import Response
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.system import raise_file_limit
 from kvcore.http.server.uvicorn_adapter import ServerState
-from kvcore.node.metrics import Limit, Metrics
+from kvcore.node.metrics.families import Limit, Metrics
 
 __all__ = ("Connection", "ConnectionManager", "WaitState")
 

@@ -38,9 +38,9 @@ from kvcore.http.responses import Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.routes.kv import build_json_write, build_raw_write, build_read_response, build_write_response
 from kvcore.model import JSON, VERSION_PATTERN, ZERO, Ack, Version
-from kvcore.node.batcher import linger
 from kvcore.node.runtime import Node
 from kvcore.node.service import Operation, ReadResult, TransactionRequest, Write, WriteResult
+from kvcore.node.tiers.batcher import linger
 from kvcore.tracing import (
     REQUEST_CONTEXT,
     RequestContext,

@@ -21,7 +21,7 @@ from kvcore.http.server.connections import Connection, ConnectionManager, WaitSt
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.system import limit_unsent_bytes
 from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
-from kvcore.node.metrics import Limit
+from kvcore.node.metrics.families import Limit
 
 __all__ = ("MAX_HEAD_BYTES", "HttpProtocol")
 

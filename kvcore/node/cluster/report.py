@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 
 __all__ = ("REQUEST_KINDS", "Counts", "Rates", "Report", "add_up", "compute_rates", "quantile", "read_memory_bytes")
 

@@ -17,11 +17,11 @@ import msgspec
 from kvcore import __version__
 from kvcore.backends import Capability, Kind, Reports, require
 from kvcore.errors import UnavailableError
-from kvcore.node.circuit_breaker import BreakerState
 from kvcore.node.cluster.report import Counts, Report, compute_rates, read_memory_bytes
 from kvcore.node.cluster.shared_call import SharedCall
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.tier import Tier
 from kvcore.wire.health import Health
 
 __all__ = ("FORGET_AFTER_S", "GONE_AFTER_S", "Reporter", "background_call")

@@ -17,7 +17,7 @@ from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up, quantile
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
 from kvcore.node.cluster.shared_call import SharedCall
-from kvcore.node.tier import Tier
+from kvcore.node.tiers.tier import Tier
 from kvcore.secret import redact
 from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier
 from kvcore.wire.health import Health

@@ -1,4 +1,4 @@
-"""A cache in a dictionary, with the functions of `kvcore.slots`. No operation awaits anything, so each is atomic."""
+"""A cache in a dictionary, with the functions of `kvcore.backends.slots`. No operation awaits anything, so each is atomic."""
 
 from __future__ import annotations
 
@@ -11,10 +11,18 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 from msgspec import Meta
 
-from kvcore import slots
-from kvcore.backends import Cache, CachePage, CacheStats, Capability, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends import (
+    Cache,
+    CachePage,
+    CacheStats,
+    Capability,
+    InstallRequest,
+    RefreshRequest,
+    ReserveRequest,
+    slots,
+)
+from kvcore.backends.slots import Reservation, Slot
 from kvcore.model import ZERO, Entry, Version
-from kvcore.slots import Reservation, Slot
 
 __all__ = ("MemoryCache", "MemoryCacheSettings", "open_cache")
 
@@ -46,7 +54,8 @@ class _Item(msgspec.Struct, gc=False):
 class MemoryCache:
     """The cache: see `kvcore.backends.Cache`. Each write frees up to two expired slots."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.IN_PROCESS})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ACCEPTED_WRITES, Capability.CHECKPOINT})
+    in_process: ClassVar[bool] = True
 
     def __init__(self, settings: MemoryCacheSettings, *, clock_s: Callable[[], float] = time.monotonic) -> None:
         self._max_keys = settings.max_keys
@@ -83,7 +92,7 @@ class MemoryCache:
         reservations = []
         for request in requests:
             before = self._slot(request.key, now_s)
-            after, reservation = slots.reserve(before, request.token, reader=request.reader)
+            after, reservation = slots.reserve(before, request.lease_id, reader=request.reader)
             if after is not before:
                 self._put(request.key, after, now_s, request.ttl_ms)
             reservations.append(reservation)
@@ -96,7 +105,7 @@ class MemoryCache:
         for request in installs:
             before = self._slot(request.key, now_s)
             is_fenced = request.accepted and request.entry.version < self._fence
-            after = before if is_fenced else slots.install(before, request.entry, request.token)
+            after = before if is_fenced else slots.install(before, request.entry, request.lease_id)
             if after is not before:
                 self._put(request.key, after, now_s, request.ttl_ms)
             visible.append(slots.has_at_least(after, request.entry.version))
@@ -111,14 +120,14 @@ class MemoryCache:
         for request in refreshes:
             before = self._slot(request.key, now_s)
             stale.append(slots.is_stale(before, request.version))
-            after = slots.refresh(before, request.version, request.entry, request.token)
+            after = slots.refresh(before, request.version, request.entry, request.lease_id)
             # The slot may already have the same object, and needs a new TTL.
             if after is not before or (after is not None and after is request.entry):
                 self._put(request.key, after, now_s, request.ttl_ms)
         self._evict(now_s, len(refreshes))
         return stale
 
-    async def fence(self, version: Version) -> None:
+    async def raise_floor(self, version: Version) -> None:
         self._fence = max(self._fence, version)
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
@@ -201,7 +210,7 @@ class MemoryCache:
 def _size_bytes(key: str, slot: Entry | slots.Lease) -> int:
     # For strings and bytes, `sys.getsizeof` returns the same, and takes four times as long.
     if isinstance(slot, slots.Lease):
-        return _SLOT_BYTES + key.__sizeof__() + slot.token.__sizeof__()
+        return _SLOT_BYTES + key.__sizeof__() + slot.lease_id.__sizeof__()
     size = _SLOT_BYTES + key.__sizeof__() + slot.version.__sizeof__() + slot.media_type.__sizeof__()
     return size if slot.value is None else size + slot.value.__sizeof__()
 

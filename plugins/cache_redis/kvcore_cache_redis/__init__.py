@@ -11,7 +11,14 @@ from kvcore_cache_redis.settings import RedisSettings
 __all__ = ("CAPABILITIES", "RedisSettings", "kvcore_caches")
 
 CAPABILITIES = frozenset(
-    {Capability.SHARED, Capability.POOL, Capability.READ_COUNTS, Capability.REPORTS, Capability.SERVERS}
+    {
+        Capability.SHARED,
+        Capability.STATUS,
+        Capability.REPORTS,
+        Capability.ACCEPTED_WRITES,
+        Capability.CHECKPOINT,
+        Capability.READ_COUNTS,
+    }
 )
 
 

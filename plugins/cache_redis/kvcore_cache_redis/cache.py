@@ -27,8 +27,8 @@ from kvcore.backends import (
     SavedReport,
     ServerState,
 )
+from kvcore.backends.slots import Reservation
 from kvcore.model import Entry, Version
-from kvcore.slots import Reservation
 from kvcore_cache_redis import CAPABILITIES
 from kvcore_cache_redis.errors import translate_errors
 from kvcore_cache_redis.failover import MasterMonitor
@@ -90,7 +90,7 @@ class RedisCache:
         for chunk in _chunks(requests, lambda request: len(request.key)):
             arguments: list[Argument] = []
             for request in chunk:
-                arguments += (request.token, "reader" if request.reader else "writer", request.ttl_ms)
+                arguments += (request.lease_id, "reader" if request.reader else "writer", request.ttl_ms)
             replies = await self._monitor.master().run(_RESERVE, [request.key for request in chunk], arguments)
             reservations += map(_parse_reservation, replies)
         return reservations
@@ -102,11 +102,11 @@ class RedisCache:
         for chunk in _chunks(installs, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
             for request in chunk:
-                arguments += (_encode(request.entry), request.token, request.ttl_ms)
+                arguments += (_encode(request.entry), request.lease_id, request.ttl_ms)
             arguments.append(bytes([request.accepted for request in chunk]))
             keys = [*[request.key for request in chunk], _FENCE_KEY]
             visible += map(bool, await self._monitor.master().run(_INSTALL, keys, arguments))
-        self.limit.record_added(sum(1 for request in installs if request.token))
+        self.limit.record_added(sum(1 for request in installs if request.lease_id))
         return visible
 
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
@@ -122,12 +122,12 @@ class RedisCache:
                 script = _REFRESH
                 for request in chunk:
                     entry = b"" if request.entry is None else _encode(request.entry)
-                    arguments += (request.version, entry, request.token, request.ttl_ms)
+                    arguments += (request.version, entry, request.lease_id, request.ttl_ms)
             stale += map(bool, await self._monitor.master().run(script, [request.key for request in chunk], arguments))
-        self.limit.record_added(sum(1 for request in refreshes if request.token))
+        self.limit.record_added(sum(1 for request in refreshes if request.lease_id))
         return stale
 
-    async def fence(self, version: Version) -> None:
+    async def raise_floor(self, version: Version) -> None:
         if not self._monitor.is_cluster:  # after any other error, other processes may still use the cache
             await self._monitor.master().run(_FENCE, [_FENCE_KEY], [version])
 

@@ -15,9 +15,8 @@ CAPABILITIES = frozenset(
         Capability.DURABLE,
         Capability.SHARED,
         Capability.DEAD_LETTERS,
-        Capability.POOL,
-        Capability.WARNINGS,
-        Capability.SERVERS,
+        Capability.PROBES,
+        Capability.STATUS,
     }
 )
 

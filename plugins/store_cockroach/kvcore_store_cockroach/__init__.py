@@ -16,13 +16,9 @@ CAPABILITIES = frozenset(
         Capability.SHARED,
         Capability.LISTING,
         Capability.FENCES,
-        Capability.IDEMPOTENCY,
-        Capability.TRANSACTIONS,
         Capability.CHANGES,
         Capability.REPORTS,
-        Capability.SERVERS,
-        Capability.POOL,
-        Capability.WARNINGS,
+        Capability.STATUS,
     }
 )
 

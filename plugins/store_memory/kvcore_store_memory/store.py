@@ -64,7 +64,7 @@ class MemoryStore:
     """The store: see `kvcore.backends.Store`."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {Capability.LISTING, Capability.FENCES, Capability.IDEMPOTENCY, Capability.TRANSACTIONS, Capability.CHANGES}
+        {Capability.LISTING, Capability.FENCES, Capability.CHANGES}
     )
 
     def __init__(self, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:

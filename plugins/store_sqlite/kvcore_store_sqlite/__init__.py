@@ -19,8 +19,6 @@ CAPABILITIES = frozenset(
         Capability.DURABLE,
         Capability.LISTING,
         Capability.FENCES,
-        Capability.IDEMPOTENCY,
-        Capability.TRANSACTIONS,
         Capability.CHANGES,
     }
 )

@@ -15,8 +15,8 @@ import pytest
 from prometheus_client import REGISTRY
 
 from deploy.servers.group import find_executable
-from kvcore.node.metric_types import LabelValues
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.metrics.types import LabelValues
 from tests.docs.monitoring.expressions import expand_variables, parse_names
 from tests.docs.monitoring.monitoring import MONITORING, jobs, rules
 from tests.support.fixtures import required

@@ -11,7 +11,7 @@ import uvicorn
 from kvcore.config.settings import HttpSettings, LimitSettings
 from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.protocol import HttpProtocol
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from tests.support.fake_cluster import make_settings
 
 __all__ = ("CHUNKED", "CLOSE", "GET", "PUT", "FakeTransport", "ProtocolHarness", "limit_hit_once")

@@ -14,7 +14,7 @@ import pytest
 from kvcore.backends import Capability, ChangeRecord, ChangeRecordHeader, HighWatermarks, KeyRange, RecordId
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation, version_at
-from kvcore.node.changelog import ChangeLogReader
+from kvcore.node.changes.log import ChangeLogReader
 from kvcore.node.runtime import Node
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually, now_ms

@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 
 from kvcore.auth.tokens import hash_token
 from kvcore.backends import Capability
+from kvcore.backends.slots import Lease
 from kvcore.errors import OverloadedError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.server.fast_path import FastPath
@@ -27,9 +28,8 @@ from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.run import NodeServer
 from kvcore.logs import LineHandler
 from kvcore.model import Entry, Version, version_at
-from kvcore.node.invalidator import Invalidator
+from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.runtime import Node
-from kvcore.slots import Lease
 from kvcore.tracing import TracerFactory
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 from tests.support.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms

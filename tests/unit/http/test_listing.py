@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from kvcore.backends import KeyRange, ScanPage
 from kvcore.model import Entry, Mutation
 from kvcore.node import folders
-from kvcore.node.folders import FolderRequest, scan_folder
+from kvcore.node.listing.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import for_all
 from kvcore_store_memory import store as memory

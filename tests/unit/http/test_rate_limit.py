@@ -11,7 +11,7 @@ from kvcore.config import resolve
 from kvcore.errors import OverloadedError, RateLimitedError, SettingsError
 from kvcore.http import rate_limit
 from kvcore.http.rate_limit import ClientAddressResolver, Limiter, RateLimit
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from kvcore.plugins import load_plugins
 from tests.unit.http.protocol_harness import limit_hit_once
 

@@ -19,7 +19,7 @@ from kvcore.http.headers import parse_write_headers
 from kvcore.http.requests import parse_put, parse_query
 from kvcore.http.routes.batch import parse_batch
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
-from kvcore.node.writes import Write, idempotency_digest
+from kvcore.node.writes.requests import Write, idempotency_digest
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.keys import ListQuery

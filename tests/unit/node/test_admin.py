@@ -11,11 +11,11 @@ import pytest
 from kvcore.backends import Capability, DeadLetter, PurgeResult, QueueStats
 from kvcore.errors import UnavailableError, UnsupportedError
 from kvcore.model import Entry, Mutation, Version, version_at
-from kvcore.node.admin import Administration
-from kvcore.node.circuit_breaker import BreakerState
+from kvcore.node.admin.operations import Administration
 from kvcore.node.clock import HybridClock
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import FakeQueue, FakeStore, loop_ms

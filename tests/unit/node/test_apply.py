@@ -9,7 +9,7 @@ import pytest
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.apply import TtlPolicy, apply_all, build_refreshes, result_for_writer
+from kvcore.node.writes.apply import TtlPolicy, apply_all, build_refreshes, result_for_writer
 from tests.support.fakes import FakeStore
 
 TTL_POLICY = TtlPolicy(

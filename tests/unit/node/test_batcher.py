@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvcore.errors import BackendError, OverloadedError, UnavailableError
-from kvcore.node.batcher import Batcher
+from kvcore.node.tiers.batcher import Batcher
 
 
 class Echo:

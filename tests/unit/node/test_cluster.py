@@ -13,8 +13,8 @@ import pytest
 from kvcore.backends import Capability, Kind, SavedReport, ServerState
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier, ping
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.tier import Tier, ping
 from kvcore.wire.health import Health
 from tests.support.fake_cluster import make_settings
 from tests.support.fakes import Faults, loop_ms

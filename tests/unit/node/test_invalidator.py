@@ -12,7 +12,7 @@ import pytest
 from kvcore.backends import Channel
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Entry, Mutation, version_at
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from tests.support.fake_cluster import FakeCluster, SingleKeyService, write_status
 from tests.support.fake_plugins import PrivateCache
 from tests.support.fakes import ChangeLogStore, FakeCache, FakeStore, Fault, loop_ms

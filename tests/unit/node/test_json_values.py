@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvcore.errors import CounterOverflowError, WrongTypeError
-from kvcore.node.json_values import increment_counter, is_same_json, merge_patch
+from kvcore.node.transactions.json_values import increment_counter, is_same_json, merge_patch
 
 
 @pytest.mark.parametrize(

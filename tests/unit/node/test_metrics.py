@@ -17,9 +17,9 @@ from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError
 from kvcore.model import PRESENT, ZERO, Entry, Mutation, version_at
 from kvcore.node.clock import HybridClock
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Node, open_node
-from kvcore.node.tier import Tier
+from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fake_plugins import fake_plugins
 from tests.support.fakes import FakeStore, Fault, loop_ms

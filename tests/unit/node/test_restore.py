@@ -6,11 +6,11 @@ import asyncio
 
 import pytest
 
+from kvcore.backends.slots import Lease, Slot
 from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError
 from kvcore.model import MAX_TTL_S, NEVER, ZERO, Entry, Version, version_at
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import RestoreStatus
-from kvcore.slots import Lease, Slot
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import EPOCH_MS, Fault, loop_ms
 

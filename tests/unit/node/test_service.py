@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from kvcore.backends import Channel, Message
+from kvcore.backends.slots import Lease
 from kvcore.config.settings import LimitSettings, StoreSettings
 from kvcore.errors import (
     ConditionFailedError,
@@ -25,7 +26,6 @@ from kvcore.errors import (
 )
 from kvcore.model import PRESENT, ZERO, Ack, ApplyResult, Entry, Mutation, Version
 from kvcore.node.service import ReadResult
-from kvcore.slots import Lease
 from tests.support.fake_cluster import FakeCluster, SingleKeyService, make_settings, write_status
 from tests.support.fake_plugins import VolatileQueue, VolatileStore
 from tests.support.fakes import FakeStore, Fault

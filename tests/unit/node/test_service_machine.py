@@ -13,10 +13,10 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule, run_state_machine_as_test
 
+from kvcore.backends.slots import Slot
 from kvcore.config.settings import WorkerSettings
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.model import PRESENT, ZERO, Ack, Entry, Version, version_at, version_stamp
-from kvcore.slots import Slot
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import EPOCH_MS, Fault
 from tests.support.virtual_time import VirtualTimeLoop

@@ -11,8 +11,8 @@ import pytest
 
 from kvcore.config.settings import TierSettings
 from kvcore.errors import CircuitOpenError, UnavailableError
-from kvcore.node.circuit_breaker import BreakerState, CircuitBreaker
-from kvcore.node.tier import Tier
+from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
+from kvcore.node.tiers.tier import Tier
 from tests.support.fakes import FakeStore, Fault
 
 CLOSED, OPEN, HALF_OPEN = BreakerState.CLOSED, BreakerState.OPEN, BreakerState.HALF_OPEN

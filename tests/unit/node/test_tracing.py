@@ -14,7 +14,7 @@ import pytest
 from kvcore.config.settings import LogSettings, StoreSettings
 from kvcore.logs import LineHandler, hash_key
 from kvcore.model import ApplyResult, Mutation
-from kvcore.node.tier import Tier
+from kvcore.node.tiers.tier import Tier
 from kvcore.tracing import EMPTY_CONTEXT, REQUEST_CONTEXT, RequestContext, merge_contexts, parse_traceparent, start_span
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore

@@ -9,7 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from kvcore.model import Entry, Mutation, Version
-from kvcore.node.metrics import Metrics
+from kvcore.node.metrics.families import Metrics
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import Fault
 

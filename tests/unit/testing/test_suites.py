@@ -34,6 +34,7 @@ from kvcore.backends import (
     Transaction,
     build_change_record,
 )
+from kvcore.backends.slots import Reservation
 from kvcore.model import (
     NEVER,
     ZERO,
@@ -47,7 +48,6 @@ from kvcore.model import (
     version_ms,
 )
 from kvcore.secret import Secret
-from kvcore.slots import Reservation
 from kvcore.testing import StoreConformance
 from kvcore.testing.store.transactions import TransactionTests
 from kvcore_cache_memory import FACTORY as CACHE

@@ -1,4 +1,4 @@
--- kvcore.slots.install, for many slots.
+-- kvcore.backends.slots.install, for many slots.
 --
 -- KEYS: the slots, then that of the fence. ARGV: for each slot an entry, a token, and a TTL in milliseconds; then a
 -- string with a byte for each slot, which is 1 for an accepted entry.

@@ -1,4 +1,4 @@
--- kvcore.slots.refresh, for many slots.
+-- kvcore.backends.slots.refresh, for many slots.
 --
 -- KEYS: the slots. ARGV: for each slot the version in the store, its entry or "", a token, and a TTL in milliseconds.
 -- Returns for each slot 1 if it had an older entry, else 0.

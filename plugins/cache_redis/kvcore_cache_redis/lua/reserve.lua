@@ -1,4 +1,4 @@
--- kvcore.slots.reserve, for many slots.
+-- kvcore.backends.slots.reserve, for many slots.
 --
 -- KEYS: the slots. ARGV: for each slot a token, "reader" or "writer", and a TTL in milliseconds.
 -- Returns for each slot 1 (granted), 0 (not granted), or the version of the entry that it contains.

@@ -20,10 +20,10 @@ from kvcore import __version__
 from kvcore.backends import Capability, Channel, Kind, Pooled, QueueStats, require
 from kvcore.errors import ConditionFailedError, RequestError
 from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
-from kvcore.node.circuit_breaker import BreakerState
-from kvcore.node.metric_types import Counter, MetricFamilies, MetricInfo
-from kvcore.node.operations import TransactionResult
-from kvcore.node.tier import CallOutcome, Tier
+from kvcore.node.metrics.types import Counter, MetricFamilies, MetricInfo
+from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.tier import CallOutcome, Tier
+from kvcore.node.transactions.operations import TransactionResult
 
 __all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 

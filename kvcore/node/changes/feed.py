@@ -23,9 +23,9 @@ from kvcore.backends import HighWatermarks, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, UnavailableError, read_only_call
 from kvcore.model import Entry
-from kvcore.node.changelog import DEADLINE_S, ChangeLogReader, LogEntry, Position
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier, check_result_count
+from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Position
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.tier import Tier, check_result_count
 from kvcore.wire.changes import MAX_CHANGES
 
 __all__ = ("ChangeEvent", "Feed", "Page")

@@ -26,8 +26,8 @@ from kvcore.errors import (
     ReadOnlyError,
     UnavailableError,
 )
-from kvcore.node.batcher import Batcher
-from kvcore.node.circuit_breaker import BreakerState, CircuitBreaker
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.tracing import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.wire.health import ComponentHealth
 

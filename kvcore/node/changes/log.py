@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, cast
 from kvcore.backends import MAX_READ_BYTES, ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId, Store
 from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import Version
-from kvcore.node.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier, check_result_count
 
 __all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position")
 

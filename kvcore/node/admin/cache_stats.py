@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from kvcore.backends import Cache, CacheStats, Capability, ReadCounts, require
 from kvcore.errors import UnavailableError
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.tier import Tier
 
 __all__ = ("CacheStatistics", "get_read_counts")
 

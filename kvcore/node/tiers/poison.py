@@ -15,8 +15,8 @@ from kvcore.backends import Cache, RefreshRequest, Store
 from kvcore.errors import BackendError, UnavailableError
 from kvcore.logs import log_fields
 from kvcore.model import NEVER, ZERO, ApplyResult, ApplyStatus, Entry, Mutation
-from kvcore.node.apply import result_for_writer
-from kvcore.node.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.writes.apply import result_for_writer
 
 __all__ = ("PROBE_KEY", "isolated_apply", "isolated_refresh")
 

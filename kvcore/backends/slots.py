@@ -8,7 +8,7 @@ reader puts an old value over a new one, or into the gap that an eviction has le
 first case. So there are these rules:
 
 * An empty slot is never filled. A reader or writer leaves a lease there before it looks at the store.
-* A lease allows one fill, with its token. If a worker applies a newer version meanwhile, it drops the lease.
+* A lease allows one fill, with its id. If a worker applies a newer version meanwhile, it drops the lease.
 * A refresh compares with the version in the *store*, not with that of the message, since messages may be reordered.
 * A worker acknowledges a message after the refresh, so a crash repeats both.
 * The invalidator repeats the refresh for every write in the change log, in case its writer could not.
@@ -27,9 +27,9 @@ __all__ = ("Lease", "Reservation", "Slot", "has_at_least", "install", "is_stale"
 
 
 class Lease(msgspec.Struct, frozen=True, gc=False):
-    """The right to fill a slot once, with a token."""
+    """The right to fill a slot once."""
 
-    token: str
+    id: str
 
 
 class Reservation(msgspec.Struct, frozen=True, gc=False):
@@ -60,7 +60,7 @@ def is_stale(slot: Slot, stored: Version) -> bool:
     return isinstance(slot, Entry) and slot.version < stored
 
 
-def reserve(slot: Slot, token: str, *, reader: bool) -> tuple[Slot, Reservation]:
+def reserve(slot: Slot, lease_id: str, *, reader: bool) -> tuple[Slot, Reservation]:
     """Ask for the lease on a slot.
 
     A writer takes over another's lease, since the value that its holder reads will soon be old. A reader does not: one fill
@@ -69,24 +69,24 @@ def reserve(slot: Slot, token: str, *, reader: bool) -> tuple[Slot, Reservation]
     if isinstance(slot, Entry):
         return slot, Reservation(granted=False, version=slot.version)
     if isinstance(slot, Lease) and reader:
-        return slot, GRANTED if slot.token == token else TAKEN
-    return Lease(token), GRANTED
+        return slot, GRANTED if slot.id == lease_id else TAKEN
+    return Lease(lease_id), GRANTED
 
 
-def install(slot: Slot, entry: Entry, token: str) -> Slot:
+def install(slot: Slot, entry: Entry, lease_id: str) -> Slot:
     """Replace an older entry, or fill the slot if the caller has its lease."""
     if isinstance(slot, Entry):
         return entry if slot.version < entry.version else slot
     if isinstance(slot, Lease):
-        return entry if slot.token == token else slot
+        return entry if slot.id == lease_id else slot
     return None
 
 
-def refresh(slot: Slot, stored: Version, entry: Entry | None = None, token: str = "") -> Slot:
+def refresh(slot: Slot, stored: Version, entry: Entry | None = None, lease_id: str = "") -> Slot:
     """Update a slot: the store has the version `stored`.
 
-    `entry` is the entry of that version, if the caller has it. `token` is that of the writer of this
-    version, and turns its lease into the entry. Other leases are dropped, since their holders may have read an older value.
+    `entry` is the entry of that version, if the caller has it. `lease_id` is that of the writer of this version, and
+    turns its lease into the entry. Other leases are dropped, since their holders may have read an older value.
     """
     if isinstance(slot, Entry):
         if slot.version > stored:
@@ -94,6 +94,6 @@ def refresh(slot: Slot, stored: Version, entry: Entry | None = None, token: str 
         if slot.version == stored:
             return slot if entry is None else entry
         return entry
-    if isinstance(slot, Lease) and slot.token == token:
+    if isinstance(slot, Lease) and slot.id == lease_id:
         return entry
     return None

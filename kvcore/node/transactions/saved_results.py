@@ -19,7 +19,7 @@ from kvcore.errors import (
     WrongTypeError,
 )
 from kvcore.model import Entry
-from kvcore.node.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
 
 __all__ = ("decode_result", "encode_result", "transaction_digest")
 

@@ -19,10 +19,10 @@ from typing import Final
 from kvcore.backends import Cache, Capability, HighWatermarks, RefreshRequest, Store
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
-from kvcore.node.changelog import ChangeLogReader, Position
-from kvcore.node.metrics import Metrics
-from kvcore.node.poison import PROBE_KEY, isolated_refresh
-from kvcore.node.tier import Tier
+from kvcore.node.changes.log import ChangeLogReader, Position
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.poison import PROBE_KEY, isolated_refresh
+from kvcore.node.tiers.tier import Tier
 
 __all__ = ("Invalidator", "follows_log")
 

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 from kvcore.backends import CachePage, Capability, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends.slots import TAKEN, Reservation
 from kvcore.model import Entry, Version
-from kvcore.slots import TAKEN, Reservation
 
 __all__ = ("NoCache",)
 

@@ -10,12 +10,12 @@ from kvcore.backends import Cache, CachePage, Capability, Fences, KeyRange, List
 from kvcore.errors import UnavailableError, read_only_call, unwrap
 from kvcore.model import Ack, Version
 from kvcore.node.clock import HybridClock
-from kvcore.node.direct_writes import DirectWriter
-from kvcore.node.folders import FolderPage, FolderRequest, scan_folder
-from kvcore.node.read_path import ReadPath
-from kvcore.node.tier import Tier
-from kvcore.node.write_path import WritePath
-from kvcore.node.writes import Write
+from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
+from kvcore.node.reads.path import ReadPath
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.path import WritePath
+from kvcore.node.writes.requests import Write
 from kvcore.validation.entries import EntryValidator
 
 __all__ = ("PrefixOperations",)

@@ -27,12 +27,12 @@ from kvcore.backends import (
 from kvcore.config.settings import Settings
 from kvcore.errors import UnavailableError, UnsupportedError, read_only_call
 from kvcore.model import NEVER, Entry, Mutation, version_at
-from kvcore.node.batcher import Batcher
-from kvcore.node.cache_stats import CacheStatistics
+from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import HybridClock
-from kvcore.node.metrics import Metrics
-from kvcore.node.poison import PROBE_KEY
-from kvcore.node.tier import Tier
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.poison import PROBE_KEY
+from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
 __all__ = ("Administration",)

@@ -1,6 +1,6 @@
 """Transactions and patches. Concurrent requests form a group, which is one transaction of the store.
 
-`kvcore.node.decision` decides what a group writes. This module does the I/O before and after.
+`kvcore.node.transactions.evaluation` decides what a group writes. This module does the I/O before and after.
 """
 
 from __future__ import annotations
@@ -27,17 +27,23 @@ from kvcore.errors import (
     copy_error,
 )
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
-from kvcore.node.apply import TtlPolicy
 from kvcore.node.clock import HybridClock
-from kvcore.node.decision import Decision, PendingTransaction, ResponseBudget, operation_error, response_too_large_error
-from kvcore.node.direct_writes import DirectWriter
-from kvcore.node.json_values import COUNTER_RANGE
-from kvcore.node.metrics import Metrics
-from kvcore.node.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.read_path import ReadPath
-from kvcore.node.tier import Tier
-from kvcore.node.write_path import WritePath
-from kvcore.node.writes import Write, check_ttl
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.reads.path import ReadPath
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.transactions.evaluation import (
+    Decision,
+    PendingTransaction,
+    ResponseBudget,
+    operation_error,
+    response_too_large_error,
+)
+from kvcore.node.transactions.json_values import COUNTER_RANGE
+from kvcore.node.transactions.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.writes.apply import TtlPolicy
+from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.path import WritePath
+from kvcore.node.writes.requests import Write, check_ttl
 from kvcore.tracing import REQUEST_CONTEXT
 from kvcore.validation.entries import EntryValidator
 from kvcore.validation.strict_json import check_json

@@ -14,7 +14,7 @@ from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.logs import log_fields
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor
-from kvcore.node.metrics import WriteMetrics
+from kvcore.node.metrics.families import WriteMetrics
 from kvcore.tracing import RequestContext, merge_contexts
 
 __all__ = (

@@ -14,11 +14,11 @@ from typing import Final
 from kvcore.backends import Cache, InstallRequest, Queue
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import FENCED, ApplyResult, Mutation, Version
-from kvcore.node.apply import TtlPolicy, result_for_writer
-from kvcore.node.direct_writes import DirectWriter
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier, check_result_count, with_none_results
+from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.tier import Tier, check_result_count, with_none_results
+from kvcore.node.writes.apply import TtlPolicy, result_for_writer
+from kvcore.node.writes.direct import DirectWriter
 
 __all__ = ("QueuedWriter",)
 

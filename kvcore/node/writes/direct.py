@@ -10,12 +10,12 @@ from kvcore.backends import Cache, RefreshRequest, Store
 from kvcore.config.settings import NO_CACHE
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, read_only_call, unwrap
 from kvcore.model import ApplyResult, Mutation, Version, version_stamp
-from kvcore.node.apply import TtlPolicy, WriteReporter, apply_all, build_refreshes
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.metrics import Metrics
-from kvcore.node.poison import isolated_apply, isolated_refresh
-from kvcore.node.read_path import ReadPath
-from kvcore.node.tier import Tier
+from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.reads.path import ReadPath
+from kvcore.node.tiers.poison import isolated_apply, isolated_refresh
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.writes.apply import TtlPolicy, WriteReporter, apply_all, build_refreshes
 
 __all__ = ("DirectWriter",)
 

@@ -1,6 +1,6 @@
 """The write path: reserve the slots in the cache, give each write a version, send it, and retry if necessary.
 
-`queued_writes` sends to the queue, and `direct_writes` to the store. `kvcore.slots` explains the order of the steps.
+`queued_writes` sends to the queue, and `direct_writes` to the store. `kvcore.backends.slots` explains the order of the steps.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 from kvcore.backends import Cache, Capability, ReserveRequest, Store
+from kvcore.backends.slots import TAKEN, Reservation
 from kvcore.config.settings import NO_CACHE, Settings
 from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError, UnsupportedError
 from kvcore.model import (
@@ -28,14 +29,14 @@ from kvcore.model import (
     successor,
     version_base,
 )
-from kvcore.node.apply import TtlPolicy
 from kvcore.node.clock import HybridClock
-from kvcore.node.direct_writes import DirectWriter
-from kvcore.node.metrics import Metrics
-from kvcore.node.queued_writes import QueuedWriter
-from kvcore.node.read_path import ReadPath
-from kvcore.node.tier import Tier, check_result_count
-from kvcore.node.writes import (
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.reads.path import ReadPath
+from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.writes.apply import TtlPolicy
+from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.queued import QueuedWriter
+from kvcore.node.writes.requests import (
     EarlyResultCallback,
     PendingWrite,
     RestoreStatus,
@@ -46,7 +47,6 @@ from kvcore.node.writes import (
     check_ttl,
     idempotency_digest,
 )
-from kvcore.slots import TAKEN, Reservation
 from kvcore.tracing import REQUEST_CONTEXT
 from kvcore.validation.entries import EntryValidator
 

@@ -23,10 +23,10 @@ from kvcore.errors import (
 )
 from kvcore.model import JSON, PRESENT, ZERO, Entry, Mutation, Version, successor, version_stamp
 from kvcore.node.clock import HybridClock
-from kvcore.node.json_values import increment_counter, is_same_json, merge_patch
-from kvcore.node.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.saved_results import decode_result, encode_result, transaction_digest
-from kvcore.node.writes import Write, condition_failed_error
+from kvcore.node.transactions.json_values import increment_counter, is_same_json, merge_patch
+from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.transactions.saved_results import decode_result, encode_result, transaction_digest
+from kvcore.node.writes.requests import Write, condition_failed_error
 from kvcore.validation.entries import EntryValidator
 
 __all__ = ("Decision", "PendingTransaction", "ResponseBudget", "operation_error", "response_too_large_error")

@@ -30,12 +30,12 @@ from kvcore.errors import (
     read_only_call,
 )
 from kvcore.model import ZERO, Entry, Version, version_at, version_stamp
-from kvcore.node.apply import TtlPolicy
-from kvcore.node.batcher import Batcher
+from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.clock import HybridClock
-from kvcore.node.invalidator import Invalidator
-from kvcore.node.metrics import Metrics
-from kvcore.node.tier import Tier, check_result_count
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.writes.apply import TtlPolicy
 from kvcore.validation.entries import EntryValidator
 
 __all__ = ("EntryCallback", "ReadPath", "ReadResult")

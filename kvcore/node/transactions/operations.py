@@ -1,4 +1,4 @@
-"""The operations of a transaction, beside `kvcore.node.writes.Write`."""
+"""The operations of a transaction, beside `kvcore.node.writes.requests.Write`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from kvcore.errors import KvcoreError
 from kvcore.model import Entry, Version
-from kvcore.node.writes import Write
+from kvcore.node.writes.requests import Write
 
 __all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult")
 

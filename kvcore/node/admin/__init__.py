@@ -1,0 +1,4 @@
+"""What administrators use: operations on the tiers, statistics of the cache, the doctor and migrations.
+
+It may import `tiers` and `metrics`.
+"""

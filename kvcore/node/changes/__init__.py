@@ -1,0 +1,4 @@
+"""The store's change log: `log` reads it by cursors, and `feed` serves it to watchers.
+
+It may import `tiers` and `metrics`.
+"""

@@ -1,0 +1,4 @@
+"""Listing keys and folders, and deleting by prefix.
+
+It may import `tiers`, `cache`, `reads` and `writes`.
+"""

@@ -1,0 +1,4 @@
+"""The metrics of a process: `families` declares them, and `types` has counters, gauges and histograms.
+
+It may import `tiers`.
+"""

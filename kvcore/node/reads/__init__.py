@@ -1,0 +1,4 @@
+"""Reads: from the cache, or else from the store, which then fills the cache.
+
+It may import `tiers`, `metrics` and `cache`.
+"""
