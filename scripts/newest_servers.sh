@@ -18,4 +18,4 @@ fi
 
 python=$(command -v python)
 export SERVERS_PATH="$NEWEST_SERVERS/bin" PATH="$NEWEST_SERVERS/bin:$PATH"
-"$python" -m pytest --slow tests/servers/cache_redis tests/servers/queue_rabbitmq tests/servers/store_cockroach "$@"
+"$python" -m pytest --slow tests/plugins/cache_redis tests/plugins/queue_rabbitmq tests/plugins/store_cockroach "$@"

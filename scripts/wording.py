@@ -43,7 +43,7 @@ EXCEPTIONS: Final = {  # path: the text that may stay there
 }
 EXCLUDED: Final = (
     ":(exclude)scripts/wording.py",
-    ":(exclude)tests/docs/test_wording.py",
+    ":(exclude)tests/project/test_wording.py",
     ":(exclude,attr:linguist-vendored)",
 )
 

@@ -69,7 +69,10 @@ def pgbouncer(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
 @pytest.fixture(
     params=[
         "embedded",
-        *(pytest.param(name, marks=pytest.mark.slow) for name in ("production", "database_only", "pgbouncer")),
+        *(
+            pytest.param(name, marks=[pytest.mark.slow, pytest.mark.servers])
+            for name in ("production", "database_only", "pgbouncer")
+        ),
     ]
 )
 def node(request: pytest.FixtureRequest) -> Endpoint:

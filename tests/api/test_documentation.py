@@ -58,7 +58,7 @@ def test_the_commands_of_the_transaction_guide_work(embedded: NodeProcess) -> No
 def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
     """Its commands run in one shell, on an empty node. In an output, … is any text within a line.
 
-    tests/install covers the `sh` blocks, which install and start the node.
+    tests/project/install covers the `sh` blocks, which install and start the node.
     """
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
         page = (ROOT / "docs" / "tutorial.md").read_text("utf-8").replace(ADDRESS, node.url)

@@ -1,1 +1,1 @@
-"""A consistency checker, and a deterministic simulation that uses it."""
+"""The guarantees: a checker of histories, and four ways to test them."""

@@ -10,6 +10,8 @@ In the top-level conftest.py::
 All servers that the selected tests ask for start at the same time, before the first test. A test that stops a server brings it
 back with `restore()`. If a test fails, the report ends with the logs of its servers.
 
+A test that uses these fixtures gets the marker `servers`. Mark a test yourself only if it starts a server of its own.
+
 If an executable is missing, the tests that need it are skipped, and the reason says what to install. If the environment
 variable `CI` is set, they fail instead.
 """
@@ -44,6 +46,7 @@ _KINDS: Final[dict[str, type[ServerGroup]]] = {  # the slowest to start comes fi
     "database": database_class(),
     "redis_servers": RedisServers,
 }
+_SERVER_FIXTURES: Final = {*_KINDS, "start_redis", "stack"}
 _LOG_LINES: Final = 8
 _LOG_COLUMNS: Final = 240
 
@@ -79,6 +82,17 @@ def skip_or_fail(reason: str) -> NoReturn:
     if os.environ.get("CI"):
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)  # the summary shows what to install
+
+
+@pytest.hookimpl(tryfirst=True)  # before -m
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Mark the tests that use the fixture of a server."""
+    for item in items:
+        if isinstance(item, pytest.Function) and any(
+            name in _SERVER_FIXTURES and definitions[-1].scope == "session"  # the tests of SQLite have a `database` too
+            for name, definitions in item._fixtureinfo.name2fixturedefs.items()
+        ):
+            item.add_marker(pytest.mark.servers)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:

@@ -1,4 +1,4 @@
-# Applies the example to mocked providers, so it needs no AWS account. tests/deployment/test_terraform.py runs it.
+# Applies the example to mocked providers, so it needs no AWS account. tests/deploy/test_terraform.py runs it.
 
 mock_provider "aws" {
   mock_resource "aws_mq_broker" {

@@ -1,0 +1,480 @@
+"""Runs real nodes and workers on shared in-memory backends in virtual time, and checks what their clients saw.
+
+A seed decides everything, including which faults and operations a run has at all: a few kinds at a time reach states that
+an even mix rarely does (Groce and others, "Swarm Testing", 2012). Clients write for a moment. Reads and faults go on for
+longer than the staleness bound. Then the faults end, and the cache must come to agree with the store.
+
+Even seeds add transactions: on the keys of the plain writes, and in one of `tests.consistency.workloads`.
+
+Not simulated: HTTP, expiry except of locks, purged tombstones, and a store or queue that loses confirmed data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import random
+from collections import Counter
+from collections.abc import Coroutine, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from functools import cache, partial
+from typing import Any, get_args
+from unittest.mock import patch
+
+from msgspec import structs
+
+from kvcore.backends import BackendFactory, Kind, RefreshRequest
+from kvcore.config import ResolvedSettings, resolve
+from kvcore.errors import ConditionFailedError, UnavailableError
+from kvcore.hookspecs import hookimpl
+from kvcore.model import PRESENT, ZERO, Ack, Entry, Version
+from kvcore.node import service, tier
+from kvcore.node.clock import HybridClock
+from kvcore.node.runtime import open_node, open_worker
+from kvcore.node.service import KeyValueService, ReadResult, WriteResult
+from kvcore.node.tiers.circuit_breaker import CircuitBreaker
+from kvcore.plugins import KINDS, load_plugins
+from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
+from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
+from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
+from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write, check
+from tests.consistency.simulation.network import (
+    Link,
+    Network,
+    Outage,
+    QueueLink,
+    StoreLink,
+    run_sync,
+    server_capabilities,
+)
+from tests.consistency.transactions import Outcome, TransactionClient, record_transaction
+from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
+from tests.support.virtual_time import VirtualTimeLoop
+
+__all__ = ("MAX_STALENESS_S", "Run", "simulate")
+
+MAX_STALENESS_S = 1.0
+_QUIET_S = 1.6
+_TIMEOUT_S = 60.0
+_EPOCH_MS = 1_800_000_000_000
+
+_BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
+"""With only these, the checker runs in its strict mode."""
+_FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss", "checkpoint loss")
+_PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
+_MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
+_OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "prefix", "cached", "no-cache")
+
+_LINKS: ContextVar[dict[Kind, Link]] = ContextVar("links")
+
+
+def _factory(kind: Kind, backend: Any) -> list[BackendFactory[Any]]:
+    def open_link(settings: object) -> nullcontext[Any]:
+        return nullcontext(_LINKS.get()[kind])
+
+    return [
+        BackendFactory(
+            name="link",
+            backend=server_capabilities(backend),
+            settings=MemoryStoreSettings,
+            open=open_link,
+        )
+    ]
+
+
+class _Plugin:
+    """Gives each process its own links as backends."""
+
+    @hookimpl
+    def kvcore_caches(self) -> list[BackendFactory[Any]]:
+        return _factory("cache", MemoryCache)
+
+    @hookimpl
+    def kvcore_queues(self) -> list[BackendFactory[Any]]:
+        return _factory("queue", MemoryQueue)
+
+    @hookimpl
+    def kvcore_stores(self) -> list[BackendFactory[Any]]:
+        return _factory("store", MemoryStore)
+
+
+_PLUGINS = load_plugins((), extra=[("simulation", _Plugin())])
+
+
+@cache
+def _settings(batch: int) -> ResolvedSettings:
+    flags = {f"{kind}.backend": "link" for kind in KINDS} | {
+        "cache.max_staleness_s": str(MAX_STALENESS_S),
+        "cache.ttl_jitter": "0",
+        "store.deadline_s": "0.3",
+        "queue.deadline_s": "0.3",
+        "worker.deadline_s": "0.5",
+        "worker.shutdown_s": "0.001",
+        "worker.batch": str(batch),
+    }
+    return resolve(_PLUGINS, environment={}, flags=flags)
+
+
+@dataclass
+class Run:
+    """The result of a seed. `events` has the faults and the calls that reached a backend, each with its time."""
+
+    faults: Sequence[str]
+    operations: Sequence[str]
+    workload: str | None
+    transactions: Counter[str] = field(default_factory=Counter)
+    history: list[Operation] = field(default_factory=list)
+    events: list[tuple[Any, ...]] = field(default_factory=list)
+    violations: list[str] = field(default_factory=list)
+    longest_staleness_s: float = 0.0
+
+
+@dataclass
+class _Process:
+    name: str
+    links: dict[Kind, Link]
+    ready: asyncio.Event = field(default_factory=asyncio.Event)
+    service: KeyValueService = field(init=False)
+    task: asyncio.Task[None] = field(init=False)
+
+    @property
+    def crashed(self) -> bool:
+        return self.links["store"].crashed
+
+    def crash(self) -> None:
+        # With dead links, nothing that the process does while it unwinds has any effect.
+        for link in self.links.values():
+            link.crashed = True
+        self.task.cancel()
+
+
+class _Cluster:
+    """The backends, the processes, and the faults that hit them."""
+
+    def __init__(self, rng: random.Random, run: Run, group: asyncio.TaskGroup) -> None:
+        self.rng, self.run, self.group = rng, run, group
+        self.now = asyncio.get_running_loop().time
+        self.keys = ["a/1", "a/2", "b/1", "b/2"][: rng.randint(1, 4)]
+        self.skew_ms = rng.choice((5, 50, 300)) if "skew" in run.faults else 0
+        self.settings = _settings(rng.choice((1, 3, 1000)))
+        self.cache = MemoryCache(
+            MemoryCacheSettings(max_keys=0 if "full cache" in run.faults else 99), clock_s=self.now
+        )
+        self.queue = MemoryQueue(MemoryQueueSettings())
+        self.store = MemoryStore(now_ms=self._now_ms)
+        self.network = Network(rng, {}, self._on_call)
+        self.processes: dict[str, _Process] = {}
+        self._stored: dict[str, bytes | None] = {}
+
+    def _now_ms(self, ahead_ms: int = 0) -> int:
+        return _EPOCH_MS + int(self.now() * 1000) + ahead_ms
+
+    def _on_call(self, link: str, method: str, arguments: Sequence[Any], result: Any) -> None:
+        now = self.now()
+        self.run.events.append((now, link, method, *arguments, "->", result))
+        if method in ("apply", "transact"):
+            # A client could have made these reads. They tell the checker exactly when a value was stored.
+            for key, entry in zip(self.keys, run_sync(self.store.get(self.keys)), strict=True):
+                if entry is not None and entry.value != self._stored.get(key):
+                    self._stored[key] = entry.value
+                    self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, note="store"))
+
+    def start(self, name: str) -> _Process:
+        links: dict[Kind, Link] = {
+            "cache": Link(name, self.cache, self.network),
+            "queue": QueueLink(name, self.queue, self.network),
+            "store": StoreLink(name, self.store, self.network),
+        }
+        process = self.processes[name] = _Process(name, links)
+        process.task = self.group.create_task(self._serve(process))
+        return process
+
+    async def _serve(self, process: _Process) -> None:
+        _LINKS.set(process.links)
+        if process.name.startswith("worker"):
+            async with open_worker(self.settings, _PLUGINS) as instance:
+                process.ready.set()
+                await instance.worker.run()
+        else:
+            now_ms = partial(self._now_ms, self.rng.choice((0, self.skew_ms // 2, self.skew_ms)))
+            clock = HybridClock(max_ahead_ms=60_000, now_ms=now_ms, tag=self.rng.randbytes(4).hex())
+            async with open_node(self.settings, _PLUGINS, clock=clock) as node:
+                process.service = node.service
+                process.ready.set()
+                await asyncio.Future()
+
+    def running(self, role: str) -> list[_Process]:
+        processes = [process for name, process in self.processes.items() if name.startswith(role)]
+        return [process for process in processes if process.ready.is_set() and not process.crashed]
+
+    async def inject(self, fault: str, after_s: float) -> None:
+        """Inject one fault, and return when it is over."""
+        rng = self.rng
+        await asyncio.sleep(after_s)
+        duration_s = rng.uniform(0, rng.choice((0.3, 2.5)))
+        if fault == "eviction":
+            self.run.events.append((self.now(), fault, key := rng.choice(self.keys)))
+            await self.cache.refresh([RefreshRequest(key, Version("f" * 24), None, 1)])
+        elif fault in ("cache loss", "checkpoint loss"):
+            self.run.events.append((self.now(), fault))
+            await self.cache.save_checkpoint(await self.cache.checkpoint(), "")
+            if fault == "cache loss":
+                await self.cache.clear()
+        elif fault == "partition":
+            kind, outage = rng.choice(("cache", *KINDS)), rng.choice(get_args(Outage))
+            links = [process.links[kind] for process in self.processes.values() if rng.random() < 0.5]
+            self.run.events.append((self.now(), fault, kind, outage, [link.name for link in links], duration_s))
+            for link in links:
+                link.outage = outage
+            await asyncio.sleep(duration_s)
+            for link in links:
+                link.outage = None
+        elif fault.endswith(" crash") and (running := self.running(fault.split()[0])):
+            process = rng.choice(running)
+            self.run.events.append((self.now(), fault, process.name))
+            process.crash()
+            await asyncio.sleep(duration_s)
+            await self.start(process.name).ready.wait()
+
+    async def is_drained(self) -> bool:
+        stats = await self.queue.stats()
+        return not (self.network.in_flight or any(stats.waiting.values()) or any((stats.unacked or {}).values()))
+
+    async def differing_keys(self) -> list[str]:
+        entries = zip(self.keys, await self.cache.read(self.keys), await self.store.get(self.keys), strict=True)
+        return [key for key, cached, stored in entries if cached and cached.value != (stored and stored.value)]
+
+
+class _Clients:
+    """Sends requests to random nodes, and records them. A node that crashes meanwhile does not respond."""
+
+    def __init__(self, cluster: _Cluster) -> None:
+        self.cluster, self.rng, self.now, self.history = cluster, cluster.rng, cluster.now, cluster.run.history
+        self.numbers = itertools.count()
+        self.etags: dict[str, list[Version]] = {key: [] for key in cluster.keys}
+        self.transactions = TransactionClient(self._send_transaction, self.rng, self.now)
+
+    async def work(self, deadline_at: float) -> None:
+        rng = self.rng
+        while self.now() < deadline_at:
+            await asyncio.sleep(rng.uniform(0.0001, rng.choice((0.005, 0.08))))
+            operation, key = rng.choice(self.cluster.run.operations), rng.choice(self.cluster.keys)
+            if operation in ("cached", "no-cache"):
+                await self.read([key], "cached" if operation == "cached" else "no-cache")
+            elif operation == "transaction":
+                self.history.extend(await record_transaction(self.transactions, self.cluster.keys, bytes))
+            elif operation != "prefix":
+                await self._write(key, operation)
+            elif rng.random() < 0.4:
+                await self._delete_prefix(key[:2])
+
+    async def repeat(self, workload: Workload, deadline_at: float) -> None:
+        while self.now() < deadline_at:
+            await asyncio.sleep(self.rng.uniform(0.0001, 0.05))
+            await workload.step()
+
+    async def poll(self, deadline_at: float) -> None:
+        while self.now() < deadline_at:
+            await asyncio.sleep(self.rng.uniform(0.1, 0.4))
+            await self.read(self.cluster.keys, "cached")
+
+    async def _node(self) -> _Process:
+        while not (nodes := self.cluster.running("node")):
+            await asyncio.sleep(0.1)
+        return self.rng.choice(nodes)
+
+    async def read(self, keys: Sequence[str], mode: ReadMode) -> None:
+        node, start = await self._node(), self.now()
+        for key, result in zip(keys, await node.service.read(keys, from_store=mode != "cached"), strict=True):
+            if node.crashed or isinstance(result, UnavailableError):
+                continue
+            assert isinstance(result, ReadResult), result
+            read = Read(key=key, start=start, end=self.now(), value=None, mode=mode, note=f"{node.name} {result.cache}")
+            if result.entry is not None:
+                read = replace(read, value=result.entry.value, etag=result.entry.version)
+                self.etags[key].append(result.entry.version)
+            self.history.append(replace(read, mode="unconfirmed") if result.cache == "unconfirmed" else read)
+
+    async def _write(self, key: str, operation: str) -> None:
+        rng, name = self.rng, b"%d" % next(self.numbers)
+        conditions: dict[str, tuple[Condition, Version]] = {"present": ("present", PRESENT), "absent": ("absent", ZERO)}
+        if self.etags[key]:
+            conditions["match"] = "match", rng.choice(self.etags[key][-rng.randint(1, 3) :])
+        condition, expected = conditions.get(operation, (None, None))
+        value = name if rng.random() < 0.75 else None
+        is_idempotent = condition is not None and rng.random() < 0.5
+        request = service.Write(key, value, expected=expected, idempotency_key=name if is_idempotent else b"")
+        start, results, notes = self.now(), [], []
+        response: object = None
+        for _ in range(3 if is_idempotent else 1):
+            node = await self._node()
+            (response,) = await node.service.write([request], ack="accepted" if operation == "accepted" else "stored")
+            # A lost response makes the client repeat a request that has a final result.
+            results.append(
+                "unknown" if node.crashed or (is_idempotent and rng.random() < 0.2) else _classify_response(response)
+            )
+            notes.append(f"{node.name} {results[-1]}")
+            if results[-1] in ("ok", "condition-failed"):
+                break
+        result = "unknown" if results[-1] == "not-applied" and "unknown" in results else results[-1]
+        etag = response.version if result == "ok" and isinstance(response, WriteResult) else None
+        if etag is not None:
+            self.etags[key].append(etag)
+        self.history.append(
+            Write(
+                key=key,
+                start=start,
+                end=self.now(),
+                value=value,
+                result=result,
+                accepted=operation == "accepted",
+                condition=condition,
+                if_match=expected if condition == "match" else None,
+                etag=etag,
+                note=", ".join(notes),
+            )
+        )
+
+    async def _send_transaction(self, operations: Sequence[service.Operation], idempotency_key: bytes) -> Outcome:
+        node = await self._node()
+        response: object
+        match operations:
+            case [service.Patch() as update]:
+                (response,) = await node.service.patch([structs.replace(update, idempotency_key=idempotency_key)])
+            case [service.Write(ttl_s=int()) as write]:
+                (response,) = await node.service.write([structs.replace(write, idempotency_key=idempotency_key)])
+            case _:
+                (response,) = await node.service.transact_many(
+                    [service.TransactionRequest(operations, idempotency_key)]
+                )
+        return Outcome("unknown") if node.crashed else _to_outcome(response)
+
+    async def _delete_prefix(self, prefix: str) -> None:
+        node, start, after = await self._node(), self.now(), None
+        ack: Ack = self.rng.choice(get_args(Ack))
+        delete_page = partial(node.service.delete_prefix, prefix, limit=self.rng.choice((1, 10)), ack=ack)
+        result: Result = "ok"
+        try:
+            while (after := (await delete_page(after=after)).after) is not None:
+                pass
+        except UnavailableError as error:
+            result = error.outcome if after is None else "unknown"
+        delete = Write(key=prefix, start=start, end=self.now(), value=None, by_prefix=True, note=node.name)
+        delete = replace(delete, result="unknown" if node.crashed else result, accepted=ack == "accepted")
+        self.history += [replace(delete, key=key) for key in self.cluster.keys if key.startswith(prefix)]
+
+
+def _classify_response(response: object) -> Result:
+    if isinstance(response, UnavailableError):
+        return response.outcome
+    assert isinstance(response, WriteResult | ConditionFailedError), response
+    return "ok" if isinstance(response, WriteResult) else "condition-failed"
+
+
+def _to_outcome(response: object) -> Outcome:
+    match response:
+        case list():
+            entries = [entry or Entry(ZERO) for entry in response]
+            return Outcome("ok", [entry.value for entry in entries], [entry.version for entry in entries])
+        case Entry():
+            return Outcome("ok", [response.value], [response.version])
+        case WriteResult():
+            return Outcome("ok", [None], [response.version])
+        case ConditionFailedError():
+            return Outcome("condition-failed", failed=[failure.index for failure in response.operations] or [0])
+    return Outcome(_classify_response(response))
+
+
+async def _run_scenario(cluster: _Cluster) -> None:
+    rng, run, clients = cluster.rng, cluster.run, _Clients(cluster)
+    for name in ["node1", "node2", "worker1", *rng.choice(([], ["node3"], ["worker2"]))]:
+        await cluster.start(name).ready.wait()
+    if rng.random() < 0.5:
+        await clients.read(cluster.keys, "cached")
+
+    cluster.network.rates = {fault: rng.uniform(0, rate) for fault, rate in _MAX_RATES.items() if fault in run.faults}
+    busy_s = rng.uniform(0.2, 0.7)
+    deadline_at, has_faults = cluster.now() + busy_s, any(fault in _FAULTS for fault in run.faults)
+    activities: list[Coroutine[Any, Any, None]] = [clients.work(deadline_at) for _ in range(rng.randint(2, 5))]
+    activities.append(clients.poll(deadline_at + _QUIET_S * has_faults))
+    workload = WORKLOADS[run.workload](clients.transactions, run.workload) if run.workload else None
+    if workload:
+        busy_s += 1.5 * LOCK_TTL_S * (run.workload == "locks")
+        activities += [clients.repeat(workload, cluster.now() + busy_s) for _ in range(3)]
+    for fault in run.faults:
+        count = rng.randint(1, 20 if fault == "eviction" else 2)
+        if fault not in (*_MAX_RATES, "skew", "full cache"):
+            activities += [cluster.inject(fault, rng.uniform(0, busy_s)) for _ in range(count)]
+    await asyncio.gather(*activities)
+
+    cluster.network.rates = {}
+    run.events.append((cluster.now(), "the faults end"))
+    while not await cluster.is_drained():
+        await asyncio.sleep(0.1)
+    drained_at = cluster.now()
+    while (differing := await cluster.differing_keys()) and cluster.now() < drained_at + 3 * MAX_STALENESS_S:
+        await asyncio.sleep(0.1)
+    run.violations += [f"{key}: the cache and the store do not converge" for key in differing]
+    while not any(isinstance(read, Read) and read.mode == "final" for read in run.history):
+        await asyncio.sleep(0.05)  # a circuit breaker may still be open
+        await clients.read(cluster.keys, "final")
+    await clients.read(cluster.keys, "cached")
+
+    report = check(run.history, faults=has_faults, max_staleness_s=MAX_STALENESS_S, skew_s=(cluster.skew_ms + 1) / 1000)
+    run.violations += report.violations + (await workload.violations() if workload else [])
+    run.violations += clients.transactions.violations
+    run.transactions = clients.transactions.counts
+    run.longest_staleness_s = report.longest_staleness_s
+
+
+async def _main(rng: random.Random, run: Run) -> None:
+    async with asyncio.TaskGroup() as group:
+        cluster = _Cluster(rng, run, group)
+        try:
+            await asyncio.wait_for(_run_scenario(cluster), _TIMEOUT_S)
+        except TimeoutError:
+            run.violations.append("the cluster did not recover")
+        for process in cluster.processes.values():
+            process.crash()
+    cluster.network.on_call = lambda *call: None  # the loop cancels the remaining tasks in no fixed order
+
+
+@contextmanager
+def _capture_errors(violations: list[str]) -> Iterator[None]:
+    """Count logged errors as violations: the core survives its own bugs, and only logs them."""
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            violations.append(self.format(record))
+
+    with patch.multiple(logging.getLogger("kvcore"), handlers=[Handler(logging.ERROR)], propagate=False):
+        yield
+
+
+def simulate(
+    seed: int, *, faults: Sequence[str] = (), operations: Sequence[str] = (), workload: str | None = None
+) -> Run:
+    """Run a seed, which chooses the faults and operations unless they are given. The same arguments give the same run."""
+    rng = random.Random(seed)
+    candidates = rng.choices(((), _BENIGN_FAULTS, _BENIGN_FAULTS + _FAULTS), (1, 3, 6))[0]
+    run = Run(
+        faults or [fault for fault in candidates if rng.random() < _PROBABILITIES.get(fault, 0.4)],
+        operations or [name for name in _OPERATIONS if rng.random() < 0.6] + ["cached"],
+        workload,
+    )
+    if not operations and seed % 2 == 0:
+        run.operations = [*run.operations, *["transaction"] * rng.randint(1, 4)]
+        run.workload = workload or rng.choice(list(WORKLOADS))
+    loop, breaker = VirtualTimeLoop(), CircuitBreaker
+    with (
+        _capture_errors(run.violations),
+        patch.object(tier, "CircuitBreaker", lambda name, **options: breaker(name, **options | {"clock": loop.time})),
+        patch("time.time", lambda: _EPOCH_MS / 1000 + loop.time()),
+        patch("secrets.randbits", rng.getrandbits),
+        asyncio.Runner(loop_factory=lambda: loop) as runner,
+    ):
+        runner.run(_main(rng, run))
+    return run

@@ -1,0 +1,149 @@
+"""deploy/kubernetes: Kubernetes and the operators accept the resources, and kvcore accepts the settings."""
+
+from __future__ import annotations
+
+import base64
+import re
+import shutil
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+import jsonschema  # type: ignore[import-untyped]  # it has no types
+import pytest
+import yaml
+
+from deploy.servers.group import find_executable
+from kvcore.config import resolve
+from kvcore.plugins import load_plugins
+from tests.deploy.packages import MODELS, fetch_schema
+from tests.support.fixtures import required
+
+Resource = dict[str, Any]
+
+ROOT: Final = Path(__file__).parents[2]
+OVERLAYS: Final = ("production", "trial")
+MIN_VERSION: Final = "1.30"
+"""The oldest Kubernetes that docs/deployment/kubernetes.md names."""
+
+
+@pytest.fixture(scope="module", params=OVERLAYS)
+def overlay(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[Resource]:
+    """Provide the resources of an installation."""
+    return render(request.param, tmp_path_factory.mktemp("overlay"))
+
+
+def render(name: str, folder: Path) -> list[Resource]:
+    """Build an overlay with its secrets, and add the gateway and the monitoring."""
+    copy = folder / "kubernetes"
+    shutil.copytree(ROOT / "deploy/kubernetes", copy, ignore=shutil.ignore_patterns("secrets"))
+    secrets = copy / "overlays/production/secrets"
+    secrets.mkdir()
+    for secret in ("redis", "rabbitmq", "database", "database-ca.crt", "backup-token"):
+        (secrets / secret).write_text("secret", encoding="utf-8")
+    (secrets / "tokens.toml").write_text("tokens = []", encoding="utf-8")
+    kubectl = required(lambda: find_executable("kubectl", package="kubernetes-client"))
+    command = [kubectl, "kustomize", str(copy / "overlays" / name)]
+    text = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    additions = [*copy.glob("gateway/*.yaml"), *copy.glob("monitoring/*.yaml")]
+    return [*yaml.safe_load_all(text), *(yaml.safe_load(file.read_bytes()) for file in additions)]
+
+
+def is_custom(resource: Resource) -> bool:
+    """Return True if an operator defines this kind of resource."""
+    return resource["apiVersion"].partition("/")[0] in MODELS
+
+
+def pods(resources: list[Resource]) -> Iterator[Resource]:
+    """Yield the labels and the specification of each pod."""
+    for resource in resources:
+        if resource["kind"] == "Pod":
+            yield resource
+        elif "template" in resource.get("spec", {}):
+            yield resource["spec"]["template"]
+
+
+@pytest.mark.slow
+def test_kubernetes_accepts_the_resources(overlay: list[Resource], tmp_path: Path) -> None:
+    """Each resource has only fields that the oldest and the newest Kubernetes know."""
+    file = tmp_path / "all.yaml"
+    file.write_text(yaml.safe_dump_all(resource for resource in overlay if not is_custom(resource)), encoding="utf-8")
+    for version in (["-k", MIN_VERSION], []):
+        command = [sys.executable, "-m", "kubernetes_validate", "--strict", "--quiet", "--no-warn", *version, str(file)]
+        result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=250)
+        assert result.returncode == 0, result.stdout + result.stderr
+
+
+@pytest.mark.slow
+def test_operators_accept_the_resources(tmp_path: Path) -> None:
+    """Each custom resource has only fields that its published schema has, and so have the alerts for the Prometheus Operator."""
+    page = (ROOT / "docs/deployment/kubernetes.md").read_text(encoding="utf-8")
+    ((script,),) = [re.findall(r"^ *(\{ printf .*alerts\.yml; \}) \| kubectl", page, re.MULTILINE)]
+    alerts = subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    resources = [*filter(is_custom, render("production", tmp_path)), yaml.safe_load(alerts)]
+    assert {resource["kind"] for resource in resources} == {"Gateway", "HTTPRoute", "PodMonitor", "PrometheusRule"}
+    for number, resource in enumerate(resources):
+        schema = fetch_schema(resource["apiVersion"], resource["kind"], tmp_path / str(number))
+        forbid_unknown_fields(schema)
+        jsonschema.validate(resource, schema)
+
+
+def forbid_unknown_fields(schema: object) -> None:
+    """Make a schema strict, as Kubernetes is with `kubectl apply --validate=strict`."""
+    if isinstance(schema, dict):
+        if isinstance(schema.get("properties"), dict):
+            schema.setdefault("additionalProperties", False)
+        for inner in schema.values():
+            forbid_unknown_fields(inner)
+
+
+def test_pods_get_valid_settings(overlay: list[Resource], tmp_path: Path) -> None:
+    """The settings in the Secret are valid, and a process listens on the port of its pod, and has time to stop."""
+    (secret,) = (item for item in overlay if "kvcore.toml" in item.get("data", {}))
+    for name, data in secret["data"].items():
+        text = base64.b64decode(data).decode().replace("/etc/kvcore/", f"{tmp_path}/")
+        (tmp_path / name).write_text(text, encoding="utf-8")
+    settings = resolve(load_plugins(), file=tmp_path / "kvcore.toml", environment={}).settings
+    assert settings.store.backend == "postgres"
+    expected = {
+        "serve": (settings.http.port, settings.http.drain_s + settings.http.shutdown_s),
+        "worker": (settings.worker.port, settings.worker.shutdown_s),
+    }
+    pod_specs = [pod["spec"] for pod in pods(overlay) if pod["spec"]["containers"][0].get("args", [""])[0] in expected]
+    assert len(pod_specs) == 2
+    for pod in pod_specs:
+        (container,) = pod["containers"]
+        port, shutdown_s = expected[container["args"][0]]
+        assert [item["containerPort"] for item in container["ports"]] == [port]
+        assert pod["terminationGracePeriodSeconds"] > shutdown_s
+
+
+def test_the_settings_for_the_operators_are_valid(tmp_path: Path) -> None:
+    """A node accepts the settings for the servers of the operators."""
+    for name in ("redis", "rabbitmq", "database"):
+        (tmp_path / name).write_text("secret", encoding="utf-8")
+    text = (ROOT / "deploy/kubernetes/servers/kvcore.toml").read_text(encoding="utf-8")
+    file = tmp_path / "kvcore.toml"
+    file.write_text(text.replace("/etc/kvcore/", f"{tmp_path}/"), encoding="utf-8")
+    assert resolve(load_plugins(), file=file, environment={}).settings.store.backend == "cockroach"
+
+
+def test_selectors_match_pods(overlay: list[Resource]) -> None:
+    """Each Service, budget, policy and monitor selects at least one pod."""
+    labels = [pod["metadata"]["labels"].items() for pod in pods(overlay)]
+    specs = [item["spec"] for item in overlay if "spec" in item]
+    selectors = [spec[name] for spec in specs for name in ("selector", "podSelector") if name in spec]
+    assert selectors
+    assert [item for item in selectors if not any(item.get("matchLabels", item).items() <= pod for pod in labels)] == []
+
+
+def test_the_gateway_routes_the_public_paths(tmp_path: Path) -> None:
+    """All documented paths are routed, except /admin and /metrics."""
+    (route,) = (resource for resource in render("production", tmp_path) if resource["kind"] == "HTTPRoute")
+    routed = {match["path"]["value"] for rule in route["spec"]["rules"] for match in rule["matches"]}
+    assert max(len(rule["matches"]) for rule in route["spec"]["rules"]) <= 8, "older Gateway APIs refuse more"
+    page = (ROOT / "docs/http-api.md").read_text(encoding="utf-8")
+    documented = set(re.findall(r"`(?:GET|PUT|POST|DELETE) (/[a-z-]+)", page))
+    assert documented - {re.findall("/[a-z]*", path)[0] for path in routed} == {"/admin", "/metrics"}

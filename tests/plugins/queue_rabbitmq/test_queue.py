@@ -1,0 +1,406 @@
+"""The queue on a healthy cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from typing import Any
+from unittest.mock import AsyncMock
+
+import aio_pika
+import msgspec
+import pytest
+from aio_pika.abc import AbstractChannel
+from aio_pika.exceptions import DeliveryError
+from aiormq.abc import DeliveredMessage
+from msgspec.structs import replace
+from pamqp.commands import Basic
+
+from deploy.servers import RabbitCluster
+from kvcore.backends import Channel
+from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.model import ApplyResult, ApplyStatus
+from kvcore.testing.waiting import eventually
+from kvcore_queue_rabbitmq import RabbitSettings
+from kvcore_queue_rabbitmq import settings as settings_module
+from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection
+from kvcore_queue_rabbitmq.doctor import diagnose
+from kvcore_queue_rabbitmq.publisher import pack
+from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
+from tests.plugins.queue_rabbitmq.queue_operations import (
+    APPLIED,
+    REJECTED,
+    accepts_write,
+    connected_queue,
+    drain,
+    mutations,
+    next_delivery,
+)
+
+
+async def wait_for_refusal(queue: RabbitQueue, reason: str) -> None:
+    """Wait until writes fail with an error that contains the reason. Until then they must fail too."""
+
+    async def error_has_reason() -> bool:
+        with pytest.raises(UnavailableError) as caught:
+            await queue.publish("writes", mutations(1))
+        assert caught.value.outcome == "not-applied"
+        return reason in str(caught.value)
+
+    await eventually(error_has_reason, what=f"an error about {reason}")
+
+
+async def test_a_message_is_acknowledged_when_all_its_parts_are_settled(queue: RabbitQueue) -> None:
+    """A call publishes one message. If a part of it is not settled, the whole message is delivered again."""
+    await queue.publish("writes", mutations(5))
+    assert (await queue.stats()).waiting["writes"] == 1
+    async with queue.consume("writes", 2) as deliveries:
+        for _ in range(2):
+            await (await next_delivery(deliveries)).settle([APPLIED] * 2)
+        await next_delivery(deliveries)
+    received = await drain(queue, 5, limit=2)
+    assert [message.mutation for message in received] == mutations(5)
+    assert all(message.redelivered for message in received)
+    assert (await queue.stats()).waiting["writes"] == 0
+
+
+async def test_consumes_writes_whose_sender_expected_results(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """Earlier releases queued stored writes with a reply address, which is gone after an upgrade."""
+    await (await channel.get_queue(REPLY_TO, ensure=False)).consume(AsyncMock(), no_ack=True)
+    message = aio_pika.Message(b"\x01" + msgspec.msgpack.encode(mutations(3)), message_id="old", reply_to=REPLY_TO)
+    await channel.default_exchange.publish(message, settings.queue("writes"))
+    await channel.close()
+    assert [received.mutation for received in await drain(queue, 3, limit=2)] == mutations(3)
+    assert (await queue.stats()).waiting["writes"] == 0
+
+
+@pytest.mark.parametrize(
+    ("inspect_result", "outcome"),
+    [
+        ((1_000_000, 0), "not-applied"),
+        ((999_999, 0), "unknown"),
+        ((0, 0), "unknown"),
+        (UnavailableError("lost", outcome="not-applied"), "unknown"),
+    ],
+)
+async def test_a_nack_is_final_only_if_the_queue_is_full(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, inspect_result: object, outcome: str
+) -> None:
+    """If the queue is shorter than `max_length`, or its length cannot be read, it may have kept the message."""
+    monkeypatch.setattr(aio_pika.Exchange, "publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
+    monkeypatch.setattr(Connection, "inspect", AsyncMock(side_effect=[inspect_result]))
+    with pytest.raises(UnavailableError) as caught:
+        await queue.publish("writes", mutations(1))
+    assert (caught.value.outcome, isinstance(caught.value, OverloadedError)) == (outcome, outcome == "not-applied")
+
+
+@pytest.mark.parametrize("action", ["replay", "discard"])
+async def test_the_outcome_of_a_partial_removal_is_unknown(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, action: str
+) -> None:
+    """A failure is "not-applied" before the first dead letter was replayed or discarded, and "unknown" after it."""
+    await queue.session.publisher.dead_letter([(name, pack(mutations(1)), "for a test") for name in "ab"])
+    get, failures = aio_pika.Queue.get, iter([True, False, True])
+
+    async def flaky_get(*arguments: Any, **options: Any) -> Any:
+        if next(failures):
+            raise ConnectionResetError
+        return await get(*arguments, **options)
+
+    monkeypatch.setattr(aio_pika.Queue, "get", flaky_get)
+    for outcome in ("not-applied", "unknown"):
+        with pytest.raises(UnavailableError) as caught:
+            await getattr(queue, action)(["a", "b"])
+        assert caught.value.outcome == outcome
+
+
+async def test_an_unexpected_error_while_subscribing_is_reported(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The error is logged, the consumer fails, and the next one works."""
+    await queue.publish("writes", mutations(1))
+    with monkeypatch.context() as patch:
+        patch.setattr(Connection, "inspect", AsyncMock(side_effect=[ZeroDivisionError, (1, 0)]))
+        with pytest.raises(UnavailableError):
+            await drain(queue, 1)
+    assert "ZeroDivisionError" in caplog.text
+    assert await drain(queue, 1)
+
+
+async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) -> None:
+    """A reply from a consumer of "refreshes" says nothing about the writes that a silent worker holds."""
+    async with queue.consume("refreshes", 1):
+        unacked_counter = queue.session.unacked_counter
+        await eventually(lambda: unacked_counter.total({"writes": 0, "refreshes": 1}), what="the number")
+        assert await unacked_counter.total({"writes": 1, "refreshes": 0}) is None
+
+
+async def test_messages_are_settled_in_any_order(queue: RabbitQueue) -> None:
+    """If only the second message is settled, only the first one is delivered again."""
+    await queue.publish("writes", mutations(4)[:2])
+    await queue.publish("writes", mutations(4)[2:])
+    async with queue.consume("writes", 2) as deliveries:
+        await next_delivery(deliveries)
+        await (await next_delivery(deliveries)).settle([APPLIED] * 2)
+    assert [message.mutation for message in await drain(queue, 2)] == mutations(2)
+    assert (await queue.stats()).waiting["writes"] == 0
+
+
+async def test_a_delivery_can_be_settled_once(queue: RabbitQueue) -> None:
+    """Settling it again, or after the consumer was closed, fails and changes nothing."""
+    await queue.publish("writes", mutations(1))
+    async with queue.consume("writes", 1) as deliveries:
+        delivery = await next_delivery(deliveries)
+        await delivery.settle([APPLIED])
+        with pytest.raises(UnavailableError):
+            await delivery.settle([REJECTED])
+        await queue.publish("writes", mutations(1))
+        late = await next_delivery(deliveries)
+    with pytest.raises(UnavailableError):
+        await late.settle([REJECTED])
+    assert await queue.dead_letters(9) == []
+    await drain(queue, 1)
+
+
+async def test_an_unreadable_message_becomes_a_dead_letter(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """It can be listed and discarded, but not replayed. Other messages are still delivered, and empty ones skipped."""
+    newer = aio_pika.Message(b"\x7fwords", message_id="of-tomorrow", content_type="application/vnd.kvcore.pack")
+    for message in newer, aio_pika.Message(pack([])):
+        await channel.default_exchange.publish(message, settings.queue("writes"))
+    await queue.publish("writes", mutations(1))
+    assert [message.mutation for message in await drain(queue, 1)] == mutations(1)
+    (letter,) = await queue.dead_letters(9)
+    assert (letter.id, letter.mutation.entry.value) == ("of-tomorrow", b"\x7fwords")
+    assert await queue.replay([letter.id]) == 0
+    assert await queue.discard([letter.id]) == 1
+    assert (await queue.stats()).waiting["writes"] == 0
+
+
+async def test_foreign_messages_get_different_ids(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """Unreadable and rejected messages of other publishers are all listed, even if their own ids are equal."""
+    for _ in range(2):
+        for body in (b"foreign", pack(mutations(1))):
+            await channel.default_exchange.publish(aio_pika.Message(body, message_id="1"), settings.queue("writes"))
+        async with queue.consume("writes", 1) as deliveries:
+            await (await next_delivery(deliveries)).settle([REJECTED])
+    assert len(await queue.dead_letters(9)) == 4
+
+
+async def test_a_message_that_crashes_every_worker_becomes_dead_letters(
+    settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At the delivery limit, each of its mutations becomes a dead letter that can be replayed or discarded."""
+    monkeypatch.setattr(settings_module, "_DELIVERY_LIMIT", 1)
+    async with connected_queue(settings) as queue:
+        await queue.publish("writes", mutations(3))
+        for _ in range(2):
+            async with queue.consume("writes", 3) as deliveries:
+                await next_delivery(deliveries)
+
+        async def is_dead_lettered() -> bool:
+            return (await queue.stats()).dead_letters == 1
+
+        await eventually(is_dead_lettered, what="the dead letter")
+        letters = await queue.dead_letters(9)
+        assert [letter.mutation for letter in letters] == mutations(3)
+        assert await queue.replay([letters[1].id]) == 1
+        assert [message.mutation for message in await drain(queue, 1)] == [replace(mutations(3)[1], restored=True)]
+        remaining = {letter.id: letter.reason for letter in await queue.dead_letters(9)}
+        assert remaining == {letters[n].id: letters[n].reason for n in (0, 2)}
+        assert await queue.discard(list(remaining)) == 2
+        assert await queue.dead_letters(9) == []
+
+
+async def test_a_mutation_that_is_rejected_twice_is_one_dead_letter(queue: RabbitQueue) -> None:
+    """If its message is delivered again, it is still listed once. A long reason is shortened."""
+    await queue.publish("writes", mutations(2))
+    for _ in range(2):
+        async with queue.consume("writes", 1) as deliveries:
+            await (await next_delivery(deliveries)).settle([ApplyResult(ApplyStatus.REJECTED, reason="é" * 1_000_000)])
+    assert (await queue.stats()).dead_letters == 2
+    (letter,) = await queue.dead_letters(9)
+    assert (letter.mutation, letter.reason) == (mutations(1)[0], "é" * 4096)
+
+
+async def test_a_full_queue_refuses_writes(settings: RabbitSettings) -> None:
+    """At `max_length`, writes fail and are not kept. When the queue is drained, it accepts writes again."""
+    async with connected_queue(msgspec.structs.replace(settings, max_length=5)) as queue:
+        accepted_count = 0
+        while await accepts_write(queue):
+            accepted_count += 1
+        assert accepted_count >= 5
+        with pytest.raises(OverloadedError):
+            await queue.probe(mutations(1)[0])
+        assert len(await drain(queue, accepted_count)) == accepted_count
+        await eventually(lambda: accepts_write(queue), what="room in the queue")
+
+
+@pytest.mark.slow
+async def test_a_queue_with_an_alarm_is_unavailable_and_lets_workers_drain(
+    queue: RabbitQueue, settings: RabbitSettings, cluster: RabbitCluster
+) -> None:
+    """During a memory alarm writes fail at once, workers still receive messages, and the doctor reports the alarm."""
+    await queue.publish("writes", mutations(2))
+
+    async def set_memory(limit: str) -> None:
+        await asyncio.to_thread(cluster.ctl, "set_vm_memory_high_watermark", "absolute", limit)
+
+    async def refusal() -> UnavailableError | None:
+        try:
+            await queue.publish("writes", mutations(1))
+        except UnavailableError as error:
+            return error
+        return None
+
+    await set_memory("1000")
+    try:
+        # RabbitMQ reports the alarm after the first message, and may still accept that message later.
+        errors = [await eventually(refusal, what="the refusal"), await refusal()]
+        assert [error and error.outcome for error in errors] == ["unknown", "not-applied"]
+        assert not any(isinstance(error, OverloadedError) for error in errors)  # nodes then write to the store
+        with pytest.raises(UnavailableError, match="alarm"):
+            await queue.ping()
+        findings = (await diagnose(settings)).findings
+        assert [finding for finding in findings if finding.level == "error" and "alarm" in finding.remedy]
+        assert len(await drain(queue, 2)) >= 2
+    finally:
+        await set_memory("1GB")
+    await eventually(lambda: accepts_write(queue), what="the end of the alarm")
+
+
+async def test_a_deleted_queue_is_declared_again(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """A write to a deleted queue fails and is not kept. Soon after, the queue exists again."""
+    await channel.queue_delete(settings.queue("writes"))
+    with pytest.raises(UnavailableError) as caught:
+        await queue.publish("writes", mutations(1))
+    assert caught.value.outcome == "not-applied"
+    await eventually(lambda: accepts_write(queue), what="the new queue")
+    assert "was deleted" in queue.warnings()[0]
+    assert await drain(queue, 1)
+
+
+@pytest.mark.slow
+async def test_the_consumer_of_a_deleted_queue_gets_an_error(
+    queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
+) -> None:
+    """The consumer finds no queue when it subscribes again, or the connection ends first."""
+    async with queue.consume("writes", 1) as deliveries:
+        await channel.queue_delete(settings.queue("writes"))
+        with pytest.raises(UnavailableError):
+            await next_delivery(deliveries)
+
+
+@pytest.mark.slow
+async def test_a_queue_with_other_arguments_is_refused(queue: RabbitQueue, settings: RabbitSettings) -> None:
+    """Each error names the argument that differs, and nothing is published."""
+    async with open_rabbitmq(msgspec.structs.replace(settings, max_length=7)) as other:
+        await wait_for_refusal(other, "x-max-length")
+
+
+@pytest.mark.slow
+async def test_a_consumer_whose_channel_is_closed_gets_an_error(queue: RabbitQueue) -> None:
+    """RabbitMQ closes the channel of a worker that holds messages for too long, and delivers them again."""
+    await queue.publish("writes", mutations(3))
+    async with queue.consume("writes", 9) as deliveries:
+        delivery = await next_delivery(deliveries)
+        await deliveries._channel.basic_ack(99)  # type: ignore[attr-defined]  # an error for which the server closes the channel
+        with pytest.raises(UnavailableError):
+            await next_delivery(deliveries)
+        with pytest.raises(UnavailableError):
+            await delivery.settle([APPLIED] * 3)
+    assert all(message.redelivered for message in await drain(queue, 3))
+
+
+@pytest.mark.slow
+async def test_an_idle_consumer_subscribes_again(settings: RabbitSettings) -> None:
+    """It then receives messages that its lost subscription missed, and messages that were sent but never arrived."""
+    async with connected_queue(settings, idle_s=0.2) as queue, queue.consume("writes", 1) as deliveries:
+
+        async def lose(message: DeliveredMessage) -> None:
+            lost.set()
+
+        lost = asyncio.Event()
+        for is_forgotten in (True, False):
+            channel = deliveries._channel  # type: ignore[attr-defined]  # the plugin never does this
+            (tag,) = channel.consumers
+            if is_forgotten:
+                await channel.basic_cancel(tag)
+                await queue.publish("writes", mutations(1))
+            else:
+                channel.consumers[tag] = lose
+                await queue.publish("writes", mutations(1))
+                await lost.wait()
+            await (await next_delivery(deliveries)).settle([APPLIED])
+
+
+@pytest.mark.slow
+async def test_subscribing_again_keeps_unacked_messages(settings: RabbitSettings) -> None:
+    """A delivery can still be settled when its consumer has subscribed again."""
+    async with connected_queue(settings, idle_s=0.05) as queue:
+        async with queue.consume("writes", 2) as deliveries:
+            await queue.publish("writes", mutations(1))
+            delivery = await next_delivery(deliveries)
+            consumers = deliveries._channel.consumers  # type: ignore[attr-defined]  # the only way to see a subscription
+            (tag,) = consumers
+            delivery_task = asyncio.create_task(next_delivery(deliveries))
+
+            async def subscribed_again() -> bool:
+                return bool(consumers) and tag not in consumers
+
+            await eventually(subscribed_again, what="the new subscription")
+            await delivery.settle([APPLIED])
+            await queue.publish("writes", mutations(1))
+            await (await delivery_task).settle([APPLIED])
+        assert (await queue.stats()).waiting["writes"] == 0
+
+
+async def test_messages_that_other_processes_hold_are_counted(queue: RabbitQueue, settings: RabbitSettings) -> None:
+    """RabbitMQ does not count them. The number is unknown until all consumers reply, never wrong."""
+
+    async def unacked_counts() -> dict[Channel, int] | None:
+        return (await queue.stats()).unacked
+
+    async with connected_queue(settings) as worker, worker.consume("writes", 10) as deliveries:
+        await queue.publish("writes", mutations(1))
+        delivery = await next_delivery(deliveries)
+        assert await eventually(unacked_counts, what="the number") == {"writes": 1, "refreshes": 0}
+        await delivery.settle([APPLIED])
+        assert await eventually(unacked_counts, what="the number") == {"writes": 0, "refreshes": 0}
+
+
+@pytest.mark.slow
+async def test_a_suspended_process_keeps_its_connection(
+    settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A reply still counts if it arrived while the process was suspended for longer than the heartbeat."""
+    set_qos, reply_received = aio_pika.Channel.set_qos, asyncio.Event()
+
+    async def suspend_and_set_qos(*arguments: Any, **options: Any) -> None:
+        asyncio.get_running_loop().call_soon(time.sleep, 1.2)
+        await set_qos(*arguments, **options)
+        reply_received.set()
+
+    monkeypatch.setattr(aio_pika.Channel, "set_qos", suspend_and_set_qos)
+    async with connected_queue(msgspec.structs.replace(settings, heartbeat_s=1.0)) as queue:
+        session = queue.session
+        await reply_received.wait()
+        assert queue.session is session
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("host", ["127.0.0.1:99999", "a..b:5672", "silent"])
+async def test_opens_although_no_host_replies(host: str) -> None:
+    """With an invalid address, or a host that never replies, calls fail and name the host."""
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        host = f"127.0.0.1:{silent.getsockname()[1]}" if host == "silent" else host
+        async with open_rabbitmq(RabbitSettings(hosts=(host,), connect_timeout_s=1.0)) as queue:
+            await wait_for_refusal(queue, host)

@@ -1,0 +1,64 @@
+"""Calls that the tests of this folder make."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any
+
+import pytest
+from psycopg.rows import TupleRow
+
+from kvcore.backends import Commit, KeyRange, Transaction
+from kvcore.errors import UnavailableError
+from kvcore.model import Entry, Mutation, Version
+from kvcore.testing.samples import version
+from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import connect
+from kvcore_store_cockroach.store import CockroachStore
+from kvcore_store_cockroach.target import Target
+from tests.plugins.store_cockroach.external import URL, database_kind
+
+__all__ = ("assert_unavailable", "calls", "local_only", "locking", "postgresql_only", "put", "query")
+
+postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
+local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
+
+
+async def query(settings: CockroachSettings, text: str) -> list[TupleRow]:
+    """Run statements on a new connection, and return the rows of the last one."""
+    async with await connect(settings, Target.from_settings(settings).hosts[0]) as connection:
+        return (await connection.run_script(text))[-1]
+
+
+def put(key: str, number: int = 1, expected: Version | None = None, value: bytes | None = b"value") -> Mutation:
+    """Return a write."""
+    return Mutation(key, Entry(version(number), value), expected)
+
+
+def locking(*keys: str) -> Transaction:
+    """Return a transaction that reads these keys and may write them."""
+    return Transaction(keys=sorted(keys), value_keys=frozenset(keys), max_bytes=64 << 20)
+
+
+def calls(store: CockroachStore) -> list[Callable[[], Coroutine[Any, Any, object]]]:
+    """Return one call of each kind."""
+    return [
+        store.ping,
+        lambda: store.get(["key"]),
+        lambda: store.apply([put("key")]),
+        lambda: store.scan(KeyRange(), 1),
+        lambda: store.purge(version(0), 1),
+        lambda: store.fence("fenced/", version(1)),
+        lambda: store.transact(locking("locked", "missing"), lambda _: Commit([put("locked")])),
+        store.stats,
+    ]
+
+
+async def assert_unavailable(store: CockroachStore, reason: str) -> None:
+    """Assert that the store soon refuses every call for a reason, and that nothing was done."""
+    for call in calls(store):
+        with pytest.raises(UnavailableError, match=reason) as caught:
+            async with asyncio.timeout(20):
+                await call()
+        assert caught.value.outcome == "not-applied"

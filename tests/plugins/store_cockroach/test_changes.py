@@ -1,0 +1,155 @@
+"""The change log: long transactions, epochs, and what `kvctl doctor` says."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from importlib import resources
+from typing import ClassVar
+
+import msgspec
+import pytest
+
+from deploy.servers import Database, PostgresServer
+from kvcore.backends import BackendFactory, Finding, RecordId, Store
+from kvcore.secret import Secret
+from kvcore.testing import eventually
+from kvcore.testing.store.changes import ChangeLogTests
+from kvcore_store_cockroach import CockroachSettings, kvcore_stores
+from kvcore_store_cockroach.connection import Server, connect
+from kvcore_store_cockroach.doctor import diagnose
+from kvcore_store_cockroach.schema import migrate, migrations
+from kvcore_store_cockroach.sql import statement
+from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
+from tests.support.fixtures import required
+
+Execute = Callable[[str], Awaitable[None]]
+PLAIN_WRITE = "INSERT INTO kv VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
+"""A write of a program that does not know of the log."""
+
+
+async def logged_keys(store: CockroachStore) -> set[str]:
+    """Return all keys in the log."""
+    ids = [
+        RecordId(partition, n + 1)
+        for partition, end in enumerate((await store.log_watermarks()).numbers)
+        for n in range(end)
+    ]
+    return {key for record in await store.log_records(ids) for key in record or ["a gap"]}
+
+
+async def findings(settings: CockroachSettings) -> list[Finding]:
+    """Return the findings about the feed."""
+    return [finding for finding in (await diagnose(settings)).findings if finding.subject == "change feed"]
+
+
+@postgresql_only
+@pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
+async def test_an_open_transaction_delays_no_other_write(
+    test_db: CockroachSettings, store: CockroachStore, end: str
+) -> None:
+    """Later writes appear at once. Its own write appears when it commits, and leaves no gap otherwise."""
+    async with await connect(test_db, test_db.hosts[0]) as slow:
+        await slow.execute("BEGIN")
+        await slow.execute(PLAIN_WRITE, ["slow"])
+        await store.apply([put("fast")])
+        assert await logged_keys(store) == {"fast"}
+        await slow.execute(end)
+    await store.apply([put("last")])
+    assert await logged_keys(store) == {"fast", "last"} | ({"slow"} if end == "COMMIT" else set())
+
+
+@postgresql_only
+async def test_truncating_the_log_changes_its_epoch(store: CockroachStore, execute: Execute) -> None:
+    """Operators do this to expire all cursors."""
+    before = await store.log_watermarks()
+    await execute("TRUNCATE changes")
+    assert (await store.log_watermarks()).epoch != before.epoch
+
+
+@pytest.mark.slow
+@local_only
+@pytest.mark.servers
+async def test_a_promotion_changes_the_epoch() -> None:
+    """An ordinary user sees it at once, and a restart changes the epoch only if the server refuses the WAL functions."""
+    with required(PostgresServer) as server:
+        (node,) = server.nodes
+        server.execute("CREATE USER ordinary PASSWORD 'ordinary'")
+        server.execute("CREATE DATABASE ordinary OWNER ordinary")
+        settings = CockroachSettings(
+            hosts=tuple(server.hosts), database="ordinary", username="ordinary", password=Secret("ordinary")
+        )
+        await migrate(settings)
+        async with open_cockroach(settings) as store:
+            first = await store.log_watermarks()
+            node.stop()
+            node.start()
+            assert await store.log_watermarks() == first
+            node.stop()
+            (node.folder / "data" / "standby.signal").touch()
+            node.start()
+            server.execute("SELECT pg_promote()")
+            assert (await store.log_watermarks()).epoch != first.epoch
+
+        admin = msgspec.structs.replace(settings, username=server.user, password=Secret(server.password))
+        async with await connect(admin, admin.hosts[0]) as connection:
+            await connection.execute("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")
+        async with open_cockroach(settings) as store, open_cockroach(settings) as other:
+            first = await store.log_watermarks()
+            assert await other.log_watermarks() == first
+            node.stop()
+            node.start()
+            assert (await store.log_watermarks()).epoch != first.epoch
+
+
+@postgresql_only
+@pytest.mark.slow
+async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, execute: Execute) -> None:
+    """It names the program that locks a table, and a disabled trigger."""
+    async with await connect(test_db, test_db.hosts[0]) as other:
+        await other.execute("SET application_name = 'nightly report'; BEGIN; LOCK TABLE changes")
+        (finding,) = await eventually(lambda: findings(test_db))
+        assert "nightly report" in finding.evidence
+        assert f"pg_terminate_backend({other.info.backend_pid})" in finding.remedy
+    await execute("ALTER TABLE kv DISABLE TRIGGER log_updates")
+    assert [finding.level for finding in await findings(test_db)] == ["error"]
+
+
+def _is_postgresql_only(name: str) -> bool:
+    folder = resources.files("kvcore_store_cockroach.sql")
+    return (folder / "postgresql" / f"{name}.sql").is_file() and not (folder / "cockroachdb" / f"{name}.sql").is_file()
+
+
+@postgresql_only
+class TestStatementsForCockroach(ChangeLogTests):
+    """PostgreSQL can run them too, so they are tested on machines without CockroachDB."""
+
+    factory: ClassVar[BackendFactory[Store]] = next(iter(kvcore_stores()))
+
+    @pytest.fixture
+    async def settings(
+        self, test_db: CockroachSettings, execute: Execute, monkeypatch: pytest.MonkeyPatch
+    ) -> msgspec.Struct:
+        """Return the settings of a database with partitions in a table, and without triggers."""
+        scripts = migrations(Server("CockroachDB", (21, 2)))
+        await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0006_lanes']} {scripts['0007_lane_rows']}")
+        monkeypatch.setattr(
+            "kvcore_store_cockroach.connection.statement",
+            lambda name, *_: statement(name, "PostgreSQL" if _is_postgresql_only(name) else "CockroachDB"),
+        )
+        return test_db
+
+    @pytest.fixture
+    async def replace_store(
+        self, database: Database, test_db: CockroachSettings
+    ) -> AsyncIterator[Callable[[], msgspec.Struct]]:
+        """Replace the database with a new one that has the table of partitions too."""
+        name = database.create_database()
+        settings = msgspec.structs.replace(test_db, database=name)
+        assert self.factory.migrate is not None
+        await self.factory.migrate(settings)
+        scripts = migrations(Server("CockroachDB", (21, 2)))
+        async with await connect(settings, settings.hosts[0]) as connection:
+            await connection.execute(scripts["0006_lanes"] + scripts["0007_lane_rows"])
+        yield lambda: settings
+        database.drop_database(name)

@@ -1,0 +1,184 @@
+"""What `kvctl doctor` finds, and TLS on a PostgreSQL server of its own."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Awaitable, Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from deploy.servers import Database, PostgresServer
+from deploy.servers.ports import free_port
+from kvcore.backends import Finding
+from kvcore.errors import UnavailableError
+from kvcore.secret import Secret
+from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import Server, connect
+from kvcore_store_cockroach.doctor import diagnose
+from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.store import open_cockroach
+from tests.plugins.store_cockroach.calls import local_only
+from tests.support.fixtures import required
+
+pytestmark = pytest.mark.slow
+
+Execute = Callable[[str], Awaitable[None]]
+
+
+async def problem(settings: CockroachSettings) -> Finding:
+    """Return the only finding about the first server, which must be an error with evidence and a remedy."""
+    (finding,) = (await diagnose(msgspec.structs.replace(settings, hosts=settings.hosts[:1]))).findings
+    assert finding.subject == f"database server {settings.hosts[0]}"
+    assert finding.level == "error"
+    assert finding.evidence
+    assert finding.remedy
+    return finding
+
+
+async def test_finds_nothing_wrong_with_a_working_database(shared_db: CockroachSettings) -> None:
+    """Each server is healthy, and its clock is compared."""
+    diagnosis = await diagnose(shared_db)
+    assert [finding.level for finding in diagnosis.findings] == ["ok"] * len(shared_db.hosts)
+    assert list(diagnosis.ahead_ms) == list(shared_db.hosts)
+    assert all(abs(ahead_ms) < 60_000 for ahead_ms in diagnosis.ahead_ms.values())
+
+
+@pytest.mark.parametrize(
+    ("changes", "remedy"),
+    [
+        ({"hosts": (f"127.0.0.1:{free_port()}",)}, "store.cockroach.hosts"),
+        ({"hosts": ("no-such-host.invalid",)}, "name service"),
+        ({"password": Secret("wrong-one")}, "store.cockroach.password"),
+        ({"database": "nowhere"}, "CREATE DATABASE"),
+        ({"tls": "require"}, "store.cockroach.tls"),
+    ],
+    ids=["dead", "unknown", "password", "database", "tls"],
+)
+@local_only
+async def test_finds_wrong_settings(
+    shared_db: CockroachSettings, database: Database, changes: dict[str, Any], remedy: str
+) -> None:
+    """The finding names the setting to change, and shows no password."""
+    if "password" in changes and database.password is None:
+        pytest.skip("this database has no password")
+    finding = await problem(msgspec.structs.replace(shared_db, **changes))
+    assert remedy in finding.remedy
+    assert "wrong-one" not in repr(finding)
+
+
+async def test_finds_missing_migrations_and_privileges(
+    empty_db: CockroachSettings, database: Database, execute: Execute
+) -> None:
+    """The remedy is the command to run, and the evidence names each missing privilege."""
+    assert "kvctl store migrate" in (await problem(empty_db)).remedy
+    await migrate(empty_db)
+    await execute(
+        "CREATE USER kvcore_test_reader PASSWORD 'reader'" if database.password else "CREATE USER kvcore_test_reader"
+    )
+    try:
+        reader = msgspec.structs.replace(
+            empty_db, username="kvcore_test_reader", password=database.password and Secret("reader")
+        )
+        assert "GRANT" in (await problem(reader)).remedy
+        await execute(
+            "GRANT SELECT ON TABLE kv, answered, changes, kvcore_fences, kvcore_reports, kvcore_migrations TO kvcore_test_reader"
+        )
+        finding = await problem(reader)
+        assert "GRANT" in finding.remedy
+        assert "DELETE on answered" in finding.evidence
+        assert "SELECT" not in finding.evidence
+    finally:
+        await execute("DROP OWNED BY kvcore_test_reader")
+        await execute("DROP USER kvcore_test_reader")
+
+
+async def test_finds_databases_that_cannot_be_written(
+    test_db: CockroachSettings, database: Database, execute: Execute, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Locked tables, a read-only database and one in another encoding are errors of their own."""
+    if database.kind != "postgresql":
+        pytest.skip("CockroachDB has none of these")
+    monkeypatch.setattr("kvcore_store_cockroach.doctor._CHECK_TIMEOUT_S", 1.0)
+    async with await connect(test_db, test_db.hosts[0]) as connection, connection.transaction():
+        await connection.execute("LOCK TABLE kvcore_migrations")
+        assert "majority" in (await problem(test_db)).remedy
+    await execute(f"ALTER DATABASE {test_db.database} SET default_transaction_read_only = on")
+    assert "25006" in (await problem(test_db)).evidence
+    latin = f"{test_db.database}_latin"
+    database.execute(f"CREATE DATABASE {latin} ENCODING 'LATIN1' LOCALE 'C' TEMPLATE template0")
+    finding = await problem(msgspec.structs.replace(test_db, database=latin))
+    database.execute(f"DROP DATABASE {latin}")
+    assert "LATIN1" in finding.evidence
+
+
+@pytest.mark.parametrize(
+    ("version_string", "name", "is_supported"),
+    [
+        ("CockroachDB CCL v23.1.2 (x86_64-pc-linux-gnu, built 2023/05/25 16:10:39)", "CockroachDB v23.1.2", True),
+        ("CockroachDB OSS v21.2.2-beta.1 (x86_64)", "CockroachDB v21.2.2", True),
+        ("CockroachDB CCL v21.1.19 (x86_64)", "CockroachDB v21.1.19", False),
+        ("PostgreSQL 15.18 (Debian 15.18-0+deb12u1) on x86_64-pc-linux-gnu", "PostgreSQL 15.18", True),
+        ("PostgreSQL 17beta1 on x86_64", "PostgreSQL 17", True),
+        ("PostgreSQL 14.2 on x86_64", "PostgreSQL 14.2", False),
+    ],
+)
+def test_recognises_supported_servers(version_string: str, name: str, is_supported: bool) -> None:
+    """Kind and version are read from what the server says about itself."""
+    server = Server.parse(version_string)
+    assert str(server) == name
+    assert server.is_supported == is_supported
+
+
+@pytest.fixture(scope="module")
+def tls_settings(certificates: Path) -> Iterator[CockroachSettings]:
+    """Yield settings for a server with a certificate that the authority `ca` has signed."""
+    with required(PostgresServer) as server:
+        data = server.nodes[0].folder / "data"
+        for name in ("server.key", "server.crt"):
+            shutil.copy(certificates / name, data / name)
+            shutil.copystat(data / "PG_VERSION", data / name)
+            shutil.chown(data / name, data.stat().st_uid, data.stat().st_gid)
+        server.execute("ALTER SYSTEM SET ssl = on")
+        server.execute("SELECT pg_reload_conf()")
+        yield CockroachSettings(
+            hosts=tuple(server.hosts),
+            database=server.database,
+            username=server.user,
+            password=Secret(server.password),
+            tls="verify-full",
+            tls_ca_file=str(certificates / "ca.crt"),
+        )
+
+
+@local_only
+@pytest.mark.servers
+async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings, tmp_path: Path) -> None:
+    """The certificate must be of a trusted authority and for the host name; the file of authorities may be replaced."""
+    await migrate(tls_settings)
+    for options in (
+        "",
+        "sslmode=require&channel_binding=require",
+        f"sslmode=verify-ca&sslrootcert={tls_settings.tls_ca_file}",
+    ):
+        by_url = CockroachSettings(
+            url=Secret(f"postgres://{tls_settings.hosts[0]}?{options}"), password=tls_settings.password
+        )
+        async with await connect(by_url, tls_settings.hosts[0]) as connection:
+            assert connection.pgconn.ssl_in_use
+    trusted = tmp_path / "trusted.crt"
+    shutil.copy(Path(tls_settings.tls_ca_file or "").with_name("other.crt"), trusted)
+    other_authority = msgspec.structs.replace(tls_settings, tls_ca_file=str(trusted))
+    other_name = msgspec.structs.replace(tls_settings, hosts=(tls_settings.hosts[0].replace("127.0.0.1", "localhost"),))
+    assert "store.cockroach.tls_ca_file" in (await problem(other_name)).remedy
+    assert "store.cockroach.tls_ca_file" in (await problem(other_authority)).remedy
+    async with open_cockroach(other_name) as store:
+        with pytest.raises(UnavailableError):
+            await store.ping()
+    async with open_cockroach(other_authority) as store:
+        with pytest.raises(UnavailableError):
+            await store.ping()
+        shutil.copy(tls_settings.tls_ca_file or "", trusted)
+        assert await store.ping()

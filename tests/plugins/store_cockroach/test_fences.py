@@ -1,0 +1,91 @@
+"""Fences that are added while writes are running."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from kvcore.backends import KeyRange
+from kvcore.errors import ClockSkewError
+from kvcore.model import FENCED, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
+from kvcore.testing import eventually
+from kvcore.testing.samples import version
+from kvcore_store_cockroach import CockroachSettings
+from kvcore_store_cockroach.connection import Connection, connect
+from kvcore_store_cockroach.store import CockroachStore
+from tests.plugins.store_cockroach.calls import postgresql_only, put
+
+BLOCKED = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
+
+
+@postgresql_only
+async def test_a_fence_waits_for_writes_that_cannot_see_it(
+    test_db: CockroachSettings, store: CockroachStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A listing after the fence finds their keys; the fence blocks no other write, and does not wait for a dump."""
+    run = Connection.run
+    statements: list[str] = []
+
+    async def record_run(connection: Connection, name: str, parameters: Any = None) -> Any:
+        statements.append(name)
+        return await run(connection, name, parameters)
+
+    async def is_blocked() -> bool:
+        return bool(await (await blocker.execute(BLOCKED)).fetchall())
+
+    async def has_polled() -> bool:
+        return fence.done() or statements.count("writers") > 2
+
+    monkeypatch.setattr(Connection, "run", record_run)
+    await store.apply([put("a")])
+    async with (
+        await connect(test_db, test_db.hosts[0]) as blocker,
+        await connect(test_db, test_db.hosts[0]) as dump,
+        asyncio.timeout(30),
+    ):
+        await dump.execute("BEGIN; LOCK TABLE kv, kvcore_fences IN ACCESS SHARE MODE")
+        await blocker.execute("BEGIN; SELECT FROM kv FOR UPDATE")
+        write = asyncio.create_task(store.apply([put("a", 2), put("p/early", 2)]))
+        await eventually(is_blocked)
+        fence = asyncio.create_task(store.fence("p/", version(5)))
+        await eventually(has_polled)
+        results = await store.apply([put("p/late", 2), put("other", 2)])
+        assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
+        assert not fence.done()
+        await blocker.execute("COMMIT")
+        await fence
+        assert [item.key for item in (await store.scan(KeyRange().with_prefix("p/"), 10)).items] == ["p/early"]
+        await write
+
+
+@pytest.mark.parametrize("concurrent_change", ["deletion", "write"])
+async def test_a_write_passes_a_fence_only_in_the_state_that_was_evaluated(
+    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, concurrent_change: str
+) -> None:
+    """It is evaluated again if the key changes before it is written. Only a deletion stops it."""
+    stored, newer = successor(version(1), version(6)), successor(version(1), version(9))
+    await store.apply([Mutation("key", Entry(stored, b""), ZERO)])
+    await store.fence("k", version(8))
+    run = Connection.run
+
+    async def run_after_change(connection: Connection, name: str, parameters: Any = None) -> Any:
+        if name == "update":
+            monkeypatch.setattr(Connection, "run", run)
+            await store.apply([Mutation("key", Entry(newer, b"" if concurrent_change == "write" else None), stored)])
+        return await run(connection, name, parameters)
+
+    monkeypatch.setattr(Connection, "run", run_after_change)
+    assert await store.apply([put("key", 2)]) == [
+        ApplyResult(ApplyStatus.SUPERSEDED, version(8), False, FENCED)
+        if concurrent_change == "deletion"
+        else ApplyResult(ApplyStatus.APPLIED, version(2), True)
+    ]
+
+
+async def test_a_fence_from_the_future_is_refused(store: CockroachStore) -> None:
+    """It would stop the writes of all nodes whose clocks are right."""
+    with pytest.raises(ClockSkewError):
+        await store.fence("", version(2**95))
+    assert [result.status for result in await store.apply([put("key", 1)])] == [ApplyStatus.APPLIED]

@@ -1,0 +1,263 @@
+"""The commands with which people install kvcore: README, CONTRIBUTING and the wheel with its extras."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import httpx
+import pytest
+
+from tests.support.adapters import read_configuration
+
+ROOT = Path(__file__).parents[3]
+PINNED = f"--constraint={ROOT / 'constraints.txt'}"
+# Without settings of kvcore, and without the environment of these tests.
+ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith(("KVCORE_", "VIRTUAL_ENV"))}
+USE_ADAPTER = {
+    "django": """
+from django.conf import settings
+settings.configure(CACHES=CACHES)
+from django.core.cache import cache
+assert cache.set_many({"a": 1, "b": {2}}) == []
+assert cache.incr("a") == 2
+assert cache.get_many("abc") == {"a": 2, "b": {2}}
+""",
+    "litestar": """
+from litestar.testing import TestClient
+with TestClient(app) as client:
+    assert [client.get("/visits").json() for _ in range(2)] == [1, 2]
+""",
+}
+
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A clean copy of the repository, in a folder with a space in its name."""
+    folder = tmp_path / "a checkout"
+    generated_files = (
+        ".git",
+        ".venv*",
+        ".tox",
+        ".test",
+        ".*_cache",
+        ".hypothesis",
+        "__pycache__",
+        "*.egg-info",
+        "build",
+        "data",
+    )
+    shutil.copytree(ROOT, folder, ignore=shutil.ignore_patterns(*generated_files))
+    return folder
+
+
+def run(*command: str, cwd: Path, **variables: str) -> str:
+    """Run a command that must succeed, and return what it prints."""
+    result = subprocess.run(
+        command, cwd=cwd, env=ENVIRONMENT | variables, capture_output=True, text=True, check=False, timeout=800
+    )
+    assert result.returncode == 0, f"{command}: {result.stdout}{result.stderr}"
+    return result.stdout
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The wheel, built from the source distribution."""
+    folder = tmp_path_factory.mktemp("dist")
+    run("uv", "build", "--no-build-isolation", f"--python={sys.executable}", f"--out-dir={folder}", cwd=ROOT)
+    return next(folder.glob("*.whl"))
+
+
+def install(folder: Path, *arguments: str) -> Path:
+    """Install packages in a new environment, and return the folder of its programs."""
+    run("uv", "venv", f"--python={sys.executable}", "environment", cwd=folder)
+    programs = folder / "environment" / "bin"
+    run("uv", "pip", "install", f"--python={programs / 'python'}", "--only-binary=:all:", *arguments, cwd=folder)
+    return programs
+
+
+def test_the_wheel_has_every_file(wheel: Path) -> None:
+    """This includes the SQL and Lua files of the plugins, and the console."""
+    files = {
+        str(path.relative_to(package.parent))
+        for package in (ROOT / "kvcore", *ROOT.glob("plugins/*/kvcore_*"))
+        for path in package.rglob("[!.]*")
+        if path.is_file() and "__pycache__" not in path.parts
+    }
+    with zipfile.ZipFile(wheel) as archive:
+        assert files - set(archive.namelist()) == set()
+
+
+def test_the_client_resolves_for_windows_without_the_server() -> None:
+    """Every library has a wheel for Windows, and none belongs to the server."""
+    options = (f"--python={sys.executable}", "--python-platform=windows", "--only-binary=:all:")
+    packages = set(re.findall(r"(\S+)==", run("uv", "pip", "compile", *options, "pyproject.toml", cwd=ROOT)))
+    assert {"aiohttp", "urllib3"} <= packages
+    assert not packages & {"litestar", "uvicorn", "uvloop"}
+
+
+def test_the_pinned_versions_fit_the_python_of_debian_12() -> None:
+    """It is 3.11.2, and some libraries need a later 3.11."""
+    options = (f"--python={sys.executable}", "--python-version=3.11.2", PINNED)
+    assert "pytest==" in run("uv", "pip", "compile", *options, "requirements-dev.txt", cwd=ROOT)
+
+
+@pytest.mark.parametrize(
+    "versions",
+    [
+        pytest.param([PINNED], id="pinned"),
+        pytest.param(
+            ["--resolution=lowest-direct", f"--requirement={ROOT / 'pyproject.toml'}"],
+            id="lowest",
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
+def test_the_client_and_kvctl_work_without_extras(wheel: Path, tmp_path: Path, versions: list[str]) -> None:
+    """Remote commands work, and server commands say what to install."""
+    python = str(install(tmp_path, *versions, str(wheel)) / "python")
+    with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:
+        run(python, str(Path(__file__).with_name("use_client.py")), cwd=tmp_path, KVCORE_URL=url)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("framework", ["django==4.2.*", "django", "litestar==2.12.* sniffio", "litestar"])
+def test_an_adapter_works_without_extras(wheel: Path, tmp_path: Path, framework: str) -> None:
+    """The documented configuration works beside an old and the newest version of its framework, without the other one."""
+    python = str(install(tmp_path, str(wheel), *framework.split()) / "python")
+    name = framework.partition("=")[0]
+    with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:
+        run(python, "-c", read_configuration(name, url) + USE_ADAPTER[name], cwd=tmp_path)
+
+
+@pytest.mark.slow
+def test_pytest_works_without_extras(wheel: Path, tmp_path: Path) -> None:
+    """An application that has only the client can run its tests, although pytest loads kvcore's plugin."""
+    (tmp_path / "test_application.py").write_text("def test_nothing(): pass")
+    run(str(install(tmp_path, PINNED, str(wheel), "pytest") / "pytest"), "test_application.py", cwd=tmp_path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("extra", "profile", "modules"),
+    [
+        ("embedded", "embedded", "kvcore_store_sqlite.maintenance"),
+        ("production", "memory", "kvcore_cache_redis.cache, kvcore_queue_rabbitmq.queue, kvcore_store_cockroach.store"),
+        ("jwt,otel", "memory", "kvcore_auth_jwt.authenticator, kvcore_tracing_otel.exporter"),
+    ],
+)
+def test_an_extra_installs_a_server(wheel: Path, tmp_path: Path, extra: str, profile: str, modules: str) -> None:
+    """A node runs without the source, and the plugins of the extra have their drivers."""
+    programs = install(tmp_path, PINNED, f"{wheel}[{extra}]")
+    run(str(programs / "python"), "-c", f"import {modules}", cwd=tmp_path)
+    options = (f"--profile={profile}", f"--set=store.sqlite.path={tmp_path / 'kvcore.db'}")
+    with running_node(str(programs / "kvctl"), "serve", *options) as url:
+        assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
+        assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
+
+
+@pytest.mark.slow
+def test_the_extra_testing_runs_a_conformance_suite(wheel: Path, tmp_path: Path) -> None:
+    """The author of a backend needs nothing else."""
+    programs = install(tmp_path, PINNED, f"{wheel}[testing]")
+    shutil.copy(ROOT / "tests" / "plugins" / "store_memory" / "test_store.py", tmp_path)
+    run(str(programs / "pytest"), "--override-ini=anyio_mode=auto", "test_store.py", cwd=tmp_path)
+
+
+@contextmanager
+def running_node(*command: str) -> Iterator[str]:
+    """Run a node until it is ready, yield its URL, and stop it with Ctrl-C."""
+    environment = ENVIRONMENT | {"KVCORE_HTTP__PORT": "0"}
+    with subprocess.Popen(command, cwd="/", env=environment, stderr=subprocess.PIPE, text=True) as node:
+        assert node.stderr is not None
+        lines: list[str] = []
+        try:
+            for line in node.stderr:
+                lines.append(line)
+                if line.startswith("kvcore is ready"):
+                    break
+            url = re.search(r"^health +(http\S+)/health$", "".join(lines), re.MULTILINE)
+            assert url, "".join(lines)
+            yield url[1]
+        finally:
+            node.send_signal(signal.SIGINT)
+        assert node.wait(60) == 0
+
+
+@pytest.mark.slow
+def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
+    """It works in a clean checkout, started from any folder, and the data is there the next time."""
+    with running_node(str(checkout / "start.sh")) as url:
+        assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
+    assert (checkout / "data" / "kvcore.db").exists()
+    with running_node(str(checkout / "start.sh")) as url:
+        assert httpx.get(f"{url}/kv/greeting", timeout=60).json() == "hello"
+
+
+@pytest.mark.slow
+def test_the_commands_of_contributing_work(checkout: Path) -> None:
+    """The set-up is two commands, after which the tests run."""
+    text = (ROOT / "CONTRIBUTING.md").read_text()
+    (commands,) = re.findall(r"## Set up.*?```console\n(.*?)```", text, re.DOTALL)
+    assert len(commands.splitlines()) == 2
+    run("sh", "-ec", commands, cwd=checkout)
+    run("sh", "-ec", ".venv/bin/python -m pytest tests/unit/node/test_clock.py", cwd=checkout)
+
+
+def test_an_old_python_is_refused(checkout: Path, tmp_path: Path) -> None:
+    """If there is only an old Python, start.sh names the version that it needs, and creates nothing."""
+    old = tmp_path / "python3"
+    old.write_text("#!/bin/sh\nexit 1\n")
+    old.chmod(0o755)
+    for tool in ("sh", "dirname", "cat", "cksum", "rm", "mkdir"):
+        (tmp_path / tool).symlink_to(str(shutil.which(tool)))
+    result = subprocess.run(
+        [checkout / "start.sh"], env={"PATH": str(tmp_path)}, capture_output=True, text=True, check=False, timeout=60
+    )
+    assert result.returncode != 0
+    assert "3.11" in result.stderr
+    assert not (checkout / ".venv").exists()
+
+
+@pytest.fixture
+def start_script(tmp_path: Path) -> Path:
+    """Return start.sh in a folder that has only what it reads."""
+    (tmp_path / "scripts").mkdir()
+    for name in ("start.sh", "scripts/venv.sh", "constraints.txt", "pyproject.toml"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    return tmp_path / "start.sh"
+
+
+@pytest.mark.parametrize("arguments", [["--help"], ["--port", "1", "-h"]])
+def test_start_sh_prints_help_without_installing(start_script: Path, arguments: list[str]) -> None:
+    """Help has no side effects."""
+    assert "Usage:" in run(str(start_script), *arguments, cwd=start_script.parent)
+    assert not start_script.with_name(".venv").exists()
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_a_signal_stops_the_installation(start_script: Path, number: int) -> None:
+    """Neither pip nor a child of it keeps running. Both would keep stderr open."""
+    folder = start_script.parent
+    run(sys.executable, "-m", "venv", "--without-pip", ".venv", cwd=folder)
+    (folder / "pip.py").write_text(
+        "import os\nif __name__ == '__main__':\n    os.system('echo building >&2; sleep 30')\n"
+    )
+    with subprocess.Popen([start_script], cwd=folder, env=ENVIRONMENT, stderr=subprocess.PIPE, text=True) as script:
+        assert script.stderr is not None
+        assert "building\n" in script.stderr
+        script.send_signal(number)
+        script.communicate(timeout=20)
+    assert script.returncode == -number
+    assert not (folder / ".venv" / "installed").exists()

@@ -1,0 +1,146 @@
+"""The documents name only what exists, and their examples work."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import subprocess
+import textwrap
+from collections.abc import Iterator
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+import typer
+from typer.main import get_command
+
+from deploy.nginx.__main__ import app as nginx_app
+from docs.generate import PAGES
+from kvcore import hookspecs
+from kvcore.backends import Capability
+from kvcore.cli._app import app as kvctl_app
+from kvcore.config import describe, resolve
+from kvcore.node.metrics.families import Metrics
+from kvcore.plugins import load_plugins
+from tests.deploy.monitoring.monitoring import alerts
+
+ROOT = Path(__file__).parents[2]
+FOLDERS = (".", "docs", "docs/*", "deploy/*", "plugins/*")
+DOCUMENTS = {
+    str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
+    for folder in FOLDERS
+    for path in sorted(ROOT.glob(f"{folder}/*.md"))
+}
+
+
+def find_mentions(pattern: str, *, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    """Yield each match of a pattern with the name of its document, which begins with `prefix`."""
+    for name, text in DOCUMENTS.items():
+        if name.startswith(prefix):
+            yield from ((name, match) for match in re.findall(pattern, text, re.MULTILINE))
+
+
+def find_code_blocks(language: str, *, prefix: str = "") -> list[str]:
+    """Return the code blocks of a language."""
+    pattern = rf"^( *)```{language}\n((?:.*\n)*?)\1```"
+    return [textwrap.dedent(block) for _, (_, block) in find_mentions(pattern, prefix=prefix)]
+
+
+def get_anchors(text: str) -> set[str]:
+    """Return the anchors that GitHub gives the headings of a document."""
+    headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
+    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_a_generated_page_is_up_to_date(name: str) -> None:
+    """After a change to a command, a setting, a metric, a problem or the API, docs/generate.py has been run."""
+    is_current = DOCUMENTS[f"docs/{name}"] == PAGES[name]()
+    assert is_current, "run python docs/generate.py"
+
+
+def test_links_lead_somewhere() -> None:
+    """Each relative link names an existing file, and an existing heading in it."""
+    broken = []
+    for document, target in find_mentions(r"\]\(([^)\s]+)\)"):
+        name, _, anchor = target.partition("#")
+        path = (ROOT / document).parent / name if name else ROOT / document
+        if "://" in target:
+            continue
+        if not path.exists() or (anchor and anchor not in get_anchors(path.read_text(encoding="utf-8"))):
+            broken.append((document, target))
+    assert broken == []
+
+
+def test_settings_exist() -> None:
+    """Whatever looks like a setting is one."""
+    settings = {setting.path for setting in describe(load_plugins())}
+    tables = {path.partition(".")[0] for path in settings if "." in path}
+    matches = find_mentions(rf"`((?:{'|'.join(tables)})(?:\.[a-z_]+)+)(?: = [^`]*)?`", prefix="docs/")
+    assert [
+        match for match in matches if match[1] not in settings and not match[1].endswith((".md", ".py", ".tf"))
+    ] == []
+
+
+def test_metrics_and_alerts_exist() -> None:
+    """Whatever looks like a metric or an alert in the runbook is one."""
+    names = {metric.name for metric in Metrics().list_metrics()}
+    names |= {f"{name}_{suffix}" for name in names for suffix in ("bucket", "count", "sum")}
+    names |= {"kvcore_migrations", *alerts()}  # the first is a table of the store
+    matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operations.md")
+    assert [match for match in matches if match[1] not in names] == []
+
+
+@pytest.mark.parametrize(("program", "app"), [("kvctl", kvctl_app), ("python -m deploy.nginx", nginx_app)])
+def test_commands_exist(program: str, app: typer.Typer) -> None:
+    """Each command line names existing commands and options."""
+    root = get_command(app)
+    invalid = []
+    for name, line in find_mentions(rf"(?:^ *|[`/$] ?){program} ((?:\\\n|[^`\n#|>)\[$])+)"):
+        command: Any = root
+        words = shlex.split(line.replace("\\\n", "").removesuffix(' "').rstrip(" .,;:)&"))
+        if words[:1] == ["--url"]:  # it belongs to the command that follows
+            words = words[2:] + words[:2]
+        while words and words[0][0] != "-" and hasattr(command, "get_command"):
+            command = command.get_command(typer.Context(command), words.pop(0))
+        options = {word.partition("=")[0] for word in words if re.match("--?[a-z]", word)}
+        known_options = {
+            option
+            for parameter in getattr(command, "params", ())
+            for option in [*parameter.opts, *parameter.secondary_opts]
+        }
+        if command is None or not options <= known_options | {"--help"}:
+            invalid.append((name, line))
+    assert invalid == []
+
+
+def test_modules_exist() -> None:
+    """Each `python -m` names an existing module."""
+    matches = find_mentions(r"python -m ((?:bench|deploy|kvcore)(?:\.\w+)*)")
+    assert [match for match in matches if find_spec(match[1]) is None] == []
+
+
+def test_hooks_and_capabilities_are_documented() -> None:
+    """The page about plugins names every hook and every capability that a plugin can have."""
+    hooks = [name for name in vars(hookspecs) if name.startswith("kvcore_")]
+    assert [name for name in [*hooks, *Capability] if f"`{name}`" not in DOCUMENTS["docs/plugins.md"]] == []
+
+
+@pytest.mark.parametrize("block", find_code_blocks("toml", prefix="docs/deployment/"))
+def test_a_configuration_is_accepted(block: str, tmp_path: Path) -> None:
+    """A node accepts each example of a configuration file."""
+    secret = tmp_path / "secret"
+    secret.write_text("secret", encoding="utf-8")
+    file = tmp_path / "kvcore.toml"
+    file.write_text(re.sub(r'(password_file = )".*"', rf'\1"{secret}"', block), encoding="utf-8")
+    resolve(load_plugins(), file=file, environment={})
+
+
+def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
+    """The commands of tls.md make an authority and certificates that it has signed, with private keys."""
+    script = "\n".join(find_code_blocks("sh", prefix="docs/deployment/tls.md"))
+    subprocess.run(["sh", "-e"], input=script, text=True, check=True, cwd=tmp_path)
+    verify = ["openssl", "verify", "-CAfile", "ca.crt", "-verify_hostname", "kv-1", "-verify_ip", "10.0.0.11"]
+    subprocess.run([*verify, "kv-1.crt"], check=True, cwd=tmp_path)
+    assert {path.stat().st_mode & 0o077 for path in tmp_path.glob("*.key")} == {0}
