@@ -16,15 +16,15 @@ from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import lock, open_locked, path_error
 from kvcore_store_sqlite.open_files import OpenFiles
 from kvcore_store_sqlite.reserve import ReserveFile
+from kvcore_store_sqlite.schema import migrate_schema, schema_version
 from kvcore_store_sqlite.space import DiskSpace
-from kvcore_store_sqlite.sql import migrations, statement
+from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.wal_markers import WalMarkers
 
-__all__ = ("Database", "connect", "make_folder", "schema_version")
+__all__ = ("Database", "connect", "make_folder")
 
 logger = logging.getLogger(__name__)
 
-_APPLICATION_ID: Final = 0x6B766372
 _BUSY_TIMEOUT_MS: Final = 2000
 
 
@@ -174,11 +174,7 @@ def _prepare(path: Path, file: int, connection: apsw.Connection) -> None:
     if connection.pragma("journal_mode") != "wal":
         raise path_error(path, "the file system does not support a write-ahead log; use a local disk")
     lock(path, file)  # SQLite may have released the lock
-    for number, script in migrations().items():
-        if number > version:
-            with connection:
-                connection.execute(script)
-                connection.pragma("user_version", number)
+    migrate_schema(connection, version)
     # Give the file a marker that no older copy has.
     connection.wal_checkpoint()
     with connection:
@@ -187,29 +183,3 @@ def _prepare(path: Path, file: int, connection: apsw.Connection) -> None:
     # The event loop must not wait for other processes.
     connection.set_busy_timeout(0)
     logger.info("%s the database %s", "opened" if version else "created", connection.filename)
-
-
-def schema_version(path: Path, connection: apsw.Connection) -> int:
-    """Return the version of the schema. 0: the database is empty.
-
-    Raises:
-        SettingsError: the database belongs to another program, or its schema is too old or too new.
-    """
-    version: int = connection.pragma("user_version")
-    tables = connection.execute("SELECT count(*) FROM sqlite_schema").get
-    if tables and connection.pragma("application_id") != _APPLICATION_ID:
-        raise path_error(path, "this is the database of another program; choose another path")
-    if version > max(migrations()):
-        raise path_error(
-            path,
-            f"a newer version of kvcore has written this database (schema {version}, known: {max(migrations())});"
-            " install a newer kvcore",
-        )
-    # This table is left if an upgrade from schema 2 was interrupted.
-    if 0 < version < min(migrations()) or connection.table_exists("main", "kv_before_3"):
-        raise path_error(
-            path,
-            "an early development version of kvcore has written this database, and this version cannot upgrade it;"
-            " run `kvctl export` with the version that last used it, then `kvctl import` into a new database",
-        )
-    return version

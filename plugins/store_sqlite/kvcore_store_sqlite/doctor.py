@@ -7,9 +7,10 @@ from pathlib import Path
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import DiskFullError, KvcoreError
-from kvcore_store_sqlite.database import connect, schema_version
+from kvcore_store_sqlite.database import connect
 from kvcore_store_sqlite.locking import InUseError, open_locked
 from kvcore_store_sqlite.reserve import ReserveFile
+from kvcore_store_sqlite.schema import schema_version
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations
 from kvcore_store_sqlite.store import open_sqlite

@@ -15,18 +15,19 @@ import typer
 
 from kvcore.cli.settings import load_settings
 from kvcore.errors import KvcoreError, SettingsError
-from kvcore_store_sqlite.database import connect, make_folder, schema_version
+from kvcore_store_sqlite.database import connect, make_folder
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import open_locked
 from kvcore_store_sqlite.reserve import ReserveFile
 from kvcore_store_sqlite.restore import replace_database
 from kvcore_store_sqlite.rows import TABLES
+from kvcore_store_sqlite.schema import schema_version
 from kvcore_store_sqlite.settings import SqliteSettings
 
 __all__ = ("backup", "check", "restore")
 
 _TOMBSTONE_NOTE: Final = ", including recently deleted ones"
-_PLAIN_COPY_WARNING: Final = (
+_FILE_COPY_WARNING: Final = (
     "a file that was copied while a node was running lacks the latest writes, or all of them: use `kvctl sqlite backup`"
 )
 
@@ -36,7 +37,7 @@ def check(path: Path | None, config: Path | None, as_json: bool) -> None:
     path = _resolve_path(path, config)
     with open_locked(path) as file, ReserveFile(path).released(), _open_database(path, file) as connection:
         keys = _check_and_count(path, connection)
-    text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_PLAIN_COPY_WARNING}'}"
+    text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_FILE_COPY_WARNING}'}"
     _show({"path": str(path), "keys": keys}, text, as_json=as_json)
 
 
@@ -84,14 +85,14 @@ def _check_and_copy(file: Path, new_path: Path) -> int:
     ):
         keys = _check_and_count(file, connection)
         if not keys:
-            raise SettingsError(f"{file} has no keys and was not restored; {_PLAIN_COPY_WARNING}")
+            raise SettingsError(f"{file} has no keys and was not restored; {_FILE_COPY_WARNING}")
         if connection.pragma("journal_mode") == "wal" and not has_wal:  # `backup` makes none with that mode
-            typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_PLAIN_COPY_WARNING}", err=True)
+            typer.echo(f"kvctl: {file} was not made by `kvctl sqlite backup`; {_FILE_COPY_WARNING}", err=True)
         with _create_file(new_path):
             connection.execute("VACUUM INTO ?", (str(new_path),))
             with closing(apsw.Connection(str(new_path))) as copy:
                 # Watchers may have seen what the backup does not have.
-                copy.execute("UPDATE change_epoch SET epoch = random()")
+                copy.execute("UPDATE kvcore_change_epoch SET epoch = random()")
     return keys
 
 

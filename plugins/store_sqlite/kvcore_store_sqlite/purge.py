@@ -9,7 +9,7 @@ import msgspec
 
 from kvcore.backends import MAX_KEY_BYTES, PurgeResult
 from kvcore_store_sqlite import changelog
-from kvcore_store_sqlite.rows import TABLES
+from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES, TABLES
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("purge",)
@@ -32,17 +32,16 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
         if removed == limit or size_bytes >= _MAX_PURGE_BYTES:
             return PurgeResult(removed, more=True)
     for text, max_rows in (
-        (statement("purge", "kv"), limit),
-        (statement("purge", "kv_long"), _MAX_PURGE_BYTES // MAX_KEY_BYTES),
-        (statement("purge_answered"), limit),
+        (statement("purge", ENTRIES), limit),
+        (statement("purge", LONG_ENTRIES), _MAX_PURGE_BYTES // MAX_KEY_BYTES),
         (statement("purge_fences"), limit),
     ):
         row_limit = min(max_rows, limit - removed)
-        connection.execute(text, {"before": f"{before_ms:012x}", "before_ms": before_ms, "limit": row_limit})
+        connection.execute(text, {"before": f"{before_ms:012x}", "limit": row_limit})
         removed += connection.changes()
         if connection.changes() == row_limit:
             return PurgeResult(removed, more=True)
     bindings = {"before_ms": before_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
-    connection.execute(statement("purge_transaction_results"), bindings)
+    connection.execute(statement("purge_results"), bindings)
     removed += connection.changes()
-    return PurgeResult(removed, more=bool(connection.execute(statement("has_old_transaction_results"), bindings).get))
+    return PurgeResult(removed, more=bool(connection.execute(statement("has_old_results"), bindings).get))

@@ -1,8 +1,8 @@
 """Reads and writes entries as rows.
 
-To compare a key, SQLite reads the whole row if it is larger than about 1,000 bytes. So a few long keys or large values would slow
-down every search. Keys of more than 400 bytes are therefore in the table `kv_long`, others in `kv`, and values of more than 256
-bytes in `large_values`.
+To compare a key, SQLite reads the whole row if it is larger than about 1,000 bytes. So a few long keys or large values
+would slow down every search. Keys of more than 400 bytes are therefore in the table `kvcore_long_entries`, others in
+`kvcore_entries`, and values of more than 256 bytes in `kvcore_large_values`.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from typing import Final
 import apsw
 
 from kvcore.backends import MAX_KEY_BYTES, MAX_READ_BYTES
-from kvcore.model import ZERO, Entry, Mutation, Version
+from kvcore.model import Entry, Mutation, Version
 from kvcore_store_sqlite.sql import statement
 
-__all__ = ("TABLES", "iterate", "put", "read", "read_metadata", "write")
+__all__ = ("ENTRIES", "LONG_ENTRIES", "TABLES", "iterate", "put", "read", "read_metadata", "write")
 
-TABLES: Final = ("kv", "kv_long")
+ENTRIES: Final = "kvcore_entries"
+LONG_ENTRIES: Final = "kvcore_long_entries"
+TABLES: Final = (ENTRIES, LONG_ENTRIES)
 _SHORT_KEY_BYTES: Final = 400
 _SMALL_VALUE_BYTES: Final = 256
 
@@ -31,7 +33,7 @@ def read(connection: apsw.Connection, keys: Sequence[str]) -> list[Entry | None]
     entries: list[Entry | None] = []
     read_bytes = 0
     for table, table_keys in _by_table(keys):
-        searched_bytes = MAX_KEY_BYTES if table == "kv_long" else 0
+        searched_bytes = MAX_KEY_BYTES if table == LONG_ENTRIES else 0
         for row in connection.execute(statement("get", table), (apsw.carray(tuple(table_keys)),)):
             entries.append(Entry(*row) if row[0] else None)
             read_bytes += searched_bytes + len(row[1] or b"")
@@ -59,15 +61,14 @@ def read_metadata(connection: apsw.Connection, keys: Sequence[str]) -> dict[str,
     }
 
 
-def write(connection: apsw.Connection, mutations: Sequence[Mutation], now_ms: int) -> set[str]:
-    """Write the mutations whose version and condition allow it. Return their keys."""
+def write(connection: apsw.Connection, mutations: Sequence[Mutation]) -> set[str]:
+    """Write the mutations that are newer than their stored entries. Return their keys."""
     ids = _assign_large_ids(connection, mutations)
     written: set[str] = set()
     cursor = connection.cursor()
     for mutation in mutations:
-        key, expected = mutation.key, mutation.expected
-        name = "upsert" if expected is None or expected == ZERO else "update"
-        cursor.execute(statement(name, _table(key)), (*_row(mutation, ids.get(key)), expected, now_ms))
+        key = mutation.key
+        cursor.execute(statement("upsert", _table(key)), _row(mutation, ids.get(key)))
         if connection.changes():  # RETURNING would need a temporary table for each row
             written.add(key)
     _finish_writes(connection, [mutation for mutation in mutations if mutation.key in written], ids)
@@ -75,7 +76,7 @@ def write(connection: apsw.Connection, mutations: Sequence[Mutation], now_ms: in
 
 
 def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
-    """Write the mutations, whatever their versions and conditions."""
+    """Write the mutations, whatever their versions."""
     ids = _assign_large_ids(connection, mutations)
     rows = {mutation.key: _row(mutation, ids.get(mutation.key)) for mutation in mutations}
     for table, keys in _by_table(list(rows)):
@@ -101,13 +102,13 @@ def _finish_writes(connection: apsw.Connection, written: Sequence[Mutation], ids
 def _by_table(keys: Sequence[str]) -> Iterable[tuple[str, Iterable[str]]]:
     """Return the keys grouped by table."""
     if keys and max(map(len, keys)) * 4 <= _SHORT_KEY_BYTES:
-        return [("kv", keys)]
+        return [(ENTRIES, keys)]
     return groupby(keys, _table)
 
 
 def _table(key: str) -> str:
     # A character has up to four bytes.
-    return "kv_long" if len(key) * 4 > _SHORT_KEY_BYTES and len(key.encode()) > _SHORT_KEY_BYTES else "kv"
+    return LONG_ENTRIES if len(key) * 4 > _SHORT_KEY_BYTES and len(key.encode()) > _SHORT_KEY_BYTES else ENTRIES
 
 
 def _row(mutation: Mutation, large_id: int | None) -> Row:

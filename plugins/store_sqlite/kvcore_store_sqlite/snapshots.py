@@ -42,7 +42,7 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
 
 def _read_results(connection: apsw.Connection, transaction: Transaction) -> dict[bytes, bytes]:
     results, size_bytes, digests = {}, 0, apsw.carray(tuple(transaction.digests))
-    for digest, result in connection.execute(statement("get_transaction_results"), (digests,)):
+    for digest, result in connection.execute(statement("get_results"), (digests,)):
         results[digest] = result
         size_bytes += len(result)
         if size_bytes > transaction.max_bytes:
@@ -57,6 +57,6 @@ def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> No
     changelog.append(connection, build_change_record(commit.writes))
     if commit.results:
         connection.executemany(
-            statement("insert_transaction_results"),
+            statement("insert_results"),
             [(digest, now_ms, result) for digest, result in commit.results.items()],
         )

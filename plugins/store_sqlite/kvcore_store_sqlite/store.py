@@ -12,14 +12,13 @@ from __future__ import annotations
 
 import time
 from array import array
-from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import ClassVar, Final
 
 import apsw
-import msgspec
 
 from kvcore.backends import (
     MAX_KEY_BYTES,
@@ -30,12 +29,11 @@ from kvcore.backends import (
     HighWatermarks,
     KeyMetadata,
     KeyRange,
-    Limits,
     PurgeResult,
     RecordId,
     ScanPage,
     Snapshot,
-    StoreStats,
+    Store,
     Transaction,
     build_change_record,
 )
@@ -45,10 +43,10 @@ from kvcore.model import (
     ApplyResult,
     ApplyStatus,
     Entry,
+    Limits,
     Mutation,
     Version,
     evaluate_mutation,
-    is_final,
     version_ms,
 )
 from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
@@ -58,7 +56,7 @@ from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import migrations, statement
-from kvcore_store_sqlite.transactions import Transactions
+from kvcore_store_sqlite.writer import Writer
 
 __all__ = ("SqliteStore", "open_sqlite")
 
@@ -70,7 +68,6 @@ _MAX_SCAN_CHARACTERS: Final = 1 << 20
 """A call of `scan` stops after this many keys or characters, which take a few milliseconds."""
 _MIN_FREE_BYTES: Final = 64 << 10
 """With less room than this, the disk counts as full."""
-_RESULT_DECODER: Final = msgspec.json.Decoder(ApplyResult)
 
 
 def _now_ms() -> int:
@@ -91,17 +88,17 @@ async def open_sqlite(settings: SqliteSettings) -> AsyncIterator[SqliteStore]:
         await store.aclose()
 
 
-class SqliteStore:
+class SqliteStore(Store):
     """The store: see `kvcore.backends.Store`."""
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
     def __init__(self, database: Database, *, now_ms: Callable[[], int] = _now_ms) -> None:
         self._database = database
-        self._writer = database.writer
+        self._connection = database.writer
         self._reader = database.reader
         self._now_ms = now_ms
-        self._transactions = Transactions(database)
+        self._writer = Writer(database)
         self._refused_bytes = 0
         """The size of the last puts if they did not fit. The disk counts as full until they would."""
 
@@ -113,7 +110,7 @@ class SqliteStore:
     async def aclose(self) -> None:
         """Close the store after a running commit. May be called again."""
         with translate_errors(unavailable("unknown")):
-            await self._transactions.aclose()
+            await self._writer.aclose()
 
     # --- reading ------------------------------------------------------------------------------------------------------
 
@@ -146,11 +143,6 @@ class SqliteStore:
                     items.append(KeyMetadata(*row))
         return ScanPage(items, None)
 
-    async def stats(self) -> StoreStats:
-        """Return the size of the database file. Finding the newest version would be too slow."""
-        with translate_errors(unavailable("not-applied")):
-            return StoreStats(size_bytes=self._reader.pragma("page_count") * self._reader.pragma("page_size"))
-
     async def log_watermarks(self) -> HighWatermarks:
         """Return the high watermark of the change log."""
         with translate_errors(unavailable("not-applied")):
@@ -174,7 +166,7 @@ class SqliteStore:
         if not _has_puts(mutations):
             return await self._delete(mutations)
         try:
-            results = await self._transactions.run(partial(self._write, mutations), frees_space=False)
+            results = await self._writer.run(partial(self._write, mutations), frees_space=False)
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in mutations)
             raise
@@ -192,15 +184,15 @@ class SqliteStore:
 
         def work() -> tuple[None, bool]:
             nonlocal commit
-            commit = decide(read_snapshot(self._writer, transaction))
+            commit = decide(read_snapshot(self._connection, transaction))
             for mutation in commit.writes:
-                if reason := _get_size_error(mutation):
+                if reason := _LIMITS.size_error(mutation):
                     raise RejectedError(reason)
-            write_commit(self._writer, commit, self._now_ms())
+            write_commit(self._connection, commit, self._now_ms())
             return None, bool(commit.writes or commit.results)
 
         try:
-            await self._transactions.run(work, frees_space=lambda: bool(commit.writes) and not _has_puts(commit.writes))
+            await self._writer.run(work, frees_space=lambda: bool(commit.writes) and not _has_puts(commit.writes))
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
             self._refused_bytes += sum(map(len, commit.results.values()))
@@ -210,12 +202,12 @@ class SqliteStore:
 
     async def fence(self, prefix: str, version: Version) -> None:
         """Add a fence."""
-        await self._transactions.run(partial(self._execute, "fence", (version, prefix)), frees_space=True)
+        await self._writer.run(partial(self._execute, "fence", (version, prefix)), frees_space=True)
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         """Free up to `limit` expired values and old rows. If there are none, nothing is written."""
         try:
-            return await self._transactions.run(partial(self._purge, before, limit), frees_space=True, in_thread=True)
+            return await self._writer.run(partial(self._purge, before, limit), frees_space=True, in_thread=True)
         except DiskFullError:
             if limit <= 1:
                 raise
@@ -225,9 +217,7 @@ class SqliteStore:
         """Remove records from the change log."""
         if ids:
             numbers = apsw.carray(array("q", (id_.number for id_ in ids)))
-            await self._transactions.run(
-                partial(self._execute, "trim_log", (numbers,)), frees_space=True, in_thread=True
-            )
+            await self._writer.run(partial(self._execute, "trim_log", (numbers,)), frees_space=True, in_thread=True)
 
     async def ping(self) -> str:
         """Read, and write if there was no commit in the last second.
@@ -235,19 +225,20 @@ class SqliteStore:
         Raises:
             DiskFullError: there is no room for new values.
         """
-        await self.stats()
+        with translate_errors(unavailable("not-applied")):
+            self._reader.pragma("page_count")
         has_recent_commit = (
-            time.monotonic() - self._transactions.committed_at <= _RECENT_COMMIT_S and self._database.is_in_place()
+            time.monotonic() - self._writer.committed_at <= _RECENT_COMMIT_S and self._database.is_in_place()
         )
-        if (self._refused_bytes or not has_recent_commit) and not await self._transactions.run(
-            self._probe_write, frees_space=True
+        if (self._refused_bytes or not has_recent_commit) and not await self._writer.run(
+            self._test_write, frees_space=True
         ):
             raise disk_full()
         return f"SQLite {apsw.sqlite_lib_version()}"
 
     async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
         try:
-            return await self._transactions.run(partial(self._write, mutations), frees_space=True)
+            return await self._writer.run(partial(self._write, mutations), frees_space=True)
         except DiskFullError:
             if len(mutations) <= 1:
                 raise
@@ -258,109 +249,61 @@ class SqliteStore:
         except UnavailableError as error:
             raise error.after(may_have_applied=True) from None
 
-    # --- in a transaction: see `transactions.Work` --------------------------------------------------------------------
+    # --- in a transaction: see `writer.Work` --------------------------------------------------------------------------
 
     def _write(self, mutations: Sequence[Mutation]) -> tuple[list[ApplyResult], bool]:
         now = self._now_ms()
-        stored_results = self._get_stored_results(
-            [mutation.idempotency_digest for mutation in mutations if mutation.idempotency_digest]
+        results = self._find_unwritable(mutations, now)
+        allowed = [mutation for mutation in mutations if mutation.key not in results] if results else mutations
+        written = rows.write(self._connection, [mutation for mutation in allowed if not mutation.is_probe])
+        changelog.append(
+            self._connection, build_change_record(mutation for mutation in allowed if mutation.key in written)
         )
-        allowed = [
-            mutation
-            for mutation in mutations
-            if mutation.idempotency_digest not in stored_results and not _get_size_error(mutation)
-        ]
-        if superseded := self._find_superseded(allowed, now):
-            allowed = [mutation for mutation in allowed if mutation.key not in superseded]
-        written = rows.write(self._writer, allowed, now)
-        changelog.append(self._writer, build_change_record(mutation for mutation in allowed if mutation.key in written))
         stored = rows.read_metadata(
-            self._writer, [mutation.key for mutation in mutations if mutation.key not in written]
+            self._connection, [mutation.key for mutation in allowed if mutation.key not in written]
         )
-        results = [
-            stored_results.get(mutation.idempotency_digest)
-            or superseded.get(mutation.key)
-            or (_applied_result(mutation, now) if mutation.key in written else _unwritten_result(mutation, stored, now))
-            for mutation in mutations
-        ]
-        has_new_results = self._store_results(mutations, results, stored_results)
-        changed = bool(written) or has_new_results
-        return results, changed
+        for mutation in allowed:
+            key = mutation.key
+            if key in written:
+                results[key] = ApplyResult(ApplyStatus.APPLIED, mutation.entry.version)
+            else:
+                results[key] = evaluate_mutation(mutation, stored.get(key), now)
+        return [results[mutation.key] for mutation in mutations], bool(written)
 
-    def _find_superseded(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
-        """Return the results of the writes that a fence or a later write stops, by key. The statements check neither."""
-        bounds = ((mutation.key, bound) for mutation in mutations if (bound := mutation.fenced_above))
-        fences = find_fences(self._writer, bounds)
+    def _find_unwritable(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
+        """Return the results, by key, of the mutations that must not reach the statement, which only compares versions.
+
+        These are too large, below a fence, or restored entries that a later write has replaced.
+        """
+        results: dict[str, ApplyResult] = {}
+        fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
         candidates = [mutation for mutation in mutations if mutation.key in fences or mutation.restored]
-        stored = rows.read_metadata(self._writer, [mutation.key for mutation in candidates])
-        superseded: dict[str, ApplyResult] = {}
+        stored = rows.read_metadata(self._connection, [mutation.key for mutation in candidates])
         for mutation in candidates:
             result = evaluate_mutation(mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)])
             if result.status is ApplyStatus.SUPERSEDED:
-                superseded[mutation.key] = result
-        return superseded
-
-    def _get_stored_results(self, digests: Sequence[bytes]) -> dict[bytes, ApplyResult]:
-        """Return the remembered results of requests."""
-        if not digests:
-            return {}
-        cursor = self._writer.execute(statement("get_results"), (apsw.carray(tuple(digests)),))
-        return {idempotency_digest: _RESULT_DECODER.decode(result) for idempotency_digest, result in cursor}
-
-    def _store_results(
-        self, mutations: Sequence[Mutation], results: Sequence[ApplyResult], known_digests: Collection[bytes]
-    ) -> bool:
-        """Store the final results of new requests. Return True if there were any."""
-        result_rows = [
-            (mutation.idempotency_digest, version_ms(mutation.version), msgspec.json.encode(result).decode())
-            for mutation, result in zip(mutations, results, strict=True)
-            if mutation.idempotency_digest
-            and mutation.idempotency_digest not in known_digests
-            and is_final(mutation, result)
-        ]
-        if result_rows:
-            self._writer.executemany(statement("insert_results"), result_rows)
-        return bool(result_rows)
+                results[mutation.key] = result
+        for mutation in mutations:
+            if reason := _LIMITS.size_error(mutation):
+                results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
+        return results
 
     def _execute(self, name: str, bindings: apsw.Bindings) -> tuple[None, bool]:
-        self._writer.execute(statement(name), bindings)
-        return None, self._writer.changes() > 0
+        self._connection.execute(statement(name), bindings)
+        return None, self._connection.changes() > 0
 
     def _purge(self, before: Version, limit: int) -> tuple[PurgeResult, bool]:
-        result = purge.purge(self._writer, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
+        result = purge.purge(self._connection, now_ms=self._now_ms(), before_ms=version_ms(before), limit=limit)
         return result, result.removed > 0
 
-    def _probe_write(self) -> tuple[bool, bool]:
+    def _test_write(self) -> tuple[bool, bool]:
         # A value is written twice: to the write-ahead log, then to the database file.
         has_space = self._database.space.has_space(_MIN_FREE_BYTES + 2 * self._refused_bytes)
         if has_space:
             self._refused_bytes = 0
-            self._writer.pragma("user_version", max(migrations()))
+            self._connection.pragma("user_version", max(migrations()))
         return has_space, has_space
 
 
 def _has_puts(mutations: Sequence[Mutation]) -> bool:
     return any(mutation.entry.value is not None for mutation in mutations)
-
-
-def _get_size_error(mutation: Mutation) -> str:
-    """Return why a mutation is too large, or an empty string."""
-    if len(mutation.entry.value or b"") > _LIMITS.max_value_bytes:
-        return f"the value is larger than {_LIMITS.max_value_bytes} bytes"
-    key = mutation.key
-    if len(key) * 4 > _LIMITS.max_key_bytes and len(key.encode()) > _LIMITS.max_key_bytes:
-        return f"the key is longer than {_LIMITS.max_key_bytes} bytes"
-    return ""
-
-
-def _applied_result(mutation: Mutation, now: int) -> ApplyResult:
-    return ApplyResult(ApplyStatus.APPLIED, mutation.version, mutation.entry.is_live(now))
-
-
-def _unwritten_result(mutation: Mutation, entries: Mapping[str, Entry], now: int) -> ApplyResult:
-    """Return the result of a mutation that was not written."""
-    stored = entries.get(mutation.key)
-    if reason := _get_size_error(mutation):
-        exists = stored is not None and stored.is_live(now)
-        return ApplyResult(ApplyStatus.REJECTED, ZERO if stored is None else stored.version, exists, reason)
-    return evaluate_mutation(mutation, stored, now)

@@ -10,8 +10,8 @@ __all__ = ("migrations", "statement")
 
 
 @cache
-def statement(name: str, table: str = "kv") -> str:
-    """Return a statement. `table` selects the key table if the statement supports both."""
+def statement(name: str, table: str = "") -> str:
+    """Return a statement. `table` is the table of entries, for a statement that works on both."""
     text = resources.files(__package__).joinpath(f"{name}.sql").read_text(encoding="utf-8")
     return text.replace("{table}", table)
 

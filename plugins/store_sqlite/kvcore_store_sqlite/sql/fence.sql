@@ -1,3 +1,3 @@
-INSERT INTO fences (version, prefix)
+INSERT INTO kvcore_fences (version, prefix)
 VALUES (?1, ?2)
 ON CONFLICT DO NOTHING;

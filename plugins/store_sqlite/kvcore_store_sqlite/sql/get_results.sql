@@ -1,3 +1,3 @@
-SELECT request_id, outcome
-FROM answered
-WHERE request_id IN (SELECT value FROM carray(:request_ids));
+SELECT digest, result
+FROM carray(:digests) AS requested
+CROSS JOIN kvcore_results ON digest = requested.value;

@@ -1,2 +1,2 @@
-INSERT INTO answered (request_id, at, outcome)
+INSERT INTO kvcore_results (digest, at, result)
 VALUES (?1, ?2, ?3);

@@ -1,2 +1,2 @@
-INSERT INTO large_values (id, value)
+INSERT INTO kvcore_large_values (id, value)
 VALUES (?1, ?2);

@@ -1,2 +1,2 @@
-INSERT INTO changes (at, record)
+INSERT INTO kvcore_changes (at, record)
 VALUES (?1, ?2);

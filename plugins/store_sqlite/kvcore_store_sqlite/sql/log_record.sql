@@ -1,3 +1,3 @@
 SELECT record
-FROM changes
+FROM kvcore_changes
 WHERE number = ?1;

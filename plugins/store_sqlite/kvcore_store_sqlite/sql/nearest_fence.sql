@@ -1,5 +1,5 @@
 SELECT prefix, version
-FROM fences
+FROM kvcore_fences
 WHERE prefix <= :stop
 ORDER BY prefix DESC, version DESC
 LIMIT 1;

@@ -1,1 +1,1 @@
-SELECT max(version) FROM fences;
+SELECT max(version) FROM kvcore_fences;

@@ -1,1 +1,1 @@
-SELECT coalesce(max(id), 0) + 1 FROM large_values;
+SELECT coalesce(max(id), 0) + 1 FROM kvcore_large_values;

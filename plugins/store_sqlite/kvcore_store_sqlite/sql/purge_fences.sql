@@ -1,5 +1,5 @@
-DELETE FROM fences
+DELETE FROM kvcore_fences
 WHERE version IN (
-    SELECT version FROM fences WHERE version < :before
+    SELECT version FROM kvcore_fences WHERE version < :before
     LIMIT :limit
 );

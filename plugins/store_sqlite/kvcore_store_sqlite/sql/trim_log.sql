@@ -1,2 +1,2 @@
-DELETE FROM changes
+DELETE FROM kvcore_changes
 WHERE number IN (SELECT value FROM carray(?1));

@@ -17,7 +17,7 @@ from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.errors import disk_full, translate_write_errors, unavailable
 
-__all__ = ("Transactions",)
+__all__ = ("Writer",)
 
 logger = logging.getLogger(__name__)
 
@@ -28,12 +28,12 @@ Work = Callable[[], tuple[T, bool]]
 _MAX_LOG_TRIM_ATTEMPTS: Final = 32
 
 
-class Transactions:
-    """The transactions of an open database."""
+class Writer:
+    """Runs the transactions that write to an open database."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
-        self._writer = database.writer
+        self._connection = database.writer
         self._space = database.space
         self._thread = DiskThread()
         self._closed = False
@@ -67,7 +67,7 @@ class Transactions:
             if in_thread:
                 return await self._thread.run(partial(self._write_and_commit, work))
             result = self._write(work, self._space.adjust_reserve)
-            if self._writer.in_transaction:
+            if self._connection.in_transaction:
                 await self._thread.run(self._commit)
             return result
         await self._wait_for_writer()
@@ -94,21 +94,21 @@ class Transactions:
         return result
 
     def _roll_back(self) -> None:
-        if self._writer.in_transaction:  # SQLite rolls back after some errors
-            self._writer.execute("ROLLBACK")
+        if self._connection.in_transaction:  # SQLite rolls back after some errors
+            self._connection.execute("ROLLBACK")
 
     # --- on the writer's thread ---------------------------------------------------------------------------------------
 
     def _write_and_commit(self, work: Work[T]) -> T:
         result = self._write(work, self._space.adjust_reserve)
-        if self._writer.in_transaction:
+        if self._connection.in_transaction:
             self._commit()
         return result
 
     def _commit(self) -> None:
         with translate_write_errors("unknown"):
             try:
-                self._writer.execute("COMMIT")
+                self._connection.execute("COMMIT")
             except BaseException as error:  # no failure may leave the transaction open
                 self.committed_at = float("-inf")
                 self._roll_back()
@@ -137,7 +137,7 @@ class Transactions:
             self.committed_at = float("-inf")
 
     def _commit_with_reserve(self) -> None:
-        if self._writer.in_transaction:
+        if self._connection.in_transaction:
             try:
                 with translate_write_errors("not-applied"), self._space.borrow_reserve():
                     self._commit()
@@ -147,8 +147,10 @@ class Transactions:
 
     def _trim_change_log_early(self) -> bool:
         """Remove old records before they expire, since no delete would free their space. Return False if there are none."""
-        self._write(lambda: (None, changelog.shorten(self._writer)), partial(self._space.may_borrow, frees_space=True))
-        if not self._writer.in_transaction:
+        self._write(
+            lambda: (None, changelog.shorten(self._connection)), partial(self._space.may_borrow, frees_space=True)
+        )
+        if not self._connection.in_transaction:
             return False
         self._commit_with_reserve()
         if not self._has_logged_early_trim:

@@ -1,0 +1,67 @@
+"""Recognises and migrates the schema of a database."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from kvcore.errors import SettingsError
+from kvcore_store_sqlite.locking import path_error
+from kvcore_store_sqlite.sql import migrations
+
+__all__ = ("DevelopmentDatabaseError", "migrate_schema", "schema_version")
+
+_APPLICATION_ID: Final = 0x6B766372
+
+
+class DevelopmentDatabaseError(SettingsError):
+    """A development version of kvcore has made the database, with other migrations than those of this version."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(
+            f"store.sqlite.path: {path}: a development version of kvcore has made this database, and this version cannot"
+            " use it. Nothing was changed. To keep its data, start the version that made it and run `kvctl export`."
+            " Then start this version with a new database file and run `kvctl import`"
+        )
+
+
+def schema_version(path: Path, connection: apsw.Connection) -> int:
+    """Return the number of the last migration that a database has. 0: it is empty. This only reads.
+
+    Raises:
+        DevelopmentDatabaseError: its migrations differ from those of this version.
+        SettingsError: it belongs to another program, or to a newer version of kvcore.
+    """
+    if not connection.execute("SELECT count(*) FROM sqlite_schema").get:
+        return 0
+    if connection.pragma("application_id") != _APPLICATION_ID:
+        raise path_error(path, "this is the database of another program; choose another path")
+    applied: dict[int, str] = {}
+    if connection.table_exists("main", "kvcore_migrations"):
+        applied = dict(connection.execute("SELECT number, checksum FROM kvcore_migrations"))
+    version, known = max(applied, default=0), migrations()
+    if not applied or any(applied.get(number) != _checksum(known[number]) for number in known if number <= version):
+        raise DevelopmentDatabaseError(path)
+    if version > max(known):
+        reason = f"a newer version of kvcore has written this database (schema {version}, known: {max(known)})"
+        raise path_error(path, f"{reason}; install a newer kvcore")
+    return version
+
+
+def migrate_schema(connection: apsw.Connection, version: int) -> None:
+    """Apply the migrations after `version`, each in one transaction."""
+    for number, script in migrations().items():
+        if number > version:
+            with connection:
+                connection.execute(script)
+                connection.execute("INSERT INTO kvcore_migrations VALUES (?, ?)", (number, _checksum(script)))
+                connection.pragma("user_version", number)
+
+
+def _checksum(script: str) -> str:
+    """Return a checksum that ignores comments and line breaks, so that editing these refuses no database."""
+    return hashlib.sha256(" ".join(re.sub("--.*", "", script).split()).encode()).hexdigest()

@@ -1,3 +1,0 @@
-SELECT digest, result
-FROM carray(:digests) AS requested
-CROSS JOIN transaction_results ON digest = requested.value;

@@ -1,0 +1,1 @@
+SELECT EXISTS (SELECT 1 FROM kvcore_results WHERE at < :before_ms);

@@ -1,2 +1,0 @@
-INSERT INTO transaction_results (digest, at, result)
-VALUES (?1, ?2, ?3);

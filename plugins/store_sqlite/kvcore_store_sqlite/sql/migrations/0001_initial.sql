@@ -1,0 +1,84 @@
+-- "kvcr": tells `file`, and this plugin, whose database this is.
+PRAGMA application_id = 1802920818;
+
+-- The migrations that have made this database.
+CREATE TABLE kvcore_migrations (
+    number INTEGER PRIMARY KEY,
+    checksum TEXT NOT NULL
+) STRICT;
+
+CREATE TABLE kvcore_entries (
+    key TEXT NOT NULL PRIMARY KEY COLLATE BINARY, -- in byte order of UTF-8
+    version TEXT NOT NULL,
+    media_type TEXT NOT NULL,
+    expires_at INTEGER, -- Unix time in milliseconds
+    size INTEGER, -- of the value, in bytes; NULL: a tombstone
+    large_id INTEGER, -- the row of `kvcore_large_values` that has the value; NULL: it is here
+    value BLOB
+) STRICT, WITHOUT ROWID;
+
+CREATE TABLE kvcore_long_entries ( -- keys of more than 400 bytes
+    key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
+    version TEXT NOT NULL,
+    media_type TEXT NOT NULL,
+    expires_at INTEGER,
+    size INTEGER,
+    large_id INTEGER,
+    value BLOB
+) STRICT, WITHOUT ROWID;
+
+CREATE TABLE kvcore_large_values ( -- values of more than 256 bytes
+    id INTEGER PRIMARY KEY,
+    value BLOB NOT NULL
+) STRICT;
+
+-- What a purge looks for. The time of a tombstone is that of the last part of its version, or its expiry.
+CREATE INDEX kvcore_entries_tombstones ON kvcore_entries
+    (max(substr(version, -24, 12), printf('%012x', max(expires_at, 0)))) WHERE size IS NULL;
+CREATE INDEX kvcore_entries_expiring ON kvcore_entries
+    (expires_at) WHERE expires_at IS NOT NULL AND size IS NOT NULL;
+CREATE INDEX kvcore_long_entries_tombstones ON kvcore_long_entries
+    (max(substr(version, -24, 12), printf('%012x', max(expires_at, 0)))) WHERE size IS NULL;
+CREATE INDEX kvcore_long_entries_expiring ON kvcore_long_entries
+    (expires_at) WHERE expires_at IS NOT NULL AND size IS NOT NULL;
+
+-- A large value is deleted with its row.
+CREATE TRIGGER kvcore_entries_replaced AFTER UPDATE ON kvcore_entries WHEN old.large_id IS NOT NULL
+BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
+CREATE TRIGGER kvcore_entries_removed AFTER DELETE ON kvcore_entries WHEN old.large_id IS NOT NULL
+BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
+CREATE TRIGGER kvcore_long_entries_replaced AFTER UPDATE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
+BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
+CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
+BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
+
+-- The saved results of requests with an idempotency key. The table has row ids, so that a search does not read large
+-- results.
+CREATE TABLE kvcore_results (
+    digest BLOB NOT NULL,
+    at INTEGER NOT NULL, -- Unix time in milliseconds of the commit
+    result BLOB NOT NULL
+) STRICT;
+
+CREATE UNIQUE INDEX kvcore_results_by_digest ON kvcore_results (digest);
+CREATE INDEX kvcore_results_by_time ON kvcore_results (at);
+
+-- The change log: one row for each transaction that changed keys.
+CREATE TABLE kvcore_changes (
+    number INTEGER PRIMARY KEY,
+    at INTEGER NOT NULL, -- Unix time in microseconds
+    record BLOB NOT NULL -- JSON: the keys and their versions
+) STRICT;
+
+-- One random number. A restore replaces it, so that older cursors expire.
+CREATE TABLE kvcore_change_epoch (epoch INTEGER NOT NULL) STRICT;
+INSERT INTO kvcore_change_epoch VALUES (random());
+
+-- Deleted prefixes. They stop older writes that were still queued.
+CREATE TABLE kvcore_fences (
+    version TEXT NOT NULL,
+    prefix TEXT NOT NULL
+) STRICT;
+
+CREATE UNIQUE INDEX kvcore_fences_by_version ON kvcore_fences (version);
+CREATE INDEX kvcore_fences_by_prefix ON kvcore_fences (prefix, version);
