@@ -11,34 +11,42 @@ from typing import ClassVar, Final, Literal, NoReturn, TypeVar
 from msgspec.structs import replace
 
 from kvcore.backends import (
+    AcceptedWrites,
+    Cache,
     CachePage,
     CacheStats,
     Capability,
+    ChangeLog,
     ChangeRecord,
     ChangeRecordHeader,
     Channel,
+    Checkpoint,
     Commit,
+    Fences,
     HighWatermarks,
     InstallRequest,
     KeyMetadata,
     KeyRange,
     Limits,
+    Listing,
     Message,
+    Probes,
     PurgeResult,
+    Queue,
     QueueStats,
     RecordId,
     RefreshRequest,
     ReserveRequest,
     ScanPage,
     Snapshot,
-    StoreStats,
+    Store,
     Transaction,
     build_change_record,
     slots,
 )
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.errors import OverloadedError, RejectedError, UnavailableError
-from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, is_final
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation
 
 __all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
 
@@ -99,16 +107,18 @@ async def _hang_until_healed(healed: asyncio.Event) -> NoReturn:
     raise UnavailableError("the connection was lost")
 
 
-class FakeCache:
+class FakeCache(Cache, AcceptedWrites, Checkpoint):
     """Slots in a dict."""
 
-    capabilities: ClassVar = frozenset({Capability.SHARED})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(
+        {Capability.SHARED, Capability.ACCEPTED_WRITES, Capability.CHECKPOINT}
+    )
 
     def __init__(self) -> None:
         self.faults = Faults()
         self.slots: dict[str, tuple[Slot, int]] = {}
         self.saved_checkpoint = ""
-        self.fences: list[Version] = []
+        self.floors: list[Version] = []
 
     def slot(self, key: str) -> Slot:
         """Return the slot of a key."""
@@ -126,7 +136,7 @@ class FakeCache:
         def operation() -> list[Reservation]:
             results = []
             for request in requests:
-                slot, result = slots.reserve(self.slot(request.key), request.token, reader=request.reader)
+                slot, result = slots.reserve(self.slot(request.key), request.lease_id, reader=request.reader)
                 self._set_slot(request.key, slot, request.ttl_ms)
                 results.append(result)
             return results
@@ -135,9 +145,9 @@ class FakeCache:
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         def operation(request: InstallRequest) -> bool:
-            if not (request.accepted and any(request.entry.version < fence for fence in self.fences)):
+            if not (request.accepted and any(request.entry.version < floor for floor in self.floors)):
                 self._set_slot(
-                    request.key, slots.install(self.slot(request.key), request.entry, request.token), request.ttl_ms
+                    request.key, slots.install(self.slot(request.key), request.entry, request.lease_id), request.ttl_ms
                 )
             return slots.has_at_least(self.slot(request.key), request.entry.version)
 
@@ -147,14 +157,14 @@ class FakeCache:
         def operation(request: RefreshRequest) -> bool:
             before = self.slot(request.key)
             self._set_slot(
-                request.key, slots.refresh(before, request.version, request.entry, request.token), request.ttl_ms
+                request.key, slots.refresh(before, request.version, request.entry, request.lease_id), request.ttl_ms
             )
             return slots.is_stale(before, request.version)
 
         return await self.faults.call("refresh", lambda: list(map(operation, refreshes)))
 
-    async def fence(self, version: Version) -> None:
-        await self.faults.call("fence", lambda: self.fences.append(version))
+    async def raise_floor(self, version: Version) -> None:
+        await self.faults.call("raise_floor", lambda: self.floors.append(version))
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         def operation() -> CachePage:
@@ -200,20 +210,23 @@ class FakeDelivery:
         for message, result in zip(self.messages, results, strict=True):
             if result.status is ApplyStatus.REJECTED:
                 self._queue.rejected.append((message.mutation, result.reason))
-            if probe := self._queue.probes.pop(message.mutation.version, None):
+            # Probes may be equal, so only the object tells which one this is.
+            if probe := self._queue.probes.pop(id(message.mutation), None):
                 probe.set()
 
 
-class FakeQueue:
+class FakeQueue(Queue, Probes):
     """Two lists of messages."""
 
-    capabilities: ClassVar = frozenset({Capability.SHARED, Capability.DURABLE})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset(
+        {Capability.SHARED, Capability.DURABLE, Capability.PROBES}
+    )
 
     def __init__(self, max_messages: int = 10_000) -> None:
         self.faults = Faults()
         self.waiting: dict[Channel, list[Message]] = {"writes": [], "refreshes": []}
         self.unacked: dict[Channel, int] = {"writes": 0, "refreshes": 0}
-        self.probes: dict[Version, asyncio.Event] = {}
+        self.probes: dict[int, asyncio.Event] = {}
         self.rejected: list[tuple[Mutation, str]] = []
         self.max_messages = max_messages
         self._arrived = asyncio.Event()
@@ -234,9 +247,13 @@ class FakeQueue:
         self._arrived.set()
 
     async def probe(self, mutation: Mutation) -> None:
-        settled = self.probes[mutation.version] = asyncio.Event()
-        await self.publish("writes", [mutation])
-        await settled.wait()
+        copy = replace(mutation)
+        settled = self.probes[id(copy)] = asyncio.Event()
+        try:
+            await self.publish("writes", [copy])
+            await settled.wait()
+        finally:
+            self.probes.pop(id(copy), None)
 
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[FakeDelivery]]:
@@ -280,18 +297,11 @@ class FakeQueue:
         return await self.faults.call("ping", lambda: "a fake")
 
 
-class FakeStore:
+class FakeStore(Store, Listing, Fences):
     """Entries in a dict, guarded by `evaluate_mutation`."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
-        {
-            Capability.SHARED,
-            Capability.DURABLE,
-            Capability.LISTING,
-            Capability.FENCES,
-            Capability.IDEMPOTENCY,
-            Capability.TRANSACTIONS,
-        }
+        {Capability.SHARED, Capability.DURABLE, Capability.LISTING, Capability.FENCES}
     )
     limits = Limits(max_key_bytes=65_536, max_value_bytes=1 << 20)
 
@@ -308,7 +318,6 @@ class FakeStore:
         self.bug: BaseException = KeyError("a bug in the backend")
         self.unavailable_values: set[bytes] = set()
         """Values for which this store is unavailable."""
-        self.idempotency_results: dict[bytes, ApplyResult] = {}
         self.transaction_results: dict[bytes, bytes] = {}
         self.history: list[Mutation] = []
         """The mutations that changed an entry, in order."""
@@ -335,6 +344,7 @@ class FakeStore:
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
         assert list(transaction.keys) == sorted(set(transaction.keys)), "keys are in order, each once"
+        assert list(transaction.digests) == sorted(set(transaction.digests)), "digests are in order, each once"
         await self.faults.call("transact", lambda: self._commit(transaction, decide(self._read_snapshot(transaction))))
 
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
@@ -381,13 +391,9 @@ class FakeStore:
         self._raise_fault(mutation)
         if mutation.entry.value in self.rejected_values:
             return ApplyResult(ApplyStatus.REJECTED, reason="poison")
-        if mutation.idempotency_digest in self.idempotency_results:
-            return self.idempotency_results[mutation.idempotency_digest]
         stored = self.entries.get(mutation.key)
         fences = [version for version, prefix in self.fences.items() if mutation.key.startswith(prefix)]
         result = evaluate_mutation(mutation, stored, loop_ms(), fences)
-        if mutation.idempotency_digest and is_final(mutation, result):
-            self.idempotency_results[mutation.idempotency_digest] = result
         if result.status is ApplyStatus.APPLIED:
             if stored is None or stored.version != mutation.version:
                 self.history.append(mutation)
@@ -415,14 +421,11 @@ class FakeStore:
         removed, self.purgeable_rows = self.purgeable_rows, 0
         return PurgeResult(removed, more=False)
 
-    async def stats(self) -> StoreStats:
-        return StoreStats()
-
     async def ping(self) -> str:
         return await self.faults.call("ping", lambda: "a fake")
 
 
-class ChangeLogStore(FakeStore):
+class ChangeLogStore(FakeStore, ChangeLog):
     """A fake store whose history is its change log."""
 
     capabilities = FakeStore.capabilities | {Capability.CHANGES}

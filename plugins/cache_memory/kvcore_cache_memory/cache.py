@@ -1,4 +1,4 @@
-"""A cache in a dictionary, with the functions of `kvcore.backends.slots`. No operation awaits anything, so each is atomic."""
+"""A cache in a dictionary, built on `kvcore.backends.slots`. No operation awaits anything, so each is atomic."""
 
 from __future__ import annotations
 
@@ -12,10 +12,12 @@ import msgspec
 from msgspec import Meta
 
 from kvcore.backends import (
+    AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
     Capability,
+    Checkpoint,
     InstallRequest,
     RefreshRequest,
     ReserveRequest,
@@ -51,8 +53,8 @@ class _Item(msgspec.Struct, gc=False):
     size_bytes: int
 
 
-class MemoryCache:
-    """The cache: see `kvcore.backends.Cache`. Each write frees up to two expired slots."""
+class MemoryCache(Cache, AcceptedWrites, Checkpoint):
+    """Slots in the order of their use. Each write frees up to two expired slots."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.ACCEPTED_WRITES, Capability.CHECKPOINT})
     in_process: ClassVar[bool] = True
@@ -61,14 +63,14 @@ class MemoryCache:
         self._max_keys = settings.max_keys
         self._max_bytes = settings.max_bytes
         self._clock_s = clock_s
-        # Least recently used first. Removing from the front of a plain dict gets slow.
+        # Least recently used first. Removing from the front of a `dict` gets slow.
         self._items: OrderedDict[str, _Item] = OrderedDict()
         self._bytes = 0
         self._hits = 0
         self._misses = 0
         self._evictions = 0
         self._checkpoint = ""
-        self._fence = ZERO
+        self._floor = ZERO
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         now_s = self._clock_s()
@@ -104,8 +106,8 @@ class MemoryCache:
         visible = []
         for request in installs:
             before = self._slot(request.key, now_s)
-            is_fenced = request.accepted and request.entry.version < self._fence
-            after = before if is_fenced else slots.install(before, request.entry, request.lease_id)
+            is_below_floor = request.accepted and request.entry.version < self._floor
+            after = before if is_below_floor else slots.install(before, request.entry, request.lease_id)
             if after is not before:
                 self._put(request.key, after, now_s, request.ttl_ms)
             visible.append(slots.has_at_least(after, request.entry.version))
@@ -128,7 +130,7 @@ class MemoryCache:
         return stale
 
     async def raise_floor(self, version: Version) -> None:
-        self._fence = max(self._fence, version)
+        self._floor = max(self._floor, version)
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         # One page, because every read changes the order of the keys.
@@ -210,7 +212,7 @@ class MemoryCache:
 def _size_bytes(key: str, slot: Entry | slots.Lease) -> int:
     # For strings and bytes, `sys.getsizeof` returns the same, and takes four times as long.
     if isinstance(slot, slots.Lease):
-        return _SLOT_BYTES + key.__sizeof__() + slot.lease_id.__sizeof__()
+        return _SLOT_BYTES + key.__sizeof__() + slot.id.__sizeof__()
     size = _SLOT_BYTES + key.__sizeof__() + slot.version.__sizeof__() + slot.media_type.__sizeof__()
     return size if slot.value is None else size + slot.value.__sizeof__()
 

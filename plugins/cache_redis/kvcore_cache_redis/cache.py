@@ -1,6 +1,6 @@
 """The operations of the cache as Redis commands.
 
-A slot is a Redis key. A lease is stored as "L" and its token. An entry is stored as a msgpack array that begins with the
+A slot is a Redis key. A lease is stored as "L" and its id. An entry is stored as a msgpack array that begins with the
 version, so the scripts read only the first bytes. Redis expires slots, and evicts slots when its memory is full.
 """
 
@@ -17,15 +17,21 @@ from redis import exceptions
 
 from kvcore.backends import (
     MAX_READ_BYTES,
+    AcceptedWrites,
+    Cache,
     CachePage,
     CacheStats,
     Capability,
+    Checkpoint,
     InstallRequest,
     PoolStats,
+    ReadCounts,
     RefreshRequest,
+    Reports,
     ReserveRequest,
     SavedReport,
     ServerState,
+    Status,
 )
 from kvcore.backends.slots import Reservation
 from kvcore.model import Entry, Version
@@ -48,10 +54,10 @@ _RESERVE: Final = Script("head", "put", "reserve")
 _INSTALL: Final = Script("head", "put", "install")
 _REFRESH: Final = Script("head", "put", "refresh")
 _INVALIDATE: Final = Script("head", "invalidate")
-_FENCE: Final = Script("fence")
+_RAISE_FLOOR: Final = Script("raise_floor")
 _SCAN: Final = Script("head", "scan")
 
-_FENCE_KEY: Final = ""  # not a valid key
+_FLOOR_KEY: Final = ""  # not a valid key
 _LEASE: Final = ord("L")
 _GLOB_CHARACTER: Final = re.compile(r"[\\*?\[\]]")
 
@@ -61,8 +67,8 @@ _decode: Final = msgspec.msgpack.Decoder(Entry).decode
 T = TypeVar("T")
 
 
-class RedisCache:
-    """A cache in Redis: see `kvcore.backends.Cache`.
+class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status):
+    """A cache in Redis.
 
     With a server in cluster mode it acts like a cache that evicts everything at once. Errors would make the workers queue
     their refreshes forever.
@@ -104,7 +110,7 @@ class RedisCache:
             for request in chunk:
                 arguments += (_encode(request.entry), request.lease_id, request.ttl_ms)
             arguments.append(bytes([request.accepted for request in chunk]))
-            keys = [*[request.key for request in chunk], _FENCE_KEY]
+            keys = [*[request.key for request in chunk], _FLOOR_KEY]
             visible += map(bool, await self._monitor.master().run(_INSTALL, keys, arguments))
         self.limit.record_added(sum(1 for request in installs if request.lease_id))
         return visible
@@ -129,7 +135,7 @@ class RedisCache:
 
     async def raise_floor(self, version: Version) -> None:
         if not self._monitor.is_cluster:  # after any other error, other processes may still use the cache
-            await self._monitor.master().run(_FENCE, [_FENCE_KEY], [version])
+            await self._monitor.master().run(_RAISE_FLOOR, [_FLOOR_KEY], [version])
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         if self._monitor.is_cluster:

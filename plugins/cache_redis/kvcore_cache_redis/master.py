@@ -32,7 +32,7 @@ from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import is_forbidden, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "probe")
+__all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "check_commands")
 
 logger = logging.getLogger(__name__)
 
@@ -59,21 +59,21 @@ def _digest(script: str) -> str:
 _GENERATION: Final = Script("generation")
 _CHECKPOINT: Final = Script("checkpoint")
 _COUNTERS: Final = Script("counters")
-_PROBE: Final = Script("probe")
+_CHECK_COMMANDS: Final = Script("check_commands")
 _REPORTS: Final = Script("reports")
 _MARKER: Final = "return 'kvcore era {}'"
 
 
-def _probe_keys(namespace: str) -> tuple[str, ...]:
-    return f"{namespace}.era", f"{namespace}.probe", f"{namespace}:probe"
+def _check_keys(namespace: str) -> tuple[str, ...]:
+    return f"{namespace}.era", f"{namespace}.check", f"{namespace}:check"
 
 
-async def probe(client: Redis, namespace: str) -> None:
+async def check_commands(client: Redis, namespace: str) -> None:
     """Try all commands that the cache needs. Raises the errors of redis-py."""
     execute: Callable[..., Awaitable[str]] = client.execute_command
-    keys = _probe_keys(namespace)
-    await execute("EVAL", _PROBE.text, len(keys), *keys)
-    await execute("EVALSHA", _PROBE.digest, len(keys), *keys)
+    keys = _check_keys(namespace)
+    await execute("EVAL", _CHECK_COMMANDS.text, len(keys), *keys)
+    await execute("EVALSHA", _CHECK_COMMANDS.digest, len(keys), *keys)
 
 
 async def _execute(connection: Connection, *command: Argument) -> Any:
@@ -102,8 +102,8 @@ class Master:
         self._namespace = settings.namespace
         self._timeout_s = connector.timeout_s
         self._generation = ""
-        self._needs_probe = True
-        self._generation_keys = _probe_keys(settings.namespace)[:2]
+        self._must_check_commands = True
+        self._generation_keys = _check_keys(settings.namespace)[:2]
 
     def __str__(self) -> str:
         return f"Redis {self.address}"
@@ -118,10 +118,10 @@ class Master:
         requested_at = loop.time()
         self.check_requested.clear()
         with translate_errors(str(self), "not-applied"):
-            if self._needs_probe:
+            if self._must_check_commands:
                 async with asyncio.timeout(self._timeout_s):
-                    await probe(self.client, self._namespace)
-                self._needs_probe = False
+                    await check_commands(self.client, self._namespace)
+                self._must_check_commands = False
             async with asyncio.timeout(self._timeout_s):
                 generation, is_new = await self._current_generation(self.client.execute_command)
         if not self._generation:
@@ -156,7 +156,7 @@ class Master:
 
     async def version(self) -> str:
         """Return the version of the server, if it still allows all commands that the cache needs."""
-        version: bytes = await self._evaluate(_PROBE, _probe_keys(self._namespace), [])
+        version: bytes = await self._evaluate(_CHECK_COMMANDS, _check_keys(self._namespace), [])
         return version.decode()
 
     async def _evaluate(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
@@ -182,7 +182,7 @@ class Master:
                 await connection.send_packed_command(packed, check_health=False)
                 return await connection.read_response(disable_decoding=True)
         except BaseException as error:  # including a cancellation, by which the core ends slow calls
-            self._needs_probe |= is_forbidden(error.__cause__)
+            self._must_check_commands |= is_forbidden(error.__cause__)
             self.check_requested.set()
             raise
         finally:

@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar, get_args
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import Capability, Channel, DeadLetter, Delivery, Queue, QueueStats
+from kvcore.backends import Capability, Channel, DeadLetter, DeadLetters, Delivery, Probes, Queue, QueueStats
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Mutation
 from kvcore_queue_memory.channel import ChannelQueue, Consumer, PendingMessage
@@ -33,10 +33,10 @@ class MemoryQueueSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     ] = 100_000
 
 
-class MemoryQueue:
-    """The queue: see `kvcore.backends.Queue` and `DeadLetters`. Messages keep their order."""
+class MemoryQueue(Queue, Probes, DeadLetters):
+    """Two channels in memory. Messages keep their order."""
 
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.DEAD_LETTERS})
+    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.PROBES, Capability.DEAD_LETTERS})
 
     def __init__(self, settings: MemoryQueueSettings) -> None:
         self._max_messages = settings.max_messages

@@ -142,7 +142,7 @@ def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
 
 
 def tls_context(settings: RabbitSettings) -> ssl.SSLContext | None:
-    """Return the TLS context, or None for plain TCP. Raises `SettingsError` if a file cannot be used."""
+    """Return the TLS context, or None without TLS. Raises `SettingsError` if a file cannot be used."""
     if not settings.tls:
         return None
     setting = "tls_ca_file"

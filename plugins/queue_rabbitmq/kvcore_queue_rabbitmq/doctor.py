@@ -98,7 +98,7 @@ async def _check_queues(connection: Connection, settings: RabbitSettings) -> Asy
     publisher = await Publisher(connection, settings).open()
     try:
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-            await publisher.probe("kvcore.nowhere", mandatory=False)  # an alarm only shows when something is published
+            await publisher.ping("kvcore.nowhere", mandatory=False)  # an alarm only shows when something is published
     except (TimeoutError, UnavailableError) as error:
         if not await connection.is_blocked():
             raise
@@ -159,7 +159,7 @@ async def _check_confirms(settings: RabbitSettings, publisher: Publisher, writes
     subject = f"queue {writes}"
     try:
         async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-            await publisher.probe(writes)
+            await publisher.ping(writes)
     except OverloadedError as error:
         return _error(
             subject, "it is full", error, "start more workers; a higher queue.rabbitmq.max_length needs new queues"

@@ -91,7 +91,7 @@ class Publisher:
             await self._publish(queue, pack(mutations))
 
     async def round_trip(self, queue: str, mutation: Mutation) -> None:
-        """Publish a mutation and wait until it is settled. Raises the same errors as `kvcore.backends.Queue.probe`."""
+        """Publish a mutation and wait until it is settled. Raises the same errors as `kvcore.backends.Probes.probe`."""
         message_id = secrets.token_hex(12)
         reply = self._replies[message_id] = asyncio.Future()
         try:
@@ -130,7 +130,7 @@ class Publisher:
         with translate_errors("unknown"):
             await message.ack()
 
-    async def probe(self, queue: str, *, mandatory: bool = True) -> None:
+    async def ping(self, queue: str, *, mandatory: bool = True) -> None:
         """Publish a message without mutations, which workers skip. If it is not `mandatory`, the queue may be missing."""
         await self._publish(queue, pack([]), mandatory=mandatory)
 

@@ -12,7 +12,19 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import ClassVar, Final, NamedTuple, get_args
 
-from kvcore.backends import Capability, Channel, DeadLetter, Delivery, PoolStats, QueueStats, ServerState
+from kvcore.backends import (
+    Capability,
+    Channel,
+    DeadLetter,
+    DeadLetters,
+    Delivery,
+    PoolStats,
+    Probes,
+    Queue,
+    QueueStats,
+    ServerState,
+    Status,
+)
 from kvcore.errors import UnavailableError
 from kvcore.model import Mutation
 from kvcore_queue_rabbitmq import CAPABILITIES
@@ -49,8 +61,8 @@ class Session(NamedTuple):
     dead_letters: DeadLetterQueue
 
 
-class RabbitQueue:
-    """Quorum queues of RabbitMQ: see `kvcore.backends.Queue` and `DeadLetters`."""
+class RabbitQueue(Queue, Probes, DeadLetters, Status):
+    """Quorum queues of RabbitMQ."""
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
@@ -180,7 +192,7 @@ class RabbitQueue:
         if time.monotonic() - publisher.confirmed_at > _CONFIRM_VALID_S:
             queue = self._settings.queue("writes")
             if (await connection.inspect(queue))[0] < _MAX_PING_BACKLOG:
-                await publisher.probe(queue)
+                await publisher.ping(queue)
         return connection.server
 
     async def servers(self) -> Sequence[ServerState]:

@@ -13,21 +13,21 @@ from typing import ClassVar, Final
 import msgspec
 
 from kvcore.backends import (
-    MAX_KEY_BYTES,
     Capability,
+    ChangeLog,
     ChangeRecord,
     ChangeRecordHeader,
     Commit,
+    Fences,
     HighWatermarks,
     KeyMetadata,
     KeyRange,
-    Limits,
+    Listing,
     PurgeResult,
     RecordId,
     ScanPage,
     Snapshot,
     Store,
-    StoreStats,
     Transaction,
     build_change_record,
 )
@@ -40,16 +40,13 @@ from kvcore.model import (
     Mutation,
     Version,
     evaluate_mutation,
-    is_final,
     version_at,
     version_ms,
-    version_stamp,
 )
 from kvcore_store_memory.expiry_heap import ExpiryHeap
 
 __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
 
-LIMITS: Final = Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=1 << 30)
 _MAX_SCAN_KEYS: Final = 10_000
 """Maximum number of keys that one call of `scan` reads, since the event loop waits for it."""
 _MAX_LOG_BYTES: Final = 64 << 20
@@ -60,8 +57,8 @@ class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     """This store has no settings."""
 
 
-class MemoryStore:
-    """The store: see `kvcore.backends.Store`."""
+class MemoryStore(Store, Listing, Fences, ChangeLog):
+    """Entries in a dictionary. No operation awaits anything, so each is atomic."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
         {Capability.LISTING, Capability.FENCES, Capability.CHANGES}
@@ -70,48 +67,46 @@ class MemoryStore:
     def __init__(self, *, now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000) -> None:
         self._now_ms = now_ms
         self._entries: dict[str, Entry] = {}
-        self._results: dict[bytes, ApplyResult] = {}
+        self._results: dict[bytes, bytes] = {}
         self._fences: list[tuple[Version, str]] = []
         """The version and the prefix of each fence, in order."""
         self._expiring: ExpiryHeap[str] = ExpiryHeap()
         self._tombstones: ExpiryHeap[str] = ExpiryHeap()
         self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
-        self._transaction_results: dict[bytes, bytes] = {}
-        self._transaction_times: ExpiryHeap[bytes] = ExpiryHeap()
         # Sorted before each scan. Python's order of strings is the byte order of UTF-8.
         self._keys: list[str] = []
         self._sorted = True
         self._purged: set[str] = set()
         """The items of `_keys` that have no entry any more."""
-        self._size_bytes = 0
-        self._newest: Version = ZERO
         self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
         self._high_watermark = self._log_bytes = 0
         self._epoch = secrets.randbits(63)
 
-    @property
-    def limits(self) -> Limits:
-        return LIMITS
-
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         return [self._entries.get(key) for key in keys]
 
-    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        stored = map(self._entries.get, keys)
-        return [None if entry is None else entry.version for entry in stored]
-
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        # The default would judge expiry by the system's clock, and not by `now_ms`.
         now_ms = self._now_ms()
-        before = [self._entries.get(mutation.key) for mutation in mutations]
-        results = [self._apply(mutation, now_ms) for mutation in mutations]
-        pairs = zip(mutations, before, strict=True)
-        self._append(
-            build_change_record(mutation for mutation, stored in pairs if self._entries.get(mutation.key) is not stored)
-        )
+        results, writes = [], []
+        for mutation in mutations:
+            stored = self._entries.get(mutation.key)
+            if reason := self.limits.size_error(mutation):
+                result = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
+            else:
+                result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation))
+            if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
+                writes.append(mutation)
+            results.append(result)
+        self._commit(Commit(writes))
         return results
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
-        self._commit(decide(self._read_snapshot(transaction)))
+        commit = decide(self._read_snapshot(transaction))
+        for mutation in commit.writes:
+            if reason := self.limits.size_error(mutation):
+                raise RejectedError(reason)
+        self._commit(commit)
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         items: list[KeyMetadata] = []
@@ -140,18 +135,12 @@ class MemoryStore:
         for key in self._tombstones.take(before_ms, limit - removed):
             self._remove(key)
             removed += 1
-        for idempotency_digest in self._result_times.take(before_ms, limit - removed):
-            del self._results[idempotency_digest]
-            removed += 1
-        for digest in self._transaction_times.take(before_ms, limit - removed):
-            del self._transaction_results[digest]
+        for digest in self._result_times.take(before_ms, limit - removed):
+            del self._results[digest]
             removed += 1
         fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
         del self._fences[:fences]
         return PurgeResult(removed + fences, more=removed + fences == limit)
-
-    async def stats(self) -> StoreStats:
-        return StoreStats(size_bytes=self._size_bytes, newest=None if self._newest == ZERO else self._newest)
 
     async def ping(self) -> str:
         return "this process"
@@ -171,8 +160,7 @@ class MemoryStore:
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
         entries = {key: self._entries[key] for key in transaction.keys if key in self._entries}
         transaction.check_size(sum(len(entries[key].value or b"") for key in transaction.value_keys if key in entries))
-        saved = self._transaction_results
-        results = {digest: saved[digest] for digest in transaction.digests if digest in saved}
+        results = {digest: self._results[digest] for digest in transaction.digests if digest in self._results}
         transaction.check_size(sum(map(len, results.values())))
         fences = {
             key: fence
@@ -185,14 +173,11 @@ class MemoryStore:
 
     def _commit(self, commit: Commit) -> None:
         for mutation in commit.writes:
-            if reason := _get_size_error(mutation):
-                raise RejectedError(reason)
-        for mutation in commit.writes:
             self._set_entry(mutation.key, mutation.entry, self._entries.get(mutation.key))
         self._append(build_change_record(commit.writes))
         for digest, result in commit.results.items():
-            self._transaction_results[digest] = result
-            self._transaction_times.set(digest, self._now_ms())
+            self._results[digest] = result
+            self._result_times.set(digest, self._now_ms())
 
     def _append(self, record: ChangeRecord) -> None:
         if not record:
@@ -204,24 +189,8 @@ class MemoryStore:
         self._log[self._high_watermark] = header, record
         self._log_bytes += _memory_bytes(header, record)
 
-    def _apply(self, mutation: Mutation, now_ms: int) -> ApplyResult:
-        if mutation.idempotency_digest in self._results:
-            return self._results[mutation.idempotency_digest]
-        stored = self._entries.get(mutation.key)
-        reason = _get_size_error(mutation)
-        if reason:
-            exists = stored is not None and stored.is_live(now_ms)
-            return ApplyResult(ApplyStatus.REJECTED, ZERO if stored is None else stored.version, exists, reason)
-        result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation))
-        if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
-            self._set_entry(mutation.key, mutation.entry, stored)
-        if mutation.idempotency_digest and is_final(mutation, result):
-            self._results[mutation.idempotency_digest] = result
-            self._result_times.set(mutation.idempotency_digest, version_ms(mutation.version))
-        return result
-
     def _later_fences(self, mutation: Mutation) -> Iterator[Version]:
-        for version, prefix in self._fences[bisect_left(self._fences, (mutation.fenced_above or ZERO, "")) :]:
+        for version, prefix in self._fences[bisect_left(self._fences, (mutation.version, "")) :]:
             if mutation.key.startswith(prefix):
                 yield version
 
@@ -231,17 +200,13 @@ class MemoryStore:
         elif stored is None:
             self._keys.append(key)
             self._sorted = False
-        else:
-            self._size_bytes -= _size_bytes(key, stored)
         self._entries[key] = entry
-        self._size_bytes += _size_bytes(key, entry)
-        self._newest = max(self._newest, entry.version, key=version_stamp)
         deleted = entry.value is None
         self._expiring.set(key, None if deleted else entry.expires_at_ms)
         self._tombstones.set(key, max(version_ms(entry.version), entry.expires_at_ms or 0) if deleted else None)
 
     def _remove(self, key: str) -> None:
-        self._size_bytes -= _size_bytes(key, self._entries.pop(key))
+        del self._entries[key]
         self._purged.add(key)
         if len(self._purged) > len(self._entries):
             self._keys = [live_key for live_key in self._keys if live_key in self._entries]
@@ -260,20 +225,6 @@ class MemoryStore:
 
 def _memory_bytes(header: ChangeRecordHeader, record: ChangeRecord) -> int:
     return 400 + 200 * len(record) + header.size_bytes
-
-
-def _get_size_error(mutation: Mutation) -> str:
-    key_bytes = len(mutation.key.encode())
-    if key_bytes > LIMITS.max_key_bytes:
-        return f"the key has {key_bytes} bytes; the limit is {LIMITS.max_key_bytes}"
-    value_bytes = len(mutation.entry.value or b"")
-    if value_bytes > LIMITS.max_value_bytes:
-        return f"the value has {value_bytes} bytes; the limit is {LIMITS.max_value_bytes}"
-    return ""
-
-
-def _size_bytes(key: str, entry: Entry) -> int:
-    return len(key.encode()) + len(entry.value or b"")
 
 
 @asynccontextmanager

@@ -1,4 +1,4 @@
--- Continues a SCAN, and removes entries that expire soon. Leases and the fence stay.
+-- Continues a SCAN, and removes entries that expire soon. Leases and the floor stay.
 --
 -- ARGV: the cursor, the pattern, the max TTL in milliseconds of an entry to remove, and the max number to remove.
 -- Returns the cursor, the number of removed entries, and the TTLs of the others.

@@ -10,7 +10,7 @@ local function read_head(slot)
   return head, head ~= '' and string.byte(head) ~= 76 and parse_version(head) -- "L"
 end
 
--- Checks the token of a lease. Its head is usually all of it.
-local function has_token(slot, head, token)
-  return (#head < 51 and head or redis.call('GET', slot)) == 'L' .. token
+-- Checks the id of a lease. Its head is usually all of it.
+local function has_lease(slot, head, lease_id)
+  return (#head < 51 and head or redis.call('GET', slot)) == 'L' .. lease_id
 end

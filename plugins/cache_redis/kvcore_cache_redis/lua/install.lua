@@ -1,19 +1,19 @@
 -- kvcore.backends.slots.install, for many slots.
 --
--- KEYS: the slots, then that of the fence. ARGV: for each slot an entry, a token, and a TTL in milliseconds; then a
+-- KEYS: the slots, then that of the floor. ARGV: for each slot an entry, a lease id, and a TTL in milliseconds; then a
 -- string with a byte for each slot, which is 1 for an accepted entry.
 -- Returns for each slot 1 if it now has this version or a newer one, else 0.
 
 local visible = {}
-local fence = redis.call('GET', KEYS[#KEYS])
+local floor = redis.call('GET', KEYS[#KEYS])
 for i = 1, #KEYS - 1 do
-  local slot, entry, token, ttl_ms = KEYS[i], ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
+  local slot, entry, lease_id, ttl_ms = KEYS[i], ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
   local head, cached_version = read_head(slot)
   if cached_version and cached_version >= parse_version(entry) then
     visible[i] = 1
-  elseif fence and string.byte(ARGV[#ARGV], i) == 1 and 'L' .. parse_version(entry) < fence then
+  elseif floor and string.byte(ARGV[#ARGV], i) == 1 and 'L' .. parse_version(entry) < floor then
     visible[i] = 0
-  elseif cached_version or has_token(slot, head, token) then
+  elseif cached_version or has_lease(slot, head, lease_id) then
     visible[i] = put(slot, entry, ttl_ms) and 1 or 0
   else
     visible[i] = 0

@@ -1,15 +1,15 @@
 -- kvcore.backends.slots.refresh, for many slots.
 --
--- KEYS: the slots. ARGV: for each slot the version in the store, its entry or "", a token, and a TTL in milliseconds.
+-- KEYS: the slots. ARGV: for each slot the version in the store, its entry or "", a lease id, and a TTL in milliseconds.
 -- Returns for each slot 1 if it had an older entry, else 0.
 
 local stale = {}
 for i, slot in ipairs(KEYS) do
-  local stored, entry, token, ttl_ms = ARGV[4 * i - 3], ARGV[4 * i - 2], ARGV[4 * i - 1], ARGV[4 * i]
+  local stored, entry, lease_id, ttl_ms = ARGV[4 * i - 3], ARGV[4 * i - 2], ARGV[4 * i - 1], ARGV[4 * i]
   local head, cached_version = read_head(slot)
   local is_stale = cached_version and cached_version < stored
   local is_lease = not cached_version and head ~= ''
-  if entry ~= '' and (is_stale or cached_version == stored or is_lease and has_token(slot, head, token)) then
+  if entry ~= '' and (is_stale or cached_version == stored or is_lease and has_lease(slot, head, lease_id)) then
     put(slot, entry, ttl_ms)
   elseif is_stale or is_lease then
     drop(slot)

@@ -1,19 +1,19 @@
 -- kvcore.backends.slots.reserve, for many slots.
 --
--- KEYS: the slots. ARGV: for each slot a token, "reader" or "writer", and a TTL in milliseconds.
+-- KEYS: the slots. ARGV: for each slot a lease id, "reader" or "writer", and a TTL in milliseconds.
 -- Returns for each slot 1 (granted), 0 (not granted), or the version of the entry that it contains.
 
 local replies = {}
 for i, slot in ipairs(KEYS) do
-  local token, caller, ttl_ms = ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
+  local lease_id, caller, ttl_ms = ARGV[3 * i - 2], ARGV[3 * i - 1], ARGV[3 * i]
   local head, cached_version = read_head(slot)
   if cached_version then
     replies[i] = cached_version
   elseif head == '' or caller == 'writer' then
-    put(slot, 'L' .. token, ttl_ms) -- without memory, the lease counts as granted and evicted
+    put(slot, 'L' .. lease_id, ttl_ms) -- without memory, the lease counts as granted and evicted
     replies[i] = 1
   else
-    replies[i] = has_token(slot, head, token) and 1 or 0
+    replies[i] = has_lease(slot, head, lease_id) and 1 or 0
   end
 end
 return replies
