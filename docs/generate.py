@@ -20,7 +20,7 @@ from typer.testing import CliRunner
 
 from kvcore.cli._app import app
 from kvcore.cli._config import format_toml
-from kvcore.config import Setting, describe
+from kvcore.config import SettingDescription, describe
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.metrics.types import LabelValues
 from kvcore.plugins import load_plugins
@@ -236,7 +236,7 @@ def _format_labels(labels: Mapping[str, LabelValues]) -> str:
     )
 
 
-def _format_setting(setting: Setting) -> str:
+def _format_setting(setting: SettingDescription) -> str:
     default = (
         ""
         if setting.default in (msgspec.NODEFAULT, None)

@@ -21,7 +21,7 @@ from kvcore.errors import KvcoreError, SettingsError
 from kvcore.extras import require_server
 
 if TYPE_CHECKING:
-    from kvcore.config import ResolvedSettings, Setting
+    from kvcore.config import ResolvedSettings, SettingDescription
     from kvcore.plugins import PluginRegistry
 
 __all__ = ("app", "format_toml", "plugins")
@@ -140,7 +140,7 @@ def _build_template(profile: str) -> str:
     return "\n".join([*lines, ""])
 
 
-def _format_assignment(setting: Setting, value: Any) -> str:
+def _format_assignment(setting: SettingDescription, value: Any) -> str:
     import msgspec
 
     from kvcore.secret import Secret

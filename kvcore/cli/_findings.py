@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from kvcore.backends import Finding
-from kvcore.cli._snapshots import Samples, Snapshot
+from kvcore.cli._snapshots import NodeSnapshot, Samples
 from kvcore.client import Channel, Health, Plugins, QueueStats
 from kvcore.environment import TOKEN_VARIABLE
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
@@ -39,7 +39,7 @@ class NodeFindings(msgspec.Struct, frozen=True):
     findings: Sequence[Finding]
 
 
-def diagnose(snapshots: Sequence[Snapshot]) -> list[NodeFindings]:
+def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
     """Return the findings about each node and worker, and about all of them together."""
     reports = [NodeFindings(snapshot.url, list(_check_node(snapshot))) for snapshot in snapshots]
     cluster_findings = list(_check_cluster(snapshots))
@@ -49,7 +49,7 @@ def diagnose(snapshots: Sequence[Snapshot]) -> list[NodeFindings]:
 # --- one node or worker -----------------------------------------------------------------------------------------------
 
 
-def _check_node(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_node(snapshot: NodeSnapshot) -> Iterator[Finding]:
     if isinstance(snapshot.health, RequestError | UnavailableError):
         is_down = isinstance(snapshot.health, UnavailableError)
         yield Finding(
@@ -66,7 +66,7 @@ def _check_node(snapshot: Snapshot) -> Iterator[Finding]:
     yield from _report_skipped_checks(snapshot)
 
 
-def _check_health(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
     health = snapshot.health
     if isinstance(health, KvcoreError):
         return
@@ -92,7 +92,7 @@ def _check_health(snapshot: Snapshot) -> Iterator[Finding]:
     )
 
 
-def _check_metrics(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_metrics(snapshot: NodeSnapshot) -> Iterator[Finding]:
     metrics = snapshot.metrics if isinstance(snapshot.metrics, Samples) else Samples({})
     tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
     open_tiers = metrics.open_breakers() | {
@@ -127,7 +127,7 @@ def _check_metrics(snapshot: Snapshot) -> Iterator[Finding]:
         )
 
 
-def _check_lag(snapshot: Snapshot) -> Iterator[Finding]:
+def _check_lag(snapshot: NodeSnapshot) -> Iterator[Finding]:
     if isinstance(snapshot.lag_s, float):
         summary = f"a write takes {snapshot.lag_s * 1000:,.1f} ms through the queue to the store"
         yield Finding(level="ok", subject="lag", summary=summary)
@@ -141,7 +141,7 @@ def _check_lag(snapshot: Snapshot) -> Iterator[Finding]:
         )
 
 
-def _report_skipped_checks(snapshot: Snapshot) -> Iterator[Finding]:
+def _report_skipped_checks(snapshot: NodeSnapshot) -> Iterator[Finding]:
     """Report what could not be read. A worker has no settings and no /admin."""
     responses: dict[str, object] = {"/health": snapshot.health, "/metrics": snapshot.metrics}
     if not snapshot.is_worker:
@@ -162,7 +162,7 @@ def _report_skipped_checks(snapshot: Snapshot) -> Iterator[Finding]:
 # --- all of them ------------------------------------------------------------------------------------------------------
 
 
-def _check_cluster(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_cluster(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     yield from _check_versions(snapshots)
     yield from _check_settings(snapshots)
     yield from _check_backends(snapshots)
@@ -171,7 +171,7 @@ def _check_cluster(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
     yield from _check_dead_letters(snapshots)
 
 
-def _check_versions(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_versions(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     urls = _group_by_value(
         {snapshot.url: snapshot.health.version for snapshot in snapshots if isinstance(snapshot.health, Health)}
     )
@@ -185,7 +185,7 @@ def _check_versions(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
         )
 
 
-def _check_settings(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_settings(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     nodes = {snapshot.url: snapshot.settings for snapshot in snapshots if isinstance(snapshot.settings, list)}
     values: dict[str, dict[str, str]] = defaultdict(dict)
     for url, settings in nodes.items():
@@ -204,7 +204,7 @@ def _check_settings(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
             )
 
 
-def _check_backends(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_backends(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     """Find nodes that cannot share data because a backend works in one process only."""
     unshared: dict[str, list[str]] = defaultdict(list)
     for snapshot in snapshots:
@@ -226,7 +226,7 @@ def _check_backends(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
         )
 
 
-def _check_caches(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_caches(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     urls = _group_by_value(
         {
             snapshot.url: cache.server
@@ -246,7 +246,7 @@ def _check_caches(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
         )
 
 
-def _check_workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_workers(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     channels = {url: queue.channels.get("writes", Channel()) for url, queue in _get_queue_stats(snapshots).items()}
     consumers = [channel.consumers for channel in channels.values() if channel.consumers is not None]
     workers = [snapshot.url for snapshot in snapshots if _has_worker(snapshot)]
@@ -279,7 +279,7 @@ def _check_workers(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
         )
 
 
-def _check_dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
+def _check_dead_letters(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
     counts = {
         url: f"{queue.dead_letters} dead letters"
         for url, queue in _get_queue_stats(snapshots).items()
@@ -295,17 +295,17 @@ def _check_dead_letters(snapshots: Sequence[Snapshot]) -> Iterator[Finding]:
         )
 
 
-def _has_worker(snapshot: Snapshot) -> bool:
+def _has_worker(snapshot: NodeSnapshot) -> bool:
     """Return True for a worker, and for a node that runs one. Only workers have the metric."""
     has_metric = isinstance(snapshot.metrics, Samples) and snapshot.metrics.total("kvcore_queue_consumers") is not None
     return snapshot.is_worker or has_metric or bool(snapshot.get_setting("worker.in_node"))
 
 
-def _get_queue_stats(snapshots: Sequence[Snapshot]) -> dict[str, QueueStats]:
+def _get_queue_stats(snapshots: Sequence[NodeSnapshot]) -> dict[str, QueueStats]:
     return {snapshot.url: snapshot.queue for snapshot in snapshots if isinstance(snapshot.queue, QueueStats)}
 
 
-def _have_queue(snapshots: Sequence[Snapshot]) -> bool:
+def _have_queue(snapshots: Sequence[NodeSnapshot]) -> bool:
     return any(isinstance(snapshot.health, Health) and "queue" in snapshot.health.components for snapshot in snapshots)
 
 

@@ -56,7 +56,7 @@ def lock(
 ) -> None:
     """Run a command while holding a lock.
 
-    The command gets stdin and signals, the fencing token in KV_LOCK_TOKEN, and the value of the lock's key in
+    The command gets stdin and signals, the fencing token in KV_LOCK_FENCING_TOKEN, and the value of the lock's key in
     KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits with the code of the command, or
     with 4 after --timeout.
 
@@ -69,7 +69,7 @@ def lock(
 
     \b
     kvctl lock locks/backup -- echo 'one at a time'
-    kvctl lock locks/backup --timeout 0 -- printenv KV_LOCK_TOKEN
+    kvctl lock locks/backup --timeout 0 -- printenv KV_LOCK_FENCING_TOKEN
     """
     try:
         with (
@@ -87,7 +87,7 @@ def lock(
 def _run(command: list[str], acquired_lock: Lock, kill_after_s: float) -> int:
     """Run a command until it ends or the lock is lost. Return its exit code as a shell does."""
     # Not KVCORE_…, because a kvctl in the command would read these as settings.
-    variables = {"KV_LOCK_TOKEN": acquired_lock.token, "KV_LOCK_HOLDER": acquired_lock.holder}
+    variables = {"KV_LOCK_FENCING_TOKEN": acquired_lock.fencing_token, "KV_LOCK_HOLDER": acquired_lock.holder}
     signals: list[int] = []
     # Ctrl-Z would suspend the renewals, but not the command.
     with (

@@ -15,7 +15,7 @@ from kvcore.cli._connection import format_error
 from kvcore.client import AsyncClient, Health, Plugins, QueueStats, Retries, Setting
 from kvcore.errors import KvcoreError, RequestError, UnauthenticatedError, UnavailableError
 
-__all__ = ("Samples", "Snapshot", "fetch_metrics", "no_retries", "result_or_error", "take_snapshots")
+__all__ = ("NodeSnapshot", "Samples", "fetch_metrics", "no_retries", "result_or_error", "take_snapshots")
 
 T = TypeVar("T")
 Series = tuple[str, tuple[tuple[str, str], ...]]
@@ -118,7 +118,7 @@ async def fetch_metrics(client: AsyncClient) -> Samples | KvcoreError:
         return RequestError(f"/metrics is not in the format of Prometheus: {error}")
 
 
-class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+class NodeSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     """All responses of a node or worker."""
 
     url: str
@@ -146,7 +146,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         return next((entry.value for entry in self.settings if entry.setting == setting), None)
 
 
-async def take_snapshots(urls: Sequence[str], token: str | None) -> list[Snapshot]:
+async def take_snapshots(urls: Sequence[str], token: str | None) -> list[NodeSnapshot]:
     """ClientCall nodes and workers, all at the same time.
 
     Raises:
@@ -155,7 +155,7 @@ async def take_snapshots(urls: Sequence[str], token: str | None) -> list[Snapsho
     return await asyncio.gather(*(_take_snapshot(url, token) for url in dict.fromkeys(urls)))
 
 
-async def _take_snapshot(url: str, token: str | None) -> Snapshot:
+async def _take_snapshot(url: str, token: str | None) -> NodeSnapshot:
     async with AsyncClient(url, token=token, retries=no_retries(_REQUEST_TIMEOUT_S)) as client:
         health, metrics, settings, plugins, queue, lag_s = await asyncio.gather(
             result_or_error(client.health()),
@@ -165,7 +165,7 @@ async def _take_snapshot(url: str, token: str | None) -> Snapshot:
             result_or_error(client.admin.queue()),
             result_or_error(client.admin.lag()),
         )
-    return Snapshot(
+    return NodeSnapshot(
         url=url,
         health=health,
         metrics=metrics,

@@ -120,7 +120,7 @@ def import_keys(
     etcdctl get --prefix "" -w json | kvctl import - --prefix etcd/
     kvctl import backup.jsonl --resume
     """
-    from kvcore.transfer.importer import Importer, ImportOptions, Writer
+    from kvcore.transfer.importer import Importer, ImportOptions, ItemWriter
     from kvcore.transfer.reader import Source
 
     with ExitStack() as stack:
@@ -133,7 +133,7 @@ def import_keys(
         options = ImportOptions(prefix=prefix, keep_versions=keep_versions, media_type=media_type)
         limits = _fetch_limits(url, token_file, required=dry_run)
         client = stack.enter_context(open_client(url, token_file, retries=_long_retries()))
-        write_batch: BatchWriter = Writer(client, keep_versions=keep_versions)
+        write_batch: BatchWriter = ItemWriter(client, keep_versions=keep_versions)
         if limits and dry_run:
             from kvcore.transfer.dry_run import DryRunWriter
 

@@ -14,7 +14,7 @@ Errors are those of `kvcore.errors`.
 
 from __future__ import annotations
 
-from kvcore.client._admin import Admin, AsyncAdmin, Restore, Restored
+from kvcore.client._admin import Admin, AsyncAdmin, EntryToRestore, RestoreOutcome
 from kvcore.client._batch_operations import (
     Check,
     Delete,
@@ -61,6 +61,7 @@ __all__ = (
     "ClusterTier",
     "DeadLetter",
     "Delete",
+    "EntryToRestore",
     "Expire",
     "Get",
     "Health",
@@ -76,8 +77,7 @@ __all__ = (
     "Plugins",
     "Put",
     "QueueStats",
-    "Restore",
-    "Restored",
+    "RestoreOutcome",
     "Result",
     "Retries",
     "Setting",

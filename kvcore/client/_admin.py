@@ -12,7 +12,7 @@ import msgspec
 
 from kvcore.client._arguments import build_embedded_value, to_int, to_str
 from kvcore.client._responses import (
-    Response,
+    ReceivedResponse,
     has_problem,
     json_parser,
     parse_json,
@@ -28,7 +28,7 @@ from kvcore.wire.cluster import Cluster
 from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem, build_error
 
-__all__ = ("Admin", "AdminOperations", "AsyncAdmin", "Restore", "Restored")
+__all__ = ("Admin", "AdminOperations", "AsyncAdmin", "EntryToRestore", "RestoreOutcome")
 
 T = TypeVar("T")
 
@@ -38,7 +38,7 @@ _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """How long a node may take when there is much to do."""
 
 
-class Restore(msgspec.Struct, frozen=True):
+class EntryToRestore(msgspec.Struct, frozen=True):
     """A key to restore, with the version and expiry that it had."""
 
     key: str
@@ -48,7 +48,7 @@ class Restore(msgspec.Struct, frozen=True):
     expires_at: datetime | None = None
 
 
-class Restored(msgspec.Struct, frozen=True):
+class RestoreOutcome(msgspec.Struct, frozen=True):
     """The result for a key. "newer": the key has a newer version, which is in `version`. "expired": the key has expired."""
 
     key: str
@@ -116,7 +116,7 @@ class AdminOperations:
         if not id.strip("."):
             raise RequestError(f"{id!r} is not the id of a dead letter")  # and would be another path
 
-        def parse(response: Response) -> DeadLetter | None:
+        def parse(response: ReceivedResponse) -> DeadLetter | None:
             if has_problem(response, "no-such-dead-letter"):
                 return None
             return json_parser(Data[DeadLetter])(response).data
@@ -152,7 +152,7 @@ class AdminOperations:
             if not result.more:
                 return removed
 
-    def restore(self, entries: Iterable[Restore]) -> Steps[Sequence[Restored | KvcoreError]]:
+    def restore(self, entries: Iterable[EntryToRestore]) -> Steps[Sequence[RestoreOutcome | KvcoreError]]:
         """Write keys with the versions and expiry that they had, in one request, and return the result for each, in order.
 
         Newer versions in the store are not replaced. An invalid entry has its error as its result. If an entry may succeed
@@ -172,7 +172,7 @@ class AdminOperations:
             for entry in entries
         ]
 
-        def parse(response: Response) -> Sequence[Restored | KvcoreError]:
+        def parse(response: ReceivedResponse) -> Sequence[RestoreOutcome | KvcoreError]:
             raise_for_status(response)
             items = parse_json(response, wire.RestoreResults).data
             if len(items) != len(wire_entries):
@@ -243,7 +243,7 @@ class AsyncAdmin:
     restore = async_method(AdminOperations.restore)
 
 
-def _build_post(path: str, body: Any, parse: Callable[[Response], T]) -> Call[T]:
+def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) -> Call[T]:
     """Return a request that changes something. All of them are safe to repeat."""
     return Call(
         method="POST",
@@ -256,13 +256,13 @@ def _build_post(path: str, body: Any, parse: Callable[[Response], T]) -> Call[T]
     )
 
 
-def _parse_restore_result(item: wire.RestoreResult, response: Response) -> Restored | KvcoreError:
+def _parse_restore_result(item: wire.RestoreResult, response: ReceivedResponse) -> RestoreOutcome | KvcoreError:
     if item.problem:
         return build_error(msgspec.json.decode(item.problem, type=Problem))
     if not item.detail or not item.version:
         raise unexpected_response_error(response)
-    return Restored(item.key, item.version, item.detail)
+    return RestoreOutcome(item.key, item.version, item.detail)
 
 
-def _may_be_restored(result: Restored | KvcoreError) -> bool:
-    return result.outcome == "unknown" if isinstance(result, UnavailableError) else isinstance(result, Restored)
+def _may_be_restored(result: RestoreOutcome | KvcoreError) -> bool:
+    return result.outcome == "unknown" if isinstance(result, UnavailableError) else isinstance(result, RestoreOutcome)

@@ -11,7 +11,7 @@ import aiohttp
 from yarl import URL
 
 from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s
-from kvcore.client._responses import Response
+from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
 
@@ -57,7 +57,7 @@ class AiohttpTransport:
         if session := getattr(self, "_session", None):
             session.detach()
 
-    async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> Response:
+    async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse:
         """Return the response. `timeout_s` limits each wait for the node, and `deadline_s` all of them together.
 
         Raises:
@@ -82,7 +82,7 @@ class AiohttpTransport:
                 )
                 async with response:
                     timer.reschedule(deadline_at)
-                    return Response(response.status, response.headers, await response.read(), self._endpoint)
+                    return ReceivedResponse(response.status, response.headers, await response.read(), self._endpoint)
         except (aiohttp.ClientError, OSError) as error:
             raise self._translate_error(error) from None
 

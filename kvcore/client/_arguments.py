@@ -35,7 +35,7 @@ __all__ = (
 
 _VISIBLE_ASCII: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
 _is_safe_in_query: Final = re.compile(r"[A-Za-z0-9/:_.~-]*").fullmatch
-_PLAIN_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
+_ALWAYS_JSON_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
 
 
 # --- strings and numbers ----------------------------------------------------------------------------------------------
@@ -152,7 +152,7 @@ def _check_json(value: Any, *, is_typed: bool) -> None:
     msgspec would convert it: NaN to null, sets to lists, dates and bytes to text, the key 1 to "1". All but the first
     come back by type from the fields of a dataclass or a Struct (`is_typed`).
     """
-    if type(value) in _PLAIN_TYPES or (type(value) is float and math.isfinite(value)):
+    if type(value) in _ALWAYS_JSON_TYPES or (type(value) is float and math.isfinite(value)):
         return
     if isinstance(value, (dict, Mapping)):
         if not is_typed and (others := [key for key in value if not isinstance(key, (str, UserString))]):

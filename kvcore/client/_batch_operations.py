@@ -17,7 +17,7 @@ from kvcore.client._arguments import (
     to_str,
     to_whole_seconds,
 )
-from kvcore.client._responses import Response, parse_json, raise_for_status, unexpected_response_error
+from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, unexpected_response_error
 from kvcore.client._retry import Call
 from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError
 from kvcore.model import JSON, Ack
@@ -201,7 +201,7 @@ def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.
 
 
 def build_batch_call(
-    payloads: Sequence[bytes], parse: Callable[[Response], T], *, ack: Ack | None, from_store: bool
+    payloads: Sequence[bytes], parse: Callable[[ReceivedResponse], T], *, ack: Ack | None, from_store: bool
 ) -> Call[T]:
     """Return the request for encoded operations that are not a transaction."""
     return Call(
@@ -213,7 +213,9 @@ def build_batch_call(
     )
 
 
-def parse_results(operations: Sequence[Operation], response: Response, *, exact_values: bool = False) -> list[Result]:
+def parse_results(
+    operations: Sequence[Operation], response: ReceivedResponse, *, exact_values: bool = False
+) -> list[Result]:
     """Return the result of each operation, or raise the error of the whole request.
 
     A response leaves out white space around JSON. With `exact_values`, such a read has a result for `needs_single_read`.

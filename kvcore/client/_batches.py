@@ -36,13 +36,13 @@ from kvcore.errors import (
 from kvcore.model import Ack
 from kvcore.wire.kv import Value
 
-__all__ = ("BatchRunner",)
+__all__ = ("BatchSender",)
 
 Chunk = list[tuple[Operation, bytes]]
 """The operations of one request, each with its JSON."""
 
 
-class BatchRunner:
+class BatchSender:
     """Runs many operations in batches. `read` reads a single key."""
 
     def __init__(

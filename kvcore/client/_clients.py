@@ -19,7 +19,7 @@ from kvcore.client._lock_state import LockState
 from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
-from kvcore.client._responses import Response, SeenVersions, raise_for_status
+from kvcore.client._responses import ReceivedResponse, SeenVersions, raise_for_status
 from kvcore.client._retry import Attempt, Call, Retrier, Retries, Steps, async_method, sync_method
 from kvcore.client._watch import OnRetry, Watch
 from kvcore.environment import LOCAL_URL
@@ -117,7 +117,7 @@ def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
     if not endpoint.base.path.endswith("/kv"):
         return None
 
-    def parse(response: Response) -> None:
+    def parse(response: ReceivedResponse) -> None:
         # A node serves this path to everyone. A key is refused, is missing, or has a version.
         if response.status in (401, 403, 404) or "etag" in response.headers:
             raise RequestError(f"no node is mounted at {endpoint.url}: if this is the URL of the keys, remove /kv")
@@ -211,7 +211,7 @@ class Client(_BaseClient[Connections]):
 
         `after`: a cursor, "now" (when the loop first reaches a node), or "beginning" to get all existing keys first.
         `wait_s`: how long one request waits for a change, from 1 to 60.
-        `on_retry`: a plain function that gets each `UnavailableError`. It can raise an error to end the watch.
+        `on_retry`: a synchronous function that gets each `UnavailableError`. It can raise an error to end the watch.
 
         Raises:
             CursorExpiredError: the feed cannot continue without a gap. Start again from "beginning".

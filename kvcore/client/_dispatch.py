@@ -15,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._request_queue import Group, RequestQueue, Waiter
-from kvcore.client._responses import Response
+from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Attempt, Call
 from kvcore.errors import KvcoreError, UnavailableError, unwrap
 
@@ -35,7 +35,7 @@ _SEND: Final = object()
 class Transport(Protocol):
     """Sends a request once, or raises `UnavailableError`."""
 
-    def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> Response: ...
+    def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse: ...
 
     def close(self) -> None: ...
 
@@ -43,7 +43,7 @@ class Transport(Protocol):
 class AsyncTransport(Protocol):
     """The same as `Transport`, for one event loop."""
 
-    async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> Response: ...
+    async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse: ...
 
     async def close(self) -> None: ...
 
@@ -104,7 +104,7 @@ class Dispatcher:
         group = sender.group
         if group is None or len(group.waiters) == 1:
             return self.transport.send(sender.attempt.call, *sender.get_limits(monotonic()))
-        reply: Response | KvcoreError | None
+        reply: ReceivedResponse | KvcoreError | None
         try:
             batch = group.build_batch()
             reply = None if batch is None else self.transport.send(batch, *sender.get_limits(monotonic()))
@@ -202,7 +202,7 @@ class AsyncDispatcher:
                 waiter.timer = self._loop.call_later(delay_s, _expire, waiter, self._endpoint)
 
     async def _send_batch(self, group: Group, last: Waiter) -> None:
-        reply: Response | KvcoreError | None
+        reply: ReceivedResponse | KvcoreError | None
         try:
             batch = group.build_batch()
             reply = None if batch is None else await self.transport.send(batch, *last.get_limits(monotonic()))

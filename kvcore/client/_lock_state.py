@@ -58,7 +58,7 @@ class LockState:
             raise RequestError("ttl_s must be at least 1, and timeout_s at least 0")
         self.name = to_key(name)
         self.holder = ""
-        self.token = ""
+        self.fencing_token = ""
         self.loss_reason = ""
         self._ttl_s = ttl_s
         self._retrier = retrier
@@ -99,7 +99,7 @@ class LockState:
 
     def _try_acquire(self, deadline_at: float) -> Steps[bool]:
         # Each try has its own id, so a delayed release of an earlier try cannot delete this lock.
-        self.holder, self.token, self._may_own_key = uuid4().hex, "", True
+        self.holder, self.fencing_token, self._may_own_key = uuid4().hex, "", True
         first_sent_at = self._clock()
         try:
             yield from self._create(deadline_at)
@@ -131,7 +131,7 @@ class LockState:
         # With the read, a token that could not renew the lock fails here.
         operations = (Put(self.name, self.holder, ttl_s=self._ttl_s, if_absent=True), Get(self.name))
         written, _ = yield from self._operations_until(deadline_at).transaction(operations, idempotency_key=self.holder)
-        self.token = cast("Written", written).version
+        self.fencing_token = cast("Written", written).version
 
     def _wait_until_free(self, deadline_at: float) -> Steps[bool]:
         """Return True when the key is gone, or False at the deadline."""
@@ -246,7 +246,7 @@ class LockState:
         if not self._may_own_key:
             return
         self._may_own_key = False
-        if not self.token:
+        if not self.fencing_token:
             # The request may still be on its way. After a repeat with its idempotency key, it has no effect.
             with suppress(KvcoreError):
                 yield from self._create(self._clock())
@@ -268,4 +268,4 @@ class LockState:
         deadline_s = min(max(timeout_s, 0.001), self._retries.deadline_s)
         retries = replace(self._retries, deadline_s=deadline_s, tries=tries or self._retries.tries)
         # A holder must not lose its lock because its own client is busy.
-        return Operations(self._retrier.with_retries(retries, is_urgent=bool(self.token)), SeenVersions(0))
+        return Operations(self._retrier.with_retries(retries, is_urgent=bool(self.fencing_token)), SeenVersions(0))

@@ -30,9 +30,9 @@ class _BaseLock(Generic[Event]):
         self.lost: Event = lost
 
     @property
-    def token(self) -> str:
-        """The fencing token. It sorts after the tokens of all earlier holders, and renewals do not change it."""
-        return self._state.token
+    def fencing_token(self) -> str:
+        """A string that sorts after the fencing tokens of all earlier holders. Renewals do not change it."""
+        return self._state.fencing_token
 
     @property
     def holder(self) -> str:
@@ -45,7 +45,7 @@ class _BaseLock(Generic[Event]):
 
     def remaining_s(self) -> float:
         """Return the seconds until `lost` is set if no renewal succeeds. It is 0 if the lock is not held."""
-        is_held = self._state.token and not self._is_inherited() and self._state.is_active()
+        is_held = self._state.fencing_token and not self._is_inherited() and self._state.is_active()
         return self._state.remaining_s() if is_held else 0.0
 
     def _enter_once(self) -> None:

@@ -39,9 +39,9 @@ from kvcore.client._batch_operations import (
     encode_operation,
     parse_results,
 )
-from kvcore.client._batches import BatchRunner
+from kvcore.client._batches import BatchSender
 from kvcore.client._responses import (
-    Response,
+    ReceivedResponse,
     SeenVersions,
     get_media_type,
     get_version,
@@ -136,7 +136,7 @@ class Operations:
         """
         key, wait_s = to_key(key), to_float("wait_s", wait_s)
 
-        def parse(response: Response) -> ListedKey | None:
+        def parse(response: ReceivedResponse) -> ListedKey | None:
             if response.status == 429 or response.status >= 500:
                 raise UnavailableError(f"responded with {response.status}", retry_after_s=parse_retry_after(response))
             version, size = get_version(response), str(response.headers.get("content-length", ""))
@@ -321,7 +321,7 @@ class Operations:
         def read(key: str) -> Steps[Value | None]:
             return self.get(key, from_store=from_store)
 
-        runner = BatchRunner(self._retrier, self._seen_versions, read, ack=ack, from_store=from_store)
+        runner = BatchSender(self._retrier, self._seen_versions, read, ack=ack, from_store=from_store)
         return runner.run(operations, to_int("max_operations", max_operations), to_int("max_bytes", max_bytes))
 
     def transaction(
@@ -345,7 +345,7 @@ class Operations:
         is_write = any(not isinstance(operation, Get | Check) for operation in operation_list)
         effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_write)
 
-        def parse(response: Response) -> list[Written | Value | None]:
+        def parse(response: ReceivedResponse) -> list[Written | Value | None]:
             try:
                 results = parse_results(operation_list, response)
             except ConditionFailedError as error:
@@ -440,7 +440,7 @@ class Operations:
     def health(self) -> Steps[Health]:
         """Return the health of the node, even if it is unhealthy."""
 
-        def parse(response: Response) -> Health:
+        def parse(response: ReceivedResponse) -> Health:
             if get_media_type(response) != JSON:  # an unhealthy node returns 503, but not with a problem
                 raise_for_status(response)
             return parse_json(response, Health)
@@ -450,7 +450,7 @@ class Operations:
     def is_ready(self) -> Steps[bool]:
         """Return False if the node is starting or stopping."""
 
-        def parse(response: Response) -> bool:
+        def parse(response: ReceivedResponse) -> bool:
             if has_problem(response, "draining"):
                 return False
             raise_for_status(response)
@@ -462,7 +462,7 @@ class Operations:
     def metrics(self) -> Steps[str]:
         """Return the metrics of the node in the Prometheus text format."""
 
-        def parse(response: Response) -> str:
+        def parse(response: ReceivedResponse) -> str:
             raise_for_status(response)
             return response.body.decode(errors="replace")
 
@@ -569,7 +569,7 @@ class Operations:
         return self._run_on_key(patch.key, call)
 
 
-def _parse_value(response: Response) -> Value | None:
+def _parse_value(response: ReceivedResponse) -> Value | None:
     if response.status != 200:
         if has_problem(response, "key-not-found"):
             return None
@@ -581,7 +581,7 @@ def _parse_value(response: Response) -> Value | None:
     return Value(data=response.body, media_type=media_type, version=version, expires_at=parse_expiry(response))
 
 
-def _parse_written(response: Response) -> Written:
+def _parse_written(response: ReceivedResponse) -> Written:
     raise_for_status(response)
     result = parse_json(response, WriteResponse)
     return Written(
@@ -592,7 +592,7 @@ def _parse_written(response: Response) -> Written:
     )
 
 
-def _parse_patched_value(response: Response) -> Value:
+def _parse_patched_value(response: ReceivedResponse) -> Value:
     raise_for_status(response)
     data = parse_json(response, PatchResponse).data
     value = data.to_value(data.media_type, data.version, data.expires_at)

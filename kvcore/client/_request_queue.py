@@ -15,7 +15,7 @@ from kvcore.client._batch_operations import (
     needs_single_read,
     parse_results,
 )
-from kvcore.client._responses import Response
+from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import SEND_ALONE, Attempt, Call, Join
 from kvcore.errors import KvcoreError, RequestError, copy_error
 from kvcore.wire.kv import Value
@@ -56,7 +56,7 @@ class Group:
         self.deadline_at = 0.0
         self.task: Any = None
 
-    def build_batch(self) -> Call[Response] | None:
+    def build_batch(self) -> Call[ReceivedResponse] | None:
         """Return the request of the joined calls, or None if one of them is invalid. Reads of one key share an operation."""
         joins = self._joins = cast("list[Join]", [waiter.attempt.call.join for waiter in self.waiters])
         operations = {join.operation.key: join.operation for join in joins}
@@ -68,9 +68,9 @@ class Group:
             return None
         return build_batch_call(payloads, lambda response: response, ack=joins[0].ack, from_store=joins[0].from_store)
 
-    def split_reply(self, reply: Response | KvcoreError | None) -> list[object]:
+    def split_reply(self, reply: ReceivedResponse | KvcoreError | None) -> list[object]:
         """Return what each call gets from the response to the batch, or from its error. None stands for an invalid batch."""
-        if isinstance(reply, Response) and reply.status == 200:
+        if isinstance(reply, ReceivedResponse) and reply.status == 200:
             try:
                 results = parse_results(self._operations, reply, exact_values=True)
             except KvcoreError as error:
@@ -141,7 +141,7 @@ class RequestQueue:
 
     def adapt(self, group: Group, reply: object) -> None:
         """Send smaller batches from now on, if the node has refused this one for its size."""
-        if isinstance(reply, Response) and reply.status == 413:
+        if isinstance(reply, ReceivedResponse) and reply.status == 413:
             self._max_operations = max(min(self._max_operations, len(group.waiters) // 2), 2)
 
     def _is_full(self, queue_key: Hashable) -> bool:

@@ -18,7 +18,7 @@ from kvcore.model import VERSION_PATTERN
 from kvcore.wire.problems import Problem, build_error
 
 __all__ = (
-    "Response",
+    "ReceivedResponse",
     "SeenVersions",
     "get_media_type",
     "get_version",
@@ -36,7 +36,7 @@ T = TypeVar("T")
 _ETAG: Final = re.compile(f'(?:W/)?"({VERSION_PATTERN})"')
 
 
-class Response(msgspec.Struct, frozen=True):
+class ReceivedResponse(msgspec.Struct, frozen=True):
     """A complete response from `endpoint`. `headers` finds a header by its name in lower case."""
 
     status: int
@@ -68,17 +68,17 @@ class SeenVersions:
         return self._versions.get(key, "")
 
 
-def json_parser(type_: type[T]) -> Callable[[Response], T]:
-    """Return a function that returns the JSON body of a response, or raises the error that the response reports."""
+def json_parser(type_: type[T]) -> Callable[[ReceivedResponse], T]:
+    """Return a function that returns the JSON body of a response, or raises the error in the response."""
 
-    def parse(response: Response) -> T:
+    def parse(response: ReceivedResponse) -> T:
         raise_for_status(response)
         return parse_json(response, type_)
 
     return parse
 
 
-def parse_json(response: Response, type_: type[T]) -> T:
+def parse_json(response: ReceivedResponse, type_: type[T]) -> T:
     """Return the JSON body of a response.
 
     Raises:
@@ -90,8 +90,8 @@ def parse_json(response: Response, type_: type[T]) -> T:
         raise unexpected_response_error(response) from None
 
 
-def raise_for_status(response: Response) -> None:
-    """Raise the error that a response reports, unless the request succeeded."""
+def raise_for_status(response: ReceivedResponse) -> None:
+    """Raise the error in a response, unless the request succeeded."""
     if not 200 <= response.status < 300:
         problem = _parse_problem(response)
         error = build_error(problem, version=get_version(response), retry_after_s=parse_retry_after(response))
@@ -115,7 +115,7 @@ def _explain(problem: Problem, endpoint: Endpoint) -> str | None:
     return None
 
 
-def has_problem(response: Response, name: str) -> bool:
+def has_problem(response: ReceivedResponse, name: str) -> bool:
     """Return True if a response is this problem.
 
     Raises:
@@ -124,13 +124,13 @@ def has_problem(response: Response, name: str) -> bool:
     return response.status >= 400 and _parse_problem(response).type == f"/problems/{name}"
 
 
-def _parse_problem(response: Response) -> Problem:
+def _parse_problem(response: ReceivedResponse) -> Problem:
     if get_media_type(response) != "application/problem+json":
         raise unexpected_response_error(response)
     return parse_json(response, Problem)
 
 
-def unexpected_response_error(response: Response) -> KvcoreError:
+def unexpected_response_error(response: ReceivedResponse) -> KvcoreError:
     """Return the error for a response that is not from a node, but from a proxy or another server."""
     hint = response.endpoint.proxy_hint or "is it a node?"
     message = f"{response.endpoint.url} responded with {response.status}, but not as kvcore does; {hint}"
@@ -139,18 +139,18 @@ def unexpected_response_error(response: Response) -> KvcoreError:
     return RequestError(message)
 
 
-def get_media_type(response: Response) -> str:
+def get_media_type(response: ReceivedResponse) -> str:
     """Return the media type without its parameters."""
     return str(response.headers.get("content-type", "")).partition(";")[0]
 
 
-def get_version(response: Response) -> str | None:
+def get_version(response: ReceivedResponse) -> str | None:
     """Return the version in the ETag, or None."""
     match = _ETAG.fullmatch(response.headers.get("etag", ""))
     return match and match[1]
 
 
-def parse_expiry(response: Response) -> datetime | None:
+def parse_expiry(response: ReceivedResponse) -> datetime | None:
     """Return when the key expires, or None if it does not."""
     text = response.headers.get("expires-at")
     try:
@@ -159,7 +159,7 @@ def parse_expiry(response: Response) -> datetime | None:
         raise unexpected_response_error(response) from None
 
 
-def parse_retry_after(response: Response) -> float:
+def parse_retry_after(response: ReceivedResponse) -> float:
     """Return the number of seconds in `Retry-After`, or 0."""
     text: Any = response.headers.get("retry-after", "")
     return float(text) if text.isascii() and text.isdigit() else 0.0

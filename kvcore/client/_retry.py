@@ -10,7 +10,7 @@ from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, TypeVar
 import msgspec
 
 from kvcore.client._arguments import to_float, to_int
-from kvcore.client._responses import Response
+from kvcore.client._responses import ReceivedResponse
 from kvcore.errors import ConditionFailedError, KvcoreError, SettingsError, UnavailableError, VersionNotReachedError
 from kvcore.model import Ack
 
@@ -71,7 +71,7 @@ class Join(msgspec.Struct, frozen=True):
 
 
 class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
-    """A request. `parse` returns the result from the response, or raises the error that the response reports.
+    """A request. `parse` returns the result from the response, or raises the error in the response.
 
     `is_write`: the request can change something. `idempotent`: sending it twice has the same effect as sending it once.
     `no_retry`: never send it again. `wait_s`: how long the node may wait before it responds.
@@ -80,7 +80,7 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
 
     method: str
     target: str
-    parse: Callable[[Response], T_co]
+    parse: Callable[[ReceivedResponse], T_co]
     headers: Mapping[str, str] = {}
     body: bytes | None = None
     is_write: bool = False
@@ -204,7 +204,7 @@ class Retrier:
                 reply = yield attempts.next_attempt(call)
                 if reply is SEND_ALONE:
                     reply = yield attempts.next_attempt(msgspec.structs.replace(call, join=None))
-                return call.parse(reply) if isinstance(reply, Response) else reply
+                return call.parse(reply) if isinstance(reply, ReceivedResponse) else reply
             except UnavailableError as error:
                 delay_s = attempts.next_delay_s(error)
             except KvcoreError as error:

@@ -14,7 +14,7 @@ import urllib3
 from urllib3.exceptions import HTTPError, ReadTimeoutError
 
 from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s
-from kvcore.client._responses import Response
+from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
 __all__ = ("Urllib3Transport",)
@@ -38,7 +38,7 @@ class Urllib3Transport:
         if endpoint.proxy and not endpoint.proxy.is_socks and endpoint.base.scheme == "http":
             self._prefix = endpoint.url  # the proxy forwards the request instead of opening a tunnel
 
-    def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> Response:
+    def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse:
         """Return the response. `timeout_s` limits each wait for the node, and `deadline_s` all of them together.
 
         Raises:
@@ -64,7 +64,7 @@ class Urllib3Transport:
             raise self._endpoint.response_error(_describe_error(error)) from None
         finally:
             _deadline_at.reset(previous)
-        return Response(response.status, response.headers, response.data, self._endpoint)
+        return ReceivedResponse(response.status, response.headers, response.data, self._endpoint)
 
     def close(self) -> None:
         """Close the idle connections. The others are closed when their requests end."""
@@ -125,7 +125,7 @@ def _apply_deadline(sock: Any) -> None:
 
 
 def _extend_pool(pool_class: Any, endpoint: Endpoint) -> Any:
-    """Return a pool class with our stack, whose connections keep the deadline and report their own failures to connect.
+    """Return a pool class with our stack, whose connections keep the deadline and raise their own error if they cannot connect.
 
     urllib3 has the same errors for a failed TLS handshake or proxy as for a connection that breaks after the request.
     """

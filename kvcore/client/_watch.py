@@ -8,7 +8,7 @@ from itertools import count
 from msgspec.structs import replace
 
 from kvcore.client._arguments import build_query, to_int, to_str, to_whole_seconds
-from kvcore.client._responses import Response, json_parser, parse_retry_after
+from kvcore.client._responses import ReceivedResponse, json_parser, parse_retry_after
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retries, Steps, backoff_s
 from kvcore.errors import RequestError, UnavailableError
 from kvcore.wire.changes import ChangePage
@@ -79,7 +79,7 @@ class Watch:
                 self._after, self._caught_up, self._started = page.cursor, not page.more, True
                 return page
 
-    def _parse(self, call: Call[ChangePage], response: Response) -> ChangePage:
+    def _parse(self, call: Call[ChangePage], response: ReceivedResponse) -> ChangePage:
         try:
             return call.parse(response)
         except RequestError as error:

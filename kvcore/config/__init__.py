@@ -16,15 +16,15 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from kvcore.config._layers import Value, build_layers, read_layers
+from kvcore.config._layers import SourcedValue, build_layers, read_layers
 from kvcore.config._resolved import ResolvedSettings, build
-from kvcore.config._schema import Setting, SettingPath, build_schema, describe
+from kvcore.config._schema import SettingDescription, SettingPath, build_schema, describe
 from kvcore.config._tiers import merge_layers
 from kvcore.config._validation import check_conflicts, check_cors_origins, check_trusted_proxies
 from kvcore.config._values import convert_values, drop_unknown_plugin_tables
 from kvcore.plugins import PluginRegistry
 
-__all__ = ("ResolvedSettings", "Setting", "describe", "resolve", "resolve_mapping")
+__all__ = ("ResolvedSettings", "SettingDescription", "describe", "resolve", "resolve_mapping")
 
 
 def resolve(
@@ -59,7 +59,7 @@ def resolve_mapping(plugins: PluginRegistry, settings: Mapping[str, Any]) -> Res
     return _resolve_layers(plugins, build_layers(settings))
 
 
-def _resolve_layers(plugins: PluginRegistry, layers: list[dict[SettingPath, Value]]) -> ResolvedSettings:
+def _resolve_layers(plugins: PluginRegistry, layers: list[dict[SettingPath, SourcedValue]]) -> ResolvedSettings:
     schema = build_schema(plugins)
     values = merge_layers(plugins, layers)
     if plugins.broken:

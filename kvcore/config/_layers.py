@@ -16,12 +16,12 @@ from kvcore.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, de
 from kvcore.errors import SettingsError
 from kvcore.secret import register_secrets
 
-__all__ = ("Value", "build_layers", "leaves", "read_layers")
+__all__ = ("SourcedValue", "build_layers", "leaves", "read_layers")
 
 DEFAULT_FILE: Final = "kvcore.toml"
 
 
-class Value(msgspec.Struct, frozen=True):
+class SourcedValue(msgspec.Struct, frozen=True):
     """A value and its source. `text`: it comes from the environment or a flag."""
 
     raw: Any
@@ -31,7 +31,7 @@ class Value(msgspec.Struct, frozen=True):
 
 def read_layers(
     file: Path | None, environment: Mapping[str, str], flags: Mapping[str, str]
-) -> list[dict[SettingPath, Value]]:
+) -> list[dict[SettingPath, SourcedValue]]:
     """Return the values of the profile, the file, the environment and the flags. For `file` see `resolve`.
 
     Raises:
@@ -41,16 +41,16 @@ def read_layers(
     return _add_profile([_file_values(file, variables), _variable_values(variables), _flag_values(flags)])
 
 
-def build_layers(settings: Mapping[str, Any]) -> list[dict[SettingPath, Value]]:
+def build_layers(settings: Mapping[str, Any]) -> list[dict[SettingPath, SourcedValue]]:
     """Return the values of the profile and of `settings`, which has the tables of a TOML file.
 
     Raises:
         SettingsError: the profile does not exist.
     """
-    return _add_profile([{path: Value(raw, "the application") for path, raw in leaves((), settings)}])
+    return _add_profile([{path: SourcedValue(raw, "the application") for path, raw in leaves((), settings)}])
 
 
-def _add_profile(layers: list[dict[SettingPath, Value]]) -> list[dict[SettingPath, Value]]:
+def _add_profile(layers: list[dict[SettingPath, SourcedValue]]) -> list[dict[SettingPath, SourcedValue]]:
     register_secrets([(path, value.raw) for layer in layers for path, value in layer.items()])
     profile = next((layer[("profile",)] for layer in reversed(layers) if ("profile",) in layer), None)
     return [_profile_values(profile), *layers]
@@ -65,7 +65,7 @@ def leaves(path: SettingPath, tree: Mapping[str, Any]) -> Iterator[tuple[Setting
             yield (*path, name), value
 
 
-def _profile_values(profile: Value | None) -> dict[SettingPath, Value]:
+def _profile_values(profile: SourcedValue | None) -> dict[SettingPath, SourcedValue]:
     name = DEFAULT_PROFILE if profile is None else str(profile.raw).strip()
     if name not in PROFILES:
         source = profile.source if profile else "default"
@@ -74,7 +74,7 @@ def _profile_values(profile: Value | None) -> dict[SettingPath, Value]:
     return _toml_values(text, f"profile {name}")
 
 
-def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[SettingPath, Value]:
+def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:
     if file is None and CONFIG_VARIABLE in variables:
         file = Path(variables[CONFIG_VARIABLE].strip())
     is_named = file is not None
@@ -89,18 +89,18 @@ def _file_values(file: Path | None, variables: Mapping[str, str]) -> dict[Settin
         raise SettingsError(f"the configuration file {file} cannot be read: {error}") from None
 
 
-def _toml_values(text: str, source: str) -> dict[SettingPath, Value]:
+def _toml_values(text: str, source: str) -> dict[SettingPath, SourcedValue]:
     try:
         tree = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
         register_secrets(str(error))  # it may quote a key
         raise SettingsError(f"{source} is not valid TOML: {error}") from None
-    return {path: Value(raw, source) for path, raw in leaves((), tree)}
+    return {path: SourcedValue(raw, source) for path, raw in leaves((), tree)}
 
 
-def _variable_values(variables: Mapping[str, str]) -> dict[SettingPath, Value]:
+def _variable_values(variables: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:
     return {
-        tuple(name.removeprefix(SETTING_PREFIX).lower().split("__")): Value(
+        tuple(name.removeprefix(SETTING_PREFIX).lower().split("__")): SourcedValue(
             text, f"environment variable {name}", text=True
         )
         for name, text in variables.items()
@@ -108,5 +108,5 @@ def _variable_values(variables: Mapping[str, str]) -> dict[SettingPath, Value]:
     }
 
 
-def _flag_values(flags: Mapping[str, str]) -> dict[SettingPath, Value]:
-    return {tuple(path.split(".")): Value(text, f"flag for {path}", text=True) for path, text in flags.items()}
+def _flag_values(flags: Mapping[str, str]) -> dict[SettingPath, SourcedValue]:
+    return {tuple(path.split(".")): SourcedValue(text, f"flag for {path}", text=True) for path, text in flags.items()}

@@ -12,14 +12,14 @@ from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, S
 from kvcore.plugins import PluginRegistry
 from kvcore.secret import Secret
 
-__all__ = ("Setting", "SettingPath", "allows_type", "build_schema", "describe", "get_secret_path")
+__all__ = ("SettingDescription", "SettingPath", "allows_type", "build_schema", "describe", "get_secret_path")
 
 SettingPath = tuple[str, ...]
 """The path of a setting as a tuple of names."""
 _FILE_SUFFIX: Final = "_file"
 
 
-class Setting(msgspec.Struct, frozen=True):
+class SettingDescription(msgspec.Struct, frozen=True):
     """The description of one setting. `default` is `msgspec.NODEFAULT` if it is required."""
 
     path: str
@@ -28,16 +28,16 @@ class Setting(msgspec.Struct, frozen=True):
     description: str
 
 
-def describe(plugins: PluginRegistry) -> list[Setting]:
+def describe(plugins: PluginRegistry) -> list[SettingDescription]:
     """Return all settings in the order of the documentation."""
-    settings: list[Setting] = []
+    settings: list[SettingDescription] = []
 
     def walk(path: SettingPath, node: Any) -> None:
         if isinstance(node, dict):
             for name, child in node.items():
                 walk((*path, name), child)
         else:
-            settings.append(Setting(".".join(path), node.type, node.default, _description(node.type)))
+            settings.append(SettingDescription(".".join(path), node.type, node.default, _description(node.type)))
 
     walk((), build_schema(plugins))
     return settings

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from kvcore.backends import Capability, Kind
-from kvcore.config._layers import Value
+from kvcore.config._layers import SourcedValue
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_TOKENS, NO_CACHE, NO_QUEUE
 from kvcore.errors import SettingsError
@@ -14,7 +14,9 @@ from kvcore.plugins import KINDS, PluginRegistry
 __all__ = ("merge_layers",)
 
 
-def merge_layers(plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, Value]]) -> dict[SettingPath, Value]:
+def merge_layers(
+    plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, SourcedValue]]
+) -> dict[SettingPath, SourcedValue]:
     """Return the value of each setting that is set in any layer. The first layer is the profile, and later ones win.
 
     A string in place of the table `cache`, `queue` or `store` is a URL or the name of a backend.
@@ -23,7 +25,7 @@ def merge_layers(plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, 
         SettingsError: such a string is neither, or a setting would be ignored.
         PluginError: no installed backend has the scheme of the URL.
     """
-    values: dict[SettingPath, Value] = {}
+    values: dict[SettingPath, SourcedValue] = {}
     for layer in layers:
         values |= layer
         for kind in KINDS:
@@ -32,14 +34,14 @@ def merge_layers(plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, 
     queue = values["queue", "backend"]
     if any(("queue",) in layer and layer["queue",].raw for layer in layers) and queue.raw != NO_QUEUE:
         # Otherwise `kvctl serve --queue URL` would accept writes that nothing stores.
-        values.setdefault(("worker", "in_node"), Value(raw=True, source=f"default with {queue.source}"))
+        values.setdefault(("worker", "in_node"), SourcedValue(raw=True, source=f"default with {queue.source}"))
     is_default = values["cache", "backend"] is layers[0]["cache", "backend"]
     if is_default and values["cache", "backend"].raw == "memory":
         store = plugins.factories["store"].get(str(values["store", "backend"].raw).strip())
         if (
             store is not None and Capability.SHARED in store.capabilities
         ):  # a private cache would miss other nodes' writes
-            values["cache", "backend"] = Value(NO_CACHE, "default with a shared store")
+            values["cache", "backend"] = SourcedValue(NO_CACHE, "default with a shared store")
     for kind in KINDS:
         name = values[kind, "backend"].raw
         if _has_table(values, kind, name):
@@ -49,7 +51,7 @@ def merge_layers(plugins: PluginRegistry, layers: Sequence[Mapping[SettingPath, 
     return values
 
 
-def _check_auth_and_tracing(plugins: PluginRegistry, values: Mapping[SettingPath, Value]) -> None:
+def _check_auth_and_tracing(plugins: PluginRegistry, values: Mapping[SettingPath, SourcedValue]) -> None:
     """Say why a chosen plugin is missing, before its settings are refused as unknown."""
     if (mode := values.get(("auth", "mode"))) and _has_table(values, "auth", mode.raw) and mode.raw != AUTH_TOKENS:
         plugins.choose("auth", mode.raw)
@@ -57,12 +59,12 @@ def _check_auth_and_tracing(plugins: PluginRegistry, values: Mapping[SettingPath
         plugins.choose("tracing", exporter.raw)
 
 
-def _has_table(values: Mapping[SettingPath, Value], section: str, name: object) -> bool:
+def _has_table(values: Mapping[SettingPath, SourcedValue], section: str, name: object) -> bool:
     return any(path[:2] == (section, name) for path in values)
 
 
 def _check_ignored_settings(
-    plugins: PluginRegistry, kind: Kind, name: str, values: Mapping[SettingPath, Value]
+    plugins: PluginRegistry, kind: Kind, name: str, values: Mapping[SettingPath, SourcedValue]
 ) -> None:
     """Refuse a setting that is set only for another backend of the same plugin, such as cockroach for postgres."""
     modules = {
@@ -80,15 +82,15 @@ def _check_ignored_settings(
             )
 
 
-def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: Value) -> dict[SettingPath, Value]:
+def _expand_shorthand(plugins: PluginRegistry, kind: Kind, value: SourcedValue) -> dict[SettingPath, SourcedValue]:
     text = value.raw.strip()
     names = sorted(plugins.factories[kind]) + {"cache": [NO_CACHE], "queue": [NO_QUEUE], "store": []}[kind]
     if text in names:
-        return {(kind, "backend"): Value(text, value.source)}
+        return {(kind, "backend"): SourcedValue(text, value.source)}
     scheme, separator, rest = text.partition("://")
     if not separator:
         message = f"{kind}: expected a URL, or one of {', '.join(names)} (from {value.source})"
         raise SettingsError("; ".join([message, *map(str, plugins.broken)]))
     name = plugins.by_scheme(kind, scheme.lower()).name
     url = f"{scheme.lower()}://{rest}"
-    return {(kind, "backend"): Value(name, value.source), (kind, name, "url"): Value(url, value.source)}
+    return {(kind, "backend"): SourcedValue(name, value.source), (kind, name, "url"): SourcedValue(url, value.source)}

@@ -11,7 +11,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from kvcore.config._layers import Value, leaves
+from kvcore.config._layers import SourcedValue, leaves
 from kvcore.config._schema import SettingPath, allows_type, get_secret_path
 from kvcore.environment import decode_text, get_variable_name
 from kvcore.errors import SettingsError
@@ -23,8 +23,8 @@ logger = logging.getLogger(__name__)
 
 
 def drop_unknown_plugin_tables(
-    schema: dict[str, Any], values: Mapping[SettingPath, Value], sections: Container[str]
-) -> dict[SettingPath, Value]:
+    schema: dict[str, Any], values: Mapping[SettingPath, SourcedValue], sections: Container[str]
+) -> dict[SettingPath, SourcedValue]:
     """Return the values without the tables that may belong to a broken plugin, which cannot tell its names."""
     tables = {path[:2] for path, value in values.items() if len(path) > 2 or (len(path) == 2 and value.raw == {})}
     ignored = set()
@@ -39,7 +39,7 @@ def drop_unknown_plugin_tables(
 
 
 def convert_values(
-    schema: dict[str, Any], values: Mapping[SettingPath, Value]
+    schema: dict[str, Any], values: Mapping[SettingPath, SourcedValue]
 ) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the converted values as a tree of tables, and the source of each by path.
 
@@ -69,7 +69,7 @@ def convert_values(
     return tree, sources
 
 
-def _convert(schema: dict[str, Any], path: SettingPath, value: Value) -> Any:
+def _convert(schema: dict[str, Any], path: SettingPath, value: SourcedValue) -> Any:
     node: Any = schema
     for depth, name in enumerate(path):
         if not isinstance(node, dict) or name not in node:
@@ -104,7 +104,7 @@ def _convert(schema: dict[str, Any], path: SettingPath, value: Value) -> Any:
         raise SettingsError(f"{dotted}: {reason}; got {display} (from {value.source}){hint}") from None
 
 
-def _is_misplaced_password(path: SettingPath, value: Value) -> bool:
+def _is_misplaced_password(path: SettingPath, value: SourcedValue) -> bool:
     """Return True for a password that a driver would take for a name, and send to DNS or to the log of a server."""
     is_exempt = path[0] == "auth" or path[-1].endswith(("url", "urls", "endpoint"))
     return not is_exempt and has_password(value.raw)

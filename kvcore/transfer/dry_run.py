@@ -16,7 +16,7 @@ __all__ = ("DryRunWriter",)
 
 
 class DryRunWriter:
-    """Returns the results that `Writer` would return, as far as they are known without writing anything.
+    """Returns the results that `ItemWriter` would return, as far as they are known without writing anything.
 
     `limits` are those of the node.
     """

@@ -19,13 +19,13 @@ from typing import Final, Literal
 
 import msgspec
 
-from kvcore.client import Client, Put, Restore
+from kvcore.client import Client, EntryToRestore, Put
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.transfer.entries import OCTET_STREAM, Item, parse_item
 from kvcore.transfer.files import fsync_path, replace_file, translate_write_errors
 from kvcore.transfer.reader import Record, Source, read_records
 
-__all__ = ("BatchWriter", "ImportOptions", "ImportSummary", "Importer", "Result", "Writer")
+__all__ = ("BatchWriter", "ImportOptions", "ImportSummary", "Importer", "ItemWriter", "Result")
 
 _MAX_BATCH_ITEMS: Final = 1000
 _MAX_BATCH_CHARS: Final = 2 << 20
@@ -79,7 +79,7 @@ class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     failed_bytes: int
 
 
-class Writer:
+class ItemWriter:
     """Writes items to a node: as new writes, or with `keep_versions` with the versions that they have."""
 
     def __init__(self, client: Client, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:
@@ -118,7 +118,7 @@ class Writer:
 
     def _restore(self, items: Sequence[Item]) -> list[Result]:
         entries = [
-            Restore(item.key, item.value, item.media_type, item.version or "", item.expires_at) for item in items
+            EntryToRestore(item.key, item.value, item.media_type, item.version or "", item.expires_at) for item in items
         ]
         results = self._client.admin.restore(entries)
         return [

@@ -10,12 +10,12 @@ from msgspec import UNSET, Meta, UnsetType, field
 
 from kvcore.wire.kv import (
     ISSUED_VERSION_PATTERN,
+    BulkReadHeaders,
     EmbeddedValue,
     IdempotencyKeyHeader,
     KeyVersion,
     MediaType,
     PatchFields,
-    ReadHeaders,
     Timestamp,
     Ttl,
 )
@@ -122,7 +122,7 @@ _EXAMPLE: Final = [
 ]
 
 
-class BatchHeaders(ReadHeaders, frozen=True):
+class BatchHeaders(BulkReadHeaders, frozen=True):
     """The headers of `POST /batch`."""
 
     idempotency_key: IdempotencyKeyHeader = field(name="Idempotency-Key", default=None)

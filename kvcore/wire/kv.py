@@ -14,6 +14,7 @@ __all__ = (
     "EXAMPLE_VERSION",
     "ISSUED_VERSION_PATTERN",
     "MERGE_PATCH",
+    "BulkReadHeaders",
     "Data",
     "DeleteQuery",
     "EmbeddedValue",
@@ -36,7 +37,6 @@ __all__ = (
     "RawPutQuery",
     "RawReadHeaders",
     "ReadConditions",
-    "ReadHeaders",
     "ReadQuery",
     "Timestamp",
     "Ttl",
@@ -250,7 +250,7 @@ class WriteConditions(msgspec.Struct, frozen=True):
 CacheControl = Annotated[str | None, Meta(description="`no-cache`: read from the store, not from the cache.")]
 
 
-class ReadHeaders(msgspec.Struct, frozen=True):
+class BulkReadHeaders(msgspec.Struct, frozen=True):
     """The headers of a request that reads many keys."""
 
     cache_control: CacheControl = field(name="Cache-Control", default=None)

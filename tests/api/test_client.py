@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.client import AsyncClient, Client, Delete, Get, Operation, Put, Restore, Restored, Value
+from kvcore.client import AsyncClient, Client, Delete, EntryToRestore, Get, Operation, Put, RestoreOutcome, Value
 from kvcore.errors import ConditionFailedError, InvalidKeyError, RequestError
 from tests.api.calls import Endpoint
 from tests.support.poison_node import PoisonNode
@@ -85,12 +85,12 @@ def test_the_version_of_a_conditional_write_works_everywhere(node: Endpoint, key
         newer = client.put(key, 3, if_match=version).version
         assert not isinstance(client.batch([Delete(key, if_match=newer)])[0], Exception)
         copy = f"{key}/copy"
-        assert client.admin.restore([Restore(copy, b"2", "text/plain", version)]) == [
-            Restored(copy, version, "restored")
+        assert client.admin.restore([EntryToRestore(copy, b"2", "text/plain", version)]) == [
+            RestoreOutcome(copy, version, "restored")
         ]
         for invalid_version in (version[:-1], plain_version + "\n", "0" * 48):
             with pytest.raises(RequestError):
-                client.admin.restore([Restore(copy, b"2", "text/plain", invalid_version)])
+                client.admin.restore([EntryToRestore(copy, b"2", "text/plain", invalid_version)])
 
 
 def test_a_large_batch_is_done_in_order(node: Endpoint, key: str) -> None:

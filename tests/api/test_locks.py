@@ -84,7 +84,7 @@ def test_a_lock_has_one_holder(open_lock: OpenLock, other: Client) -> None:
         pass
     with open_lock(timeout_s=0) as second, pytest.raises(ConditionFailedError):
         other.transaction([first.check()])
-    assert second.token > first.token
+    assert second.fencing_token > first.fencing_token
     assert not first.lost.is_set()
     assert first.remaining_s() == 0
 
@@ -267,7 +267,7 @@ def test_kvctl_reports_a_command_that_does_not_run(embedded: NodeProcess, other:
 @pytest.mark.slow
 def test_kvctl_connects_the_command(embedded: NodeProcess, other: Client, key: str) -> None:
     """It passes stdin, the token, the holder and the exit code on."""
-    with locked_shell(embedded, key, "echo; cat; echo $KV_LOCK_TOKEN $KV_LOCK_HOLDER; exit 7") as process:
+    with locked_shell(embedded, key, "echo; cat; echo $KV_LOCK_FENCING_TOKEN $KV_LOCK_HOLDER; exit 7") as process:
         value = other.get(key)
         assert value
         text, token, holder = process.communicate(b"input\n", 20)[0].decode().split()

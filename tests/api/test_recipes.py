@@ -207,10 +207,10 @@ def test_a_deposed_leader_is_replaced(embedded: NodeProcess) -> None:
     tokens: list[str] = []
 
     def work(lock: Lock) -> None:
-        tokens.append(lock.token)
+        tokens.append(lock.fencing_token)
         if len(tokens) == 1:
             client.delete("leaders/test")
-        client.transaction([lock.check(), Put(f"terms/{lock.token}", 1)])
+        client.transaction([lock.check(), Put(f"terms/{lock.fencing_token}", 1)])
         raise StoppedError
 
     with Client(embedded.url) as client, ThreadPoolExecutor(2) as pool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from playwright.sync_api import Route, expect
 
-from kvcore.client import Client, Restore
+from kvcore.client import Client, EntryToRestore
 from tests.browser.console import Console, get_text
 
 pytestmark = pytest.mark.slow
@@ -111,7 +111,7 @@ def test_the_queue_takes_a_change_while_the_store_is_down(console: Console, clie
 def test_a_long_version_has_the_time_of_its_write_and_fits_a_phone(console: Console, client: Client, key: str) -> None:
     """The version of a conditional write begins with that of an older write, here from 2024."""
     version = "0190b0a3c4d80000a1b2c3d4" + "0198f3a7c2d10000a1b2c3d4"
-    client.admin.restore([Restore(key, b"1", "application/json", version)])
+    client.admin.restore([EntryToRestore(key, b"1", "application/json", version)])
     console.page.set_viewport_size({"width": 320, "height": 640})
     console.read(key, "1")
     expect(console.get_property("Modified")).to_contain_text("2025")

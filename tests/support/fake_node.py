@@ -15,7 +15,7 @@ from typer.testing import CliRunner, Result
 from kvcore.cli._app import app
 from kvcore.client._aiohttp import AiohttpTransport
 from kvcore.client._endpoint import Endpoint
-from kvcore.client._responses import Response
+from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.client._urllib3 import Urllib3Transport
 
@@ -107,7 +107,7 @@ class FakeTransport:
     def __init__(self, handler: Handler, endpoint: Endpoint) -> None:
         self._handler, self._endpoint = handler, endpoint
 
-    def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> Response:
+    def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse:
         with _translate_errors(self._endpoint):
             return _convert(self._handler(_build_request(self._endpoint, call, timeout_s)), self._endpoint)
 
@@ -123,7 +123,7 @@ class AsyncFakeTransport:
     ) -> None:
         self._handler, self._endpoint = handler, endpoint
 
-    async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> Response:
+    async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse:
         with _translate_errors(self._endpoint):
             response = self._handler(_build_request(self._endpoint, call, timeout_s))
             return _convert(await response if inspect.isawaitable(response) else response, self._endpoint)
@@ -142,8 +142,8 @@ def _build_request(endpoint: Endpoint, call: Call[object], timeout_s: float) -> 
     )
 
 
-def _convert(response: httpx.Response, endpoint: Endpoint) -> Response:
-    return Response(response.status_code, response.headers, response.read(), endpoint)
+def _convert(response: httpx.Response, endpoint: Endpoint) -> ReceivedResponse:
+    return ReceivedResponse(response.status_code, response.headers, response.read(), endpoint)
 
 
 @contextmanager

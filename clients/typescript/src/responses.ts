@@ -16,7 +16,7 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder();
 const ETAG = /^(?:W\/)?"((?:[0-9a-f]{24}){1,2})"$/; // a proxy that compresses adds W/
 
-/** Return the JSON body, or throw the error that the response reports. */
+/** Return the JSON body, or throw the error in the response. */
 export function parseJson(reply: Reply): any {
   const document = parseResponse(decoder.decode(reply.body));
   if (reply.status >= 200 && reply.status < 300) return document;

@@ -6,7 +6,7 @@ import type { ClientOptions, Retries } from "./types.js";
 import type { Bytes } from "./value.js";
 import { Semaphore, setAlarm } from "./waiting.js";
 
-/** A request. `parse` returns the result from the response, or throws the error that it reports. */
+/** A request. `parse` returns the result from the response, or throws the error in it. */
 export interface Call<T> {
   method: string;
   target: string;
@@ -19,7 +19,7 @@ export interface Call<T> {
 
 // Node.js opens a connection for each concurrent fetch, until it or the node has none left.
 const MAX_REQUESTS = 64;
-// Node.js reports these before it has sent anything. Browsers do not say why a request failed.
+// Node.js gives these before it has sent anything. Browsers do not say why a request failed.
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
 
 /** Sends requests to one URL. */
@@ -146,7 +146,7 @@ function parseUrl(text: string | URL): string {
   try {
     url = new URL(text, String(text).startsWith("/") ? globalThis.location?.href : undefined);
   } catch {
-    // reported below
+    // thrown below
   }
   if (!url || !/^https?:$/.test(url.protocol) || url.username || url.password || url.search || url.hash) {
     throw new TypeError("the URL must look like http://host:8000 or https://host/path, without a password or a query");

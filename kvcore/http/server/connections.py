@@ -17,7 +17,7 @@ from kvcore.http.server.system import raise_file_limit
 from kvcore.http.server.uvicorn_adapter import ServerState
 from kvcore.node.metrics.families import Limit, Metrics
 
-__all__ = ("Connection", "ConnectionManager", "WaitState")
+__all__ = ("ConnectionManager", "LimitedConnection", "WaitState")
 
 logger = logging.getLogger(__name__)
 
@@ -35,7 +35,7 @@ _MIN_AGE_S: Final = 0.01
 """Added to how long bytes are buffered, so that their number decides among those that have just arrived."""
 
 
-class Connection(ABC):
+class LimitedConnection(ABC):
     """The limits of one connection. `HttpProtocol` derives from this class."""
 
     loop: asyncio.AbstractEventLoop
@@ -137,16 +137,16 @@ class ConnectionManager(ServerState):
         self.buffered_bytes = 0
         self.max_buffered_bytes = settings.limits.buffered_bytes
         self._max_connections = raise_file_limit(settings.limits.connections)
-        self._by_activity: OrderedDict[Connection, None] = OrderedDict()
+        self._by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
         self.metrics.connections.set_function(lambda: len(self.connections))
         self.metrics.buffered.set_function(lambda: self.buffered_bytes)
 
-    def mark_active(self, connection: Connection) -> None:
+    def mark_active(self, connection: LimitedConnection) -> None:
         """Mark a connection as the most recently active."""
         self._by_activity[connection] = None
         self._by_activity.move_to_end(connection)
 
-    def remove(self, connection: Connection) -> None:
+    def remove(self, connection: LimitedConnection) -> None:
         """Stop tracking a closed connection."""
         self._by_activity.pop(connection, None)
 
@@ -164,7 +164,7 @@ class ConnectionManager(ServerState):
         connection.evict("connections")
         return True
 
-    def reserve_bytes(self, connection: Connection, now: float) -> bool:
+    def reserve_bytes(self, connection: LimitedConnection, now: float) -> bool:
         """Return True if there is room for what a connection buffers now.
 
         If too many bytes are buffered, evict those that have buffered the most for the longest. Return False if that is not enough.

@@ -17,7 +17,7 @@ from kvcore.http.middleware import ABORT, LIMIT_UNSENT, LONG_LIVED, SAMPLED, SEN
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
-from kvcore.http.server.connections import Connection, ConnectionManager, WaitState
+from kvcore.http.server.connections import ConnectionManager, LimitedConnection, WaitState
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.system import limit_unsent_bytes
 from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
@@ -39,7 +39,7 @@ _HEAD_TOO_LARGE: Final = problem(
 )
 
 
-class HttpProtocol(Connection, UvicornProtocol):
+class HttpProtocol(LimitedConnection, UvicornProtocol):
     """One connection.
 
     It parses requests, passes them to the fast path or the application, responds in order, and lets the client read the last

@@ -13,7 +13,7 @@ from msgspec import Meta
 from kvcore.errors import SettingsError
 from kvcore.secret import Secret
 
-__all__ = ("Address", "RedisSettings", "Url")
+__all__ = ("Address", "RedisSettings", "RedisUrl")
 
 _SENTINEL: Final = re.compile(r"(?P<host>\[[^][/?#@\s]+\]|[^][:/?#@\s]+)(:(?P<port>[0-9]{1,5}))?")
 _URL_OPTIONS: Final = (
@@ -41,7 +41,7 @@ class Address(NamedTuple):
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
-class Url(NamedTuple):
+class RedisUrl(NamedTuple):
     """The parts of a URL. None: it does not have this part."""
 
     tls: bool
@@ -122,7 +122,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             raise SettingsError("set both cache.redis.tls_cert_file and cache.redis.tls_key_file, or neither")
 
     @property
-    def parsed_url(self) -> Url | None:
+    def parsed_url(self) -> RedisUrl | None:
         """The parts of `url`."""
         if self.url is None:
             return None
@@ -140,7 +140,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         return [_parse_sentinel(text) for text in self.sentinels]
 
 
-def _parse_url(text: str) -> Url:
+def _parse_url(text: str) -> RedisUrl:
     # Every process loads this module, but only those that use Redis should import the driver.
     from redis.asyncio.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url, to_bool  # noqa: PLC0415 - see above
 
@@ -157,7 +157,7 @@ def _parse_url(text: str) -> Url:
     unknown = options.keys() - {"connection_class", *_URL_OPTIONS, *URL_QUERY_ARGUMENT_PARSERS}
     if not is_valid or unknown or parts.port == 0 or "@" in parts.query + parts.fragment:
         raise ValueError
-    return Url(
+    return RedisUrl(
         tls=parts.scheme == "rediss" or bool(to_bool(options.get("ssl"))),
         address=address,
         database=options.get("db", 0),

@@ -10,7 +10,7 @@ from kvcore.backends import Message
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 
-__all__ = ("ChannelQueue", "Consumer", "PendingMessage")
+__all__ = ("ChannelQueue", "MemoryConsumer", "PendingMessage")
 
 
 class PendingMessage:
@@ -38,7 +38,7 @@ class ChannelQueue:
 
     def __init__(self) -> None:
         self.waiting: deque[PendingMessage] = deque()
-        self.consumers: set[Consumer] = set()
+        self.consumers: set[MemoryConsumer] = set()
         self.closed = False
         self._changed = asyncio.Event()
 
@@ -83,10 +83,10 @@ class ChannelQueue:
             pending.fail()
 
 
-class Delivery:
+class MemoryDelivery:
     """Received messages: see `kvcore.backends.Delivery`."""
 
-    def __init__(self, consumer: Consumer, pending: Sequence[PendingMessage]) -> None:
+    def __init__(self, consumer: MemoryConsumer, pending: Sequence[PendingMessage]) -> None:
         self._consumer = consumer
         self.pending = pending
         self.messages: Sequence[Message] = tuple(item.message for item in pending)
@@ -95,24 +95,24 @@ class Delivery:
         self._consumer.settle(self, results)
 
 
-class Consumer:
+class MemoryConsumer:
     """Iterates over deliveries, and puts back those that were not settled."""
 
     def __init__(self, channel_queue: ChannelQueue, limit: int, on_rejected: Callable[[Mutation, str], None]) -> None:
         self._channel_queue = channel_queue
         self._limit = limit
         self._on_rejected = on_rejected
-        self.unacked: list[Delivery] = []
+        self.unacked: list[MemoryDelivery] = []
 
-    def __aiter__(self) -> Consumer:
+    def __aiter__(self) -> MemoryConsumer:
         return self
 
-    async def __anext__(self) -> Delivery:
-        delivery = Delivery(self, await self._channel_queue.take(self._limit))
+    async def __anext__(self) -> MemoryDelivery:
+        delivery = MemoryDelivery(self, await self._channel_queue.take(self._limit))
         self.unacked.append(delivery)
         return delivery
 
-    def settle(self, delivery: Delivery, results: Sequence[ApplyResult]) -> None:
+    def settle(self, delivery: MemoryDelivery, results: Sequence[ApplyResult]) -> None:
         """Acknowledge a delivery.
 
         Raises:

@@ -14,7 +14,7 @@ from msgspec import Meta
 from kvcore.backends import Capability, Channel, DeadLetter, DeadLetters, Delivery, Probes, Queue, QueueStats
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import Mutation
-from kvcore_queue_memory.channel import ChannelQueue, Consumer, PendingMessage
+from kvcore_queue_memory.channel import ChannelQueue, MemoryConsumer, PendingMessage
 
 __all__ = ("MemoryQueue", "MemoryQueueSettings", "open_queue")
 
@@ -55,7 +55,7 @@ class MemoryQueue(Queue, Probes, DeadLetters):
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
         channel_queue = self._channels[channel]
-        consumer = Consumer(channel_queue, limit, self._dead_letter)
+        consumer = MemoryConsumer(channel_queue, limit, self._dead_letter)
         channel_queue.consumers.add(consumer)
         try:
             yield consumer

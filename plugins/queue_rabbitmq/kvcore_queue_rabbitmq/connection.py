@@ -19,7 +19,7 @@ from kvcore.errors import FailureOutcome, SettingsError, UnavailableError
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
-__all__ = ("REPLY_TO", "Connection", "connect", "in_background", "tls_context")
+__all__ = ("REPLY_TO", "RabbitConnection", "connect", "in_background", "tls_context")
 
 logger = logging.getLogger(__name__)
 
@@ -31,7 +31,7 @@ _AMQP_HEARTBEAT_S: Final = 10
 _CLOSE_TIMEOUT_S: Final = 0.5
 
 
-class Connection(aio_pika.Connection, TransportFactory):
+class RabbitConnection(aio_pika.Connection, TransportFactory):
     """A connection that can be closed at once.
 
     aio-pika closes a connection with a handshake. If the server hangs, that takes seconds, and so do all calls that wait for
@@ -101,7 +101,7 @@ class Connection(aio_pika.Connection, TransportFactory):
 
 
 @asynccontextmanager
-async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | None) -> AsyncIterator[Connection]:
+async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | None) -> AsyncIterator[RabbitConnection]:
     """Connect to a host, and close the connection on exit. Raises `UnavailableError` if the host refuses."""
     name, _, port = host.rpartition(":")
     with translate_errors("not-applied"):
@@ -113,7 +113,7 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
             virtualhost=settings.virtual_host,
             ssl=settings.tls,
             ssl_context=tls,
-            connection_class=Connection,
+            connection_class=RabbitConnection,
             heartbeat=_AMQP_HEARTBEAT_S,
             name="kvcore",
         )

@@ -21,11 +21,11 @@ from aiormq.abc import DeliveredMessage
 from kvcore.backends import Channel, Message
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus
-from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background
+from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
 
-__all__ = ("Consumer", "UnackedCounter")
+__all__ = ("RabbitConsumer", "UnackedCounter")
 
 logger = logging.getLogger(__name__)
 
@@ -52,10 +52,10 @@ MutationRef = tuple[UnackedMessage, int]
 """A mutation, as its message and its position in it."""
 
 
-class Delivery:
+class RabbitDelivery:
     """Mutations of one or more messages: see `kvcore.backends.Delivery`."""
 
-    def __init__(self, consumer: Consumer, refs: Sequence[MutationRef]) -> None:
+    def __init__(self, consumer: RabbitConsumer, refs: Sequence[MutationRef]) -> None:
         self._consumer = consumer
         self._refs = refs
         self.messages = [Message(parent.mutations[n], bool(parent.message.redelivered)) for parent, n in refs]
@@ -82,7 +82,7 @@ class Delivery:
         await self._consumer.acknowledge(finished)
 
 
-class Consumer:
+class RabbitConsumer:
     """A consumer of a queue: see `kvcore.backends.Queue.consume`.
 
     RabbitMQ can lose a subscription silently, so a consumer that receives nothing for `idle_s` subscribes again. If a queue is
@@ -90,7 +90,13 @@ class Consumer:
     """
 
     def __init__(
-        self, connection: Connection, publisher: Publisher, channel: Channel, queue: str, limit: int, idle_s: float
+        self,
+        connection: RabbitConnection,
+        publisher: Publisher,
+        channel: Channel,
+        queue: str,
+        limit: int,
+        idle_s: float,
     ) -> None:
         self.channel = channel
         self.unacked: deque[IncomingMessage] = deque()
@@ -161,16 +167,16 @@ class Consumer:
         if self._failure_reason:
             raise UnavailableError(f"cannot consume {self._queue}: {self._failure_reason}")
 
-    def __aiter__(self) -> Consumer:
+    def __aiter__(self) -> RabbitConsumer:
         return self
 
-    async def __anext__(self) -> Delivery:
+    async def __anext__(self) -> RabbitDelivery:
         while True:
             self.check()
             while self._received:
                 await self._unpack(self._received.popleft())
             if self._ready:
-                return Delivery(self, [self._ready.popleft() for _ in range(min(self._limit, len(self._ready)))])
+                return RabbitDelivery(self, [self._ready.popleft() for _ in range(min(self._limit, len(self._ready)))])
             self._changed.clear()
             try:
                 async with asyncio.timeout(self._idle_s):
@@ -226,9 +232,9 @@ class UnackedCounter:
 
     def __init__(
         self,
-        connection: Connection,
+        connection: RabbitConnection,
         exchange: str,
-        consumers: Iterable[Consumer],
+        consumers: Iterable[RabbitConsumer],
         warnings: Callable[[], Sequence[str]],
     ) -> None:
         self._warnings = warnings

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kvcore.backends import DeadLetter
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, Entry, Mutation
-from kvcore_queue_rabbitmq.connection import Connection, in_background
+from kvcore_queue_rabbitmq.connection import RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack, unpack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
@@ -32,7 +32,7 @@ class DeadLetterQueue:
     lists dead letters, another one sees fewer.
     """
 
-    def __init__(self, connection: Connection, publisher: Publisher, settings: RabbitSettings) -> None:
+    def __init__(self, connection: RabbitConnection, publisher: Publisher, settings: RabbitSettings) -> None:
         self._connection = connection
         self._publisher = publisher
         self._settings = settings

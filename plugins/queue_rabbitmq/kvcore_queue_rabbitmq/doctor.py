@@ -16,7 +16,7 @@ from aiormq.exceptions import ChannelAccessRefused
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import OverloadedError, SettingsError, UnavailableError
-from kvcore_queue_rabbitmq.connection import Connection, connect, in_background, tls_context
+from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import UnackedCounter
 from kvcore_queue_rabbitmq.errors import NO_ACCESS, translate_errors
 from kvcore_queue_rabbitmq.policies import format_policy_commands, format_policy_remedy
@@ -56,7 +56,7 @@ async def diagnose(settings: RabbitSettings) -> Diagnosis:
 
 async def _check_host(
     settings: RabbitSettings, host: str, tls: ssl.SSLContext | None, stack: AsyncExitStack
-) -> tuple[Finding, Connection | None]:
+) -> tuple[Finding, RabbitConnection | None]:
     subject = f"host {host}"
     try:
         async with asyncio.timeout(settings.connect_timeout_s):
@@ -86,7 +86,7 @@ def _remedy(error: Exception, *, uses_tls: bool) -> str:
     return "start it, check the firewall, or correct the URL or queue.rabbitmq.hosts. With `pause_minority`, a majority of nodes must run"
 
 
-async def _check_queues(connection: Connection, settings: RabbitSettings) -> AsyncIterator[Finding]:
+async def _check_queues(connection: RabbitConnection, settings: RabbitSettings) -> AsyncIterator[Finding]:
     """Yield findings. Raises `UnavailableError` if the connection is lost."""
     queues: dict[str, AbstractQueue] = {}
     for name, arguments in settings.queues().items():
@@ -125,7 +125,7 @@ async def _check_queues(connection: Connection, settings: RabbitSettings) -> Asy
                 yield finding
 
 
-async def _declare(connection: Connection, name: str, arguments: Arguments | None) -> AbstractQueue:
+async def _declare(connection: RabbitConnection, name: str, arguments: Arguments | None) -> AbstractQueue:
     """Redeclare an existing queue, which changes nothing. Without arguments, only check that it exists."""
     passive = arguments is None
     with translate_errors("not-applied"):

@@ -20,7 +20,7 @@ from typing import Final
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 
 from kvcore.errors import UnavailableError
-from kvcore_queue_rabbitmq.connection import Connection
+from kvcore_queue_rabbitmq.connection import RabbitConnection
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack
 from kvcore_queue_rabbitmq.settings import RabbitSettings
@@ -67,7 +67,7 @@ class PolicyGuard:
         if time.monotonic() < self._refuse_until:
             raise UnavailableError(f"a policy removes messages from the queue {self._writes}", outcome="not-applied")
 
-    async def warn_about_deleted_queues(self, connection: Connection) -> None:
+    async def warn_about_deleted_queues(self, connection: RabbitConnection) -> None:
         """Warn about missing queues. Call this only if they have existed."""
         for name in (self._writes, self._settings.dead_letter_queue):
             try:
@@ -79,7 +79,7 @@ class PolicyGuard:
                     raise
                 self._warn(f"the queue {name} was deleted with its messages, by a user or a policy with expires")
 
-    async def run(self, connection: Connection, publisher: Publisher) -> None:
+    async def run(self, connection: RabbitConnection, publisher: Publisher) -> None:
         """Guard the queues until the connection ends."""
         try:
             with translate_errors("not-applied"):

@@ -22,7 +22,7 @@ from msgspec.msgpack import Decoder, Encoder
 
 from kvcore.errors import FailureOutcome, OverloadedError, UnavailableError
 from kvcore.model import Mutation
-from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection, in_background
+from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
@@ -66,7 +66,7 @@ def get_message_id(message: AbstractIncomingMessage) -> str:
 class Publisher:
     """Publishes messages over one connection. Each message is persistent, confirmed, and refused if its queue is missing."""
 
-    def __init__(self, connection: Connection, settings: RabbitSettings) -> None:
+    def __init__(self, connection: RabbitConnection, settings: RabbitSettings) -> None:
         self.connection = connection
         self.confirmed_at = float("-inf")
         self.unconfirmed: set[asyncio.Task[None]] = set()

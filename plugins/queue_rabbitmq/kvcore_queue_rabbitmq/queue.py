@@ -28,8 +28,8 @@ from kvcore.backends import (
 from kvcore.errors import UnavailableError
 from kvcore.model import Mutation
 from kvcore_queue_rabbitmq import CAPABILITIES
-from kvcore_queue_rabbitmq.connection import Connection, connect, in_background, tls_context
-from kvcore_queue_rabbitmq.consumer import Consumer, UnackedCounter
+from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
+from kvcore_queue_rabbitmq.consumer import RabbitConsumer, UnackedCounter
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.policies import PolicyGuard, format_policy_remedy
@@ -56,7 +56,7 @@ class Session(NamedTuple):
     """
 
     publisher: Publisher
-    consumer_connection: Connection
+    consumer_connection: RabbitConnection
     unacked_counter: UnackedCounter
     dead_letters: DeadLetterQueue
 
@@ -70,7 +70,7 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
         self._settings = settings
         self._tls = tls
         self._idle_s = idle_s
-        self._consumers: set[Consumer] = set()
+        self._consumers: set[RabbitConsumer] = set()
         self._session: Session | None = None
         self._host_errors = dict.fromkeys(settings.hosts, "not tried yet")
         self.opened = asyncio.Event()
@@ -140,7 +140,9 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
             finally:
                 self._session = None
 
-    async def _run_heartbeat(self, publisher_connection: Connection, consumer_connection: Connection) -> None:
+    async def _run_heartbeat(
+        self, publisher_connection: RabbitConnection, consumer_connection: RabbitConnection
+    ) -> None:
         """Ping the server at every interval. AMQP's heartbeats need several seconds to detect a server that hangs."""
         channel = await consumer_connection.open_channel()
         close_futures = {
@@ -177,7 +179,7 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[Delivery]]:
         publisher, connection, *_ = self.session
-        consumer = Consumer(connection, publisher, channel, self._settings.queue(channel), limit, self._idle_s)
+        consumer = RabbitConsumer(connection, publisher, channel, self._settings.queue(channel), limit, self._idle_s)
         self._consumers.add(consumer)
         try:
             await consumer.subscribe()

@@ -9,7 +9,7 @@ import msgspec
 import pytest
 
 from kvcore.cli._findings import diagnose
-from kvcore.cli._snapshots import Samples, Snapshot
+from kvcore.cli._snapshots import NodeSnapshot, Samples
 from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, QueueStats, Setting, Tier
 from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
 from tests.support.fake_node import FakeNode, kvctl
@@ -47,7 +47,7 @@ def queue(waiting: int | None = 0, consumers: int | None = 1, dead_letters: int 
     return QueueStats(channels={"writes": Channel(waiting=waiting, consumers=consumers)}, dead_letters=dead_letters)
 
 
-def make_snapshot(url: str = A, **members: Any) -> Snapshot:
+def make_snapshot(url: str = A, **members: Any) -> NodeSnapshot:
     """Return the responses of a healthy node, except for these members."""
     defaults: dict[str, Any] = {
         "health": health(),
@@ -57,7 +57,7 @@ def make_snapshot(url: str = A, **members: Any) -> Snapshot:
         "queue": queue(),
         "lag_s": 0.004,
     }
-    return Snapshot(url=url, **{**defaults, **members})
+    return NodeSnapshot(url=url, **{**defaults, **members})
 
 
 def same_responses(response: object) -> dict[str, Any]:
@@ -65,13 +65,13 @@ def same_responses(response: object) -> dict[str, Any]:
     return dict.fromkeys(("health", "metrics", "settings", "plugins", "queue", "lag_s"), response)
 
 
-def worker(**members: Any) -> Snapshot:
+def worker(**members: Any) -> NodeSnapshot:
     """Return the responses of a healthy worker, which has only health and metrics."""
     defaults = {"health": health(is_worker=True), "metrics": Samples({})}
     return make_snapshot(C, **{**same_responses(NOT_FOUND), **defaults, **members})
 
 
-def make_mismatched_nodes(setting: str) -> list[Snapshot]:
+def make_mismatched_nodes(setting: str) -> list[NodeSnapshot]:
     """Return two nodes with different values of a setting."""
     return [make_snapshot(A, settings=settings(**{setting: 61})), make_snapshot(B, settings=settings(**{setting: 62}))]
 
@@ -147,7 +147,7 @@ CASES = {
 
 
 @pytest.mark.parametrize(("snapshots", "expected"), CASES.values(), ids=CASES)
-def test_the_findings_name_what_is_wrong(snapshots: list[Snapshot], expected: list[str]) -> None:
+def test_the_findings_name_what_is_wrong(snapshots: list[NodeSnapshot], expected: list[str]) -> None:
     """Each problem is found once, with evidence and what to do."""
     findings = [finding for report in diagnose(snapshots) for finding in report.findings if finding.level != "ok"]
     assert [f"{finding.level} {finding.subject}" for finding in findings] == expected

@@ -9,7 +9,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client import Channel, DeadLetter, QueueStats, Restore, Restored, Setting, Value
+from kvcore.client import Channel, DeadLetter, EntryToRestore, QueueStats, RestoreOutcome, Setting, Value
 from kvcore.errors import RejectedError, RequestError, UnavailableError
 from tests.support.fake_node import VERSION, FakeNode, data_response, failed_result, problem, stored_result
 
@@ -25,7 +25,7 @@ LETTER = {
 }
 UNAVAILABLE = problem(503, "unavailable", {"retry-after": "1"}, outcome="unknown")
 EXPIRES_AT = datetime(2030, 1, 1, tzinfo=UTC)
-ENTRY = Restore("a", b"1", JSON, VERSION)
+ENTRY = EntryToRestore("a", b"1", JSON, VERSION)
 
 
 def test_settings_plugins_and_queue_are_read(node: FakeNode, client: Any) -> None:
@@ -132,9 +132,13 @@ def test_restore_sends_versions_and_returns_a_result_for_each_key(node: FakeNode
         )
     )
     result_a, result_b, result_c = client.admin.restore(
-        [Restore("a", b'{"n":1.0}', JSON, VERSION, EXPIRES_AT), Restore("b", b"\xff", "image/png", VERSION), ENTRY]
+        [
+            EntryToRestore("a", b'{"n":1.0}', JSON, VERSION, EXPIRES_AT),
+            EntryToRestore("b", b"\xff", "image/png", VERSION),
+            ENTRY,
+        ]
     )
-    assert (result_a, result_b) == (Restored("a", VERSION, "restored"), Restored("b", VERSION, "newer"))
+    assert (result_a, result_b) == (RestoreOutcome("a", VERSION, "restored"), RestoreOutcome("b", VERSION, "newer"))
     assert isinstance(result_c, RejectedError)
     assert node.last_request.url.path == "/admin/restore"
     assert b'"value":{"n":1.0}' in node.last_request.content
@@ -156,7 +160,7 @@ def test_restore_retries_all_entries_if_one_may_succeed_later(node: FakeNode, cl
 def test_restore_refuses_invalid_json_and_incomplete_responses(node: FakeNode, client: Any) -> None:
     """Invalid JSON could end the request that contains it."""
     with pytest.raises(RequestError):
-        client.admin.restore([Restore("a", b'1},{"key":"b"', JSON, VERSION)])
+        client.admin.restore([EntryToRestore("a", b'1},{"key":"b"', JSON, VERSION)])
     assert node.requests == []
     for response in ([], [{"status": 200, "key": "a", "version": VERSION}]):
         node.respond_with(data_response(response))

@@ -7,7 +7,7 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.client import Get, Put, Restore
+from kvcore.client import EntryToRestore, Get, Put
 from kvcore.errors import ConditionFailedError, UnavailableError
 from tests.support.fake_node import (
     VERSION,
@@ -93,4 +93,6 @@ def test_a_call_that_fails_after_its_first_request_was_applied_in_part(node: Fak
 def test_a_failed_restore_covers_all_its_entries(node: FakeNode, client: Any, other: Any, outcome: str) -> None:
     """The first entry that failed does not speak for the others."""
     node.respond_with(data_response([FAILED_A, other]))
-    assert get_outcome(client.admin.restore, [Restore(key, b"1", "text/plain", VERSION) for key in "ab"]) == outcome
+    assert (
+        get_outcome(client.admin.restore, [EntryToRestore(key, b"1", "text/plain", VERSION) for key in "ab"]) == outcome
+    )

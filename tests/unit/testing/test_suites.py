@@ -54,7 +54,7 @@ from kvcore_cache_memory import FACTORY as CACHE
 from kvcore_cache_memory import MemoryCache
 from kvcore_queue_memory import FACTORY as QUEUE
 from kvcore_queue_memory import MemoryQueue
-from kvcore_queue_memory.channel import Consumer
+from kvcore_queue_memory.channel import MemoryConsumer
 from kvcore_store_memory import FACTORY as STORE
 from kvcore_store_memory import MemoryStore
 
@@ -207,7 +207,7 @@ class _LosesUnackedMessages(MemoryQueue):
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[Any]:
         async with super().consume(channel, limit) as consumer:
             yield consumer
-            if isinstance(consumer, Consumer):
+            if isinstance(consumer, MemoryConsumer):
                 consumer.unacked.clear()
 
 

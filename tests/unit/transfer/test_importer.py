@@ -19,7 +19,7 @@ from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.model import JSON
 from kvcore.transfer.dry_run import DryRunWriter
 from kvcore.transfer.entries import Item
-from kvcore.transfer.importer import Importer, ImportOptions, ImportSummary, Writer
+from kvcore.transfer.importer import Importer, ImportOptions, ImportSummary, ItemWriter
 from kvcore.transfer.reader import Source
 from tests.unit.transfer.memory_node import MemoryNode, make_client
 
@@ -56,7 +56,9 @@ class ImportRunner:
         import_options = ImportOptions(**options)  # type: ignore[arg-type]  # as the test gives them
         with Source(str(self.path)) as source, make_client(self._node) as client:
             importer = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
-            return importer.run(Writer(client, keep_versions=import_options.keep_versions, now_s=NOW.timestamp), report)
+            return importer.run(
+                ItemWriter(client, keep_versions=import_options.keep_versions, now_s=NOW.timestamp), report
+            )
 
     def failures(self) -> list[int]:
         """Return the numbers of the failed lines."""
