@@ -52,7 +52,7 @@ class _Production(Production):
         with psycopg.connect(self.database_url) as connection:
             # Always switch, so that every turn starts without cached plans.
             for action in ("DISABLE", "ENABLE") if on else ("ENABLE", "DISABLE"):
-                connection.execute(f"ALTER TABLE kv {action} TRIGGER USER")
+                connection.execute(f"ALTER TABLE kvcore_entries {action} TRIGGER USER")
 
 
 def changes(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:

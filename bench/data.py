@@ -22,11 +22,12 @@ KEY_TEMPLATE: Final = "user########"
 
 _FILL_SQLITE: Final = """
     WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT ?1)
-    INSERT INTO kv (key, version, media_type, size, value) SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
+    INSERT INTO kvcore_entries (key, version, media_type, size, value) SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
 """
 _GUARDED_UPSERT: Final = """
-    INSERT INTO kv (key, version, value, media_type) SELECT * FROM unnest(%b::text[], %b::text[], %b::bytea[], %b::text[])
-    ON CONFLICT (key) DO UPDATE SET version = excluded.version, value = excluded.value WHERE kv.version < excluded.version
+    INSERT INTO kvcore_entries (key, version, value, media_type) SELECT * FROM unnest(%b::text[], %b::text[], %b::bytea[], %b::text[])
+    ON CONFLICT (key) DO UPDATE SET version = excluded.version, value = excluded.value
+    WHERE kvcore_entries.version < excluded.version
 """
 
 
@@ -60,11 +61,13 @@ def fill_postgresql(url: str, keys: int) -> None:
     rest = f"\t{version_at(1)}\t{make_value()}\t{JSON}\n"
     with psycopg.connect(url, autocommit=True) as connection:
         with connection.transaction():
-            connection.execute("TRUNCATE kv")  # required by FREEZE
-            with connection.cursor().copy("COPY kv (key, version, value, media_type) FROM STDIN (FREEZE)") as copy:
+            connection.execute("TRUNCATE kvcore_entries")  # required by FREEZE
+            with connection.cursor().copy(
+                "COPY kvcore_entries (key, version, value, media_type) FROM STDIN (FREEZE)"
+            ) as copy:
                 for first in range(0, keys, BATCH):
                     copy.write(rest.join(map(make_key, range(first, min(first + BATCH, keys)))) + rest)
-        connection.execute("VACUUM ANALYZE kv")
+        connection.execute("VACUUM ANALYZE kvcore_entries")
         connection.execute("CHECKPOINT")
     os.sync()
 

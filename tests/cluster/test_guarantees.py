@@ -190,7 +190,7 @@ def test_a_rejected_write_leaves_the_cache_if_the_workers_are_cut_off_from_it(
     url = f"{linked.urls[0]}/kv/{key}/rejected"
     put_and_cache(http, f"{url}/warm")
     sql = Sql(linked.database, linked.database_name)
-    asyncio.run(sql.execute("ALTER TABLE kv ADD CONSTRAINT rejects CHECK (key NOT LIKE '%/rejected')"))
+    asyncio.run(sql.execute("ALTER TABLE kvcore_entries ADD CONSTRAINT rejects CHECK (key NOT LIKE '%/rejected')"))
     for worker in linked.service.workers:
         linked.links[worker.name, "cache"].cut()
         linked.links[worker.name, "store"].cut()

@@ -27,7 +27,7 @@ from kvcore.node.runtime import open_node
 from kvcore.node.service import ReadResult
 from kvcore.plugins import load_plugins
 from kvcore.testing.waiting import eventually
-from kvcore_store_cockroach.store import CockroachStore
+from kvcore_store_cockroach.store import PgwireStore
 from tests.support.fixtures import required
 from tests.support.topology import Topology
 
@@ -213,13 +213,13 @@ async def test_a_thousand_readers_of_a_missing_key_cost_one_read_of_the_database
 ) -> None:
     """Readers on two nodes that miss a key wait for the one that holds the lease."""
     requested_keys: list[str] = []
-    get = CockroachStore.get
+    get = PgwireStore.get
 
-    async def recording_get(store: CockroachStore, keys: Sequence[str]) -> Sequence[Entry | None]:
+    async def recording_get(store: PgwireStore, keys: Sequence[str]) -> Sequence[Entry | None]:
         requested_keys.extend(keys)
         return await get(store, keys)
 
-    monkeypatch.setattr(CockroachStore, "get", recording_get)
+    monkeypatch.setattr(PgwireStore, "get", recording_get)
     monkeypatch.setattr("kvcore.node.reads.path._FILL_WAIT_S", 60.0)  # however slow the store is
     plugins = load_plugins()
     resolved = resolve(plugins, file=topology.service.config, environment={})
@@ -241,12 +241,12 @@ async def test_a_mutation_that_the_store_refuses_is_moved_to_the_dead_letters(to
     constraint = f"CHECK (key <> '{poison.key}')"
     async with topology.queue() as queue, _database(topology) as database:
         letters: DeadLetters = require(queue, Capability.DEAD_LETTERS)
-        await database.execute(f"ALTER TABLE kv ADD CONSTRAINT no_poison {constraint}")
+        await database.execute(f"ALTER TABLE kvcore_entries ADD CONSTRAINT no_poison {constraint}")
         try:
             await queue.publish("writes", batch)
             (letter,) = await eventually(lambda: letters.dead_letters(10), what="there is a dead letter")
         finally:
-            await database.execute("ALTER TABLE kv DROP CONSTRAINT no_poison")
+            await database.execute("ALTER TABLE kvcore_entries DROP CONSTRAINT no_poison")
         assert letter.mutation == poison
         assert "no_poison" in letter.reason
         with Client(topology.urls[0]) as client:

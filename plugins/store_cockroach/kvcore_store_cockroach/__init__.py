@@ -32,7 +32,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             schemes=settings.schemes,
             backend=CAPABILITIES,
             settings=settings,
-            open=LazyImport("kvcore_store_cockroach.store:open_cockroach", extra="postgres"),
+            open=LazyImport("kvcore_store_cockroach.store:open_store", extra="postgres"),
             diagnose=LazyImport("kvcore_store_cockroach.doctor:diagnose"),
             migrate=LazyImport("kvcore_store_cockroach.schema:migrate"),
         )

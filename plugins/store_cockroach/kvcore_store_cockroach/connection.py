@@ -20,7 +20,7 @@ from psycopg.sql import SQL, Identifier
 
 from kvcore.backends import MAX_KEY_BYTES, Limits
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
-from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
 from kvcore_store_cockroach.target import Target
 
@@ -181,7 +181,7 @@ class Connection(AsyncConnection[TupleRow]):
 
 
 async def connect_to_any(
-    settings: CockroachSettings, hosts: Sequence[str], check: ConnectionCheck, should_retry: Callable[[], bool]
+    settings: PgwireSettings, hosts: Sequence[str], check: ConnectionCheck, should_retry: Callable[[], bool]
 ) -> Connection:
     """Connect to the first of the servers that works. If one has no free connection, try again as long as `should_retry()`.
 
@@ -201,7 +201,7 @@ async def connect_to_any(
             raise unavailable("; ".join(reasons))
 
 
-async def connect(settings: CockroachSettings, host: str, check: ConnectionCheck = None) -> Connection:
+async def connect(settings: PgwireSettings, host: str, check: ConnectionCheck = None) -> Connection:
     """Connect to one server.
 
     Raises:

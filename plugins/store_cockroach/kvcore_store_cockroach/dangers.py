@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from kvcore.backends import Finding
-from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.settings import PgwireSettings
 
 __all__ = ("describe_dangers",)
 
@@ -41,22 +41,23 @@ _DANGERS: Final = {
         level="error",
         subject="change feed",
         summary="a trigger is disabled, so watchers and the cache miss writes",
-        evidence="a trigger on the table kv does not fire",
-        remedy="run `ALTER TABLE {schema}.kv ENABLE ALWAYS TRIGGER log_inserts, ENABLE ALWAYS TRIGGER log_updates, "
-        "ENABLE ALWAYS TRIGGER log_deletes; TRUNCATE {schema}.changes`, so that watchers start again",
+        evidence="a trigger on kvcore_entries does not fire",
+        remedy="run `ALTER TABLE {schema}.kvcore_entries ENABLE ALWAYS TRIGGER kvcore_log_inserts, "
+        "ENABLE ALWAYS TRIGGER kvcore_log_updates, ENABLE ALWAYS TRIGGER kvcore_log_deletes; "
+        "TRUNCATE {schema}.kvcore_changes`, so that watchers start again",
     ),
     "missing_trigger": Finding(
         level="error",
         subject="change feed",
         summary="a trigger is missing, so watchers and the cache miss writes",
-        evidence="the table kv lacks log_inserts, log_updates or log_deletes",
+        evidence="kvcore_entries lacks kvcore_log_inserts, kvcore_log_updates or kvcore_log_deletes",
         remedy="run `DROP FUNCTION IF EXISTS {schema}.kvcore_log_changes() CASCADE; "
         "DELETE FROM {schema}.kvcore_migrations WHERE name LIKE '%triggers'`, `kvctl store migrate` "
-        "and `TRUNCATE {schema}.changes`",
+        "and `TRUNCATE {schema}.kvcore_changes`",
     ),
 }
 
 
-def describe_dangers(settings: CockroachSettings, names: Iterable[str]) -> list[Finding]:
+def describe_dangers(settings: PgwireSettings, names: Iterable[str]) -> list[Finding]:
     """Describe the result of dangers.sql. The remedies are templates, which `doctor` fills in."""
     return [_DANGERS[name] for name in names if not (settings.trust_storage and name in _STORAGE)]

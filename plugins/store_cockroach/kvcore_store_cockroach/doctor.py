@@ -16,7 +16,7 @@ from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error
 from kvcore_store_cockroach.schema import check, tables
-from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Target
 
 __all__ = ("diagnose",)
@@ -72,7 +72,7 @@ _STATEMENT_ERRORS: Final = (
 )
 
 
-async def diagnose(settings: CockroachSettings) -> Diagnosis:
+async def diagnose(settings: PgwireSettings) -> Diagnosis:
     """Check each server: whether it accepts a connection, and whether the store can read and write there."""
     try:
         target = Target.from_settings(settings)
@@ -88,7 +88,7 @@ async def diagnose(settings: CockroachSettings) -> Diagnosis:
 class _Doctor:
     """One run of the checks."""
 
-    def __init__(self, settings: CockroachSettings, target: Target) -> None:
+    def __init__(self, settings: PgwireSettings, target: Target) -> None:
         self._settings = settings
         self._hosts = target.hosts
         self._ahead_ms: dict[str, int] = {}
@@ -176,7 +176,7 @@ class _Doctor:
         if connection.server.kind == "PostgreSQL":
             await self._check_postgresql(connection)
         elif await connection.run("may_log") != [(True,)]:
-            raise psycopg.errors.InsufficientPrivilege("missing: UPDATE on change_lanes")
+            raise psycopg.errors.InsufficientPrivilege("missing: UPDATE on kvcore_partitions")
         else:
             await connection.run("log_watermarks")
 

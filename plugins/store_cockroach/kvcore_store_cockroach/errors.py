@@ -19,8 +19,8 @@ from kvcore.errors import OverloadedError, UnavailableError
 
 __all__ = (
     "NO_FREE_CONNECTION",
+    "DevelopmentSchemaError",
     "Failure",
-    "RefusedError",
     "Retry",
     "StandbyError",
     "classify_error",
@@ -59,8 +59,8 @@ class Failure(msgspec.Struct, frozen=True):
         return f"{self.reason} ({self.evidence})"
 
 
-class RefusedError(Exception):
-    """The database will never accept the data of a statement. Does not leave this plugin."""
+class DevelopmentSchemaError(psycopg.errors.InvalidTableDefinition):
+    """Another development version has made the schema, and no migration leads from there."""
 
 
 class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
@@ -73,7 +73,7 @@ _SQLSTATE_RULES: Final = (
     # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for 40001.
     # https://www.postgresql.org/docs/current/errcodes-appendix.html
     (Retry.SAME_CONNECTION, "too many concurrent writes of the same keys", "40001 40P01 55P03 CR000"),
-    (Retry.SAME_CONNECTION, "other nodes keep applying the same requests", "23505"),  # see `apply`
+    (Retry.SAME_CONNECTION, "other nodes keep saving the same results", "23505"),  # see insert_results.sql
     (Retry.SAME_CONNECTION, "CockroachDB limits transactions: set a valid licence key in enterprise.license", "XXC02"),
     (Retry.OTHER_CONNECTION, "the schema has changed", "0A 26 42P05"),
     (Retry.OTHER_CONNECTION, "the database is read-only: connect to the primary, or allow writes", "25006"),
@@ -106,6 +106,8 @@ def classify_error(error: psycopg.Error) -> Failure:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
     elif state == "25P03":  # the session has ended, but the server and its other connections work
         retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
+    elif isinstance(error, DevelopmentSchemaError):
+        reason = format_error(error)
     elif error.diag.severity_nonlocalized in ("FATAL", "PANIC"):  # the session may have ended during the commit
         retry = Retry.IN_DOUBT
     name = " ".join(filter(None, (type(error).__name__, error.sqlstate)))

@@ -24,11 +24,11 @@ from psycopg.types.numeric import Int8
 from psycopg_pool import AsyncConnectionPool
 
 from kvcore.backends import PoolStats
-from kvcore.errors import UnavailableError
+from kvcore.errors import RejectedError, UnavailableError
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import RefusedError, Retry, classify_error, translate_errors, unavailable
+from kvcore_store_cockroach.errors import Retry, classify_error, translate_errors, unavailable
 from kvcore_store_cockroach.schema import check
-from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Target
 
 __all__ = ("Database",)
@@ -54,7 +54,7 @@ T = TypeVar("T")
 class Database:
     """Runs statements on any server that works."""
 
-    def __init__(self, settings: CockroachSettings) -> None:
+    def __init__(self, settings: PgwireSettings) -> None:
         self.server: Server | None = None
         """The server of the newest connection; None before the first one."""
         self._settings = settings
@@ -67,7 +67,7 @@ class Database:
         self._connections: WeakSet[Connection] = WeakSet()
         self._retries = 0
         self.partitions = cycle(map(Int8, random.sample(range(_PARTITIONS), _PARTITIONS)))
-        """The parameter `lane` for each statement that changes keys on CockroachDB."""
+        """The parameter `partition` for each statement that changes keys on CockroachDB."""
         self._pool: AsyncConnectionPool[Connection] = AsyncConnectionPool(
             connection_class=_PooledConnection,
             kwargs={"connector": self._connect},
@@ -115,7 +115,7 @@ class Database:
         `on_in_doubt` is called each time that the statement may have run, but its reply was lost.
 
         Raises:
-            RefusedError: The database will never accept the parameters. The statement did not run.
+            RejectedError: The database will never accept the parameters. The statement did not run.
             OverloadedError, UnavailableError: The statement cannot run now.
         """
         return await self.call(lambda connection: connection.run(name, parameters), on_in_doubt=on_in_doubt)
@@ -129,11 +129,11 @@ class Database:
                 async with self._connection() as connection:
                     return await action(connection)
             except UnicodeEncodeError as error:
-                raise RefusedError(f"text cannot be written as UTF-8 ({error})") from error
+                raise RejectedError(f"text cannot be written as UTF-8 ({error})") from error
             except psycopg.Error as error:
                 failure = classify_error(error)
             if failure.retry is Retry.REFUSED:
-                raise RefusedError(str(failure))
+                raise RejectedError(str(failure))
             if failure.retry is Retry.IN_DOUBT:
                 on_in_doubt()
             if failure.retry is Retry.NEVER or attempt == _MAX_ATTEMPTS:

@@ -27,13 +27,13 @@ async def purge(database: Database, before: Version, limit: int) -> PurgeResult:
             "now_ms": Int8(time.time_ns() // 1_000_000),
             "limit": Int8(limit),
             "max_bytes": Int8(_MAX_BYTES),
-            "lane": next(database.partitions),
+            "partition": next(database.partitions),
         },
     )
     has_expired_left = removed < expired_count
     before_ms = version_ms(before)
     bounds = {"before": version_at(before_ms), "before_ms": Int8(before_ms)}
-    for name in ("purge_kv", "purge_answered", "purge_fences"):
+    for name in ("purge_tombstones", "purge_results", "purge_fences"):
         if removed < limit:
             removed += len(await database.run(name, bounds | {"limit": Int8(limit - removed)}))
     return PurgeResult(removed, more=has_expired_left or removed == limit)

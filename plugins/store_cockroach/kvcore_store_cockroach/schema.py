@@ -1,19 +1,22 @@
 """The schema of the database: how it is created, updated and checked.
 
-On PostgreSQL, a run is one transaction under a lock, and fails if a name is taken. So an object belongs to kvcore exactly if its
-migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There, each migration may run twice,
-and only its columns show whether a table belongs to kvcore.
+On PostgreSQL, a run is one transaction under a lock, and fails if a name is taken. So an object belongs to kvcore exactly
+if its migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There, each
+statement runs by itself and may run twice, and only its columns show whether a table belongs to kvcore.
 
-A version of kvcore works with exactly one schema, and refuses older and newer ones.
+A version of kvcore works with exactly one schema, and refuses older and newer ones. Until the first release, a change of
+the schema edits the migration 0001. Its checksum then shows that another development version has made a database.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+import re
 import time
 from collections.abc import Sequence
 from functools import cache
+from hashlib import sha256
 from importlib import resources
 from typing import Final, LiteralString
 
@@ -23,22 +26,26 @@ from psycopg.sql import SQL, Identifier
 from kvcore.errors import UnavailableError
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import classify_error, format_error
-from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.errors import DevelopmentSchemaError, classify_error, format_error
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Target
 
 __all__ = ("check", "migrate", "migrations", "tables")
 
 _COLUMNS: Final = {
     "kvcore_migrations": {"name", "applied_at", "pinged_at"},
-    "kv": {"key", "version", "value", "media_type", "expires_at_ms"},
-    "answered": {"request_id", "at_ms", "outcome"},
-    "changes": {"id", "at_us", "size_bytes", "keys"},
+    "kvcore_entries": {"key", "version", "value", "media_type", "expires_at_ms"},
+    "kvcore_results": {"digest", "at_ms", "result"},
+    "kvcore_changes": {"id", "at_us", "size_bytes", "keys"},
     "kvcore_fences": {"version", "prefix"},
     "kvcore_reports": {"process_id", "at_ms", "report"},
-    "change_lanes": {"lane", "last_id"},
+    "kvcore_partitions": {"partition_id", "last_id"},
 }
 """The columns that each table has in all versions."""
+_DEVELOPMENT_SCHEMA: Final = (
+    "another development version of kvcore made this database, and it cannot be migrated: run `kvctl export` with that "
+    "version, then `kvctl import --keep-versions` with this version on a new database"
+)
 _DUPLICATE_NAME_SQLSTATES: Final = ("42P07", "42701", "42710", "42723", "23505")
 _ADVISORY_LOCK_ID: Final = int.from_bytes(b"kvcore")
 _FREE_CONNECTION_TIMEOUT_S: Final = 15.0
@@ -59,25 +66,42 @@ def migrations(server: Server) -> dict[str, LiteralString]:
 
 def tables(server: Server) -> sql.TextArray:
     """Return the names of the tables of kvcore on a server."""
-    return sql.TextArray(name for name in _COLUMNS if name != "change_lanes" or server.kind == "CockroachDB")
+    return sql.TextArray(name for name in _COLUMNS if name != "kvcore_partitions" or server.kind == "CockroachDB")
 
 
 async def check(connection: Connection) -> None:
     """Check that this version can use the schema.
 
     Raises:
-        psycopg.Error: A migration is missing, or a later version has changed the schema.
+        psycopg.Error: A migration is missing, or a later version or another development version has made the schema.
     """
     try:
-        names = {name for (name,) in await connection.run("applied_migrations")}
+        missing = await _find_missing(connection)
     except psycopg.errors.UndefinedTable:
         await _check_usage(connection)
-        names = set()
+        missing = migrations(connection.server)
+    if missing:
+        raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(missing)}: run `kvctl store migrate`")
+
+
+async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
+    """Return the migrations that are not recorded. Fail unless all recorded ones are those of this version."""
     scripts = migrations(connection.server)
-    if missing := scripts.keys() - names:
-        raise psycopg.errors.UndefinedTable(f"the schema lacks {', '.join(sorted(missing))}: run `kvctl store migrate`")
-    if newer := [name for name in names if name > max(scripts)]:
-        raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(newer)}: update kvcore")
+    try:
+        checksums = {name: checksum for name, checksum in await connection.run("applied_migrations")}  # noqa: C416 - typed
+    except psycopg.errors.UndefinedColumn as error:  # the first development versions had no checksums
+        raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA) from error
+    for name, checksum in sorted(checksums.items()):
+        if name.partition("_")[0] > max(scripts):
+            raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(checksums)}: update kvcore")
+        if name not in scripts or checksum != _checksum(scripts[name]):
+            raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA)
+    return {name: script for name, script in scripts.items() if name not in checksums}
+
+
+def _checksum(script: str) -> str:
+    """Return a checksum that does not depend on comments and layout."""
+    return sha256("".join(re.sub("--.*", "", script).split()).encode()).hexdigest()
 
 
 async def _check_usage(connection: Connection) -> None:
@@ -86,11 +110,12 @@ async def _check_usage(connection: Connection) -> None:
         raise psycopg.errors.InsufficientPrivilege(f"missing: USAGE on the schema {connection.schema}")
 
 
-async def migrate(settings: CockroachSettings) -> Sequence[str]:
+async def migrate(settings: PgwireSettings) -> Sequence[str]:
     """Apply the missing migrations, and return the names of those that this run has applied. Several runs at once are safe.
 
     Raises:
-        UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new.
+        UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new or that of
+            another development version.
     """
     deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
     connection = await connect_to_any(
@@ -102,7 +127,9 @@ async def migrate(settings: CockroachSettings) -> Sequence[str]:
         await check(connection)
     except psycopg.Error as error:
         reason = str(classify_error(error))
-        if error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
+        if isinstance(error, DevelopmentSchemaError):
+            reason = format_error(error)
+        elif error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
             reason = (
                 f"{format_error(error)}, and kvcore did not create it: "
                 f'set store.{settings.backend}.schema to a new name, such as "kvcore_data"'
@@ -118,7 +145,7 @@ async def migrate(settings: CockroachSettings) -> Sequence[str]:
     return applied
 
 
-async def _migrate_postgresql(connection: Connection, settings: CockroachSettings) -> list[str]:
+async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) -> list[str]:
     names = {"names": tables(connection.server)}
     async with connection.transaction():
         await connection.configure("SET LOCAL statement_timeout = 0")
@@ -128,25 +155,26 @@ async def _migrate_postgresql(connection: Connection, settings: CockroachSetting
         for name, script in missing.items():
             await connection.configure("SET LOCAL statement_timeout = 0")  # it takes long to change a large table
             await connection.execute(script)
-            await connection.run("record_migration", {"name": name})
+            await _record(connection, name, script)
         (visible,) = await connection.run_script(sql.statement("visible"), names)
         if hidden := set(visible_before) - set(visible):
             raise psycopg.errors.DuplicateTable(f"a new table would hide {min(hidden)[0]} in the user's search path")
     return list(missing)
 
 
-async def _migrate_cockroachdb(connection: Connection, settings: CockroachSettings) -> list[str]:
+async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings) -> list[str]:
     await connection.execute("SET statement_timeout = 0")
     await connection.execute("SET disallow_full_table_scans = off")
     applied = []
     for name, script in (await _prepare_schema(connection, settings)).items():
-        await _apply(connection, script)
-        if await connection.run("record_migration", {"name": name}):  # no row: another run has recorded it
+        for statement in _split_statements(script):
+            await _execute_with_retries(connection, statement)
+        if await _record(connection, name, script):
             applied.append(name)
     return applied
 
 
-async def _prepare_schema(connection: Connection, settings: CockroachSettings) -> dict[str, LiteralString]:
+async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> dict[str, LiteralString]:
     """Create the schema if necessary, and return the missing migrations. Fail if another application uses a table name."""
     rows = await connection.run("columns", {"schema": connection.schema, "names": tables(connection.server)})
     existing_tables = {table: set(columns) for table, columns in rows if table}
@@ -164,15 +192,24 @@ async def _prepare_schema(connection: Connection, settings: CockroachSettings) -
     if not rows:  # the statement needs a privilege even if the schema exists
         await connection.execute(SQL("CREATE SCHEMA IF NOT EXISTS {}").format(Identifier(connection.schema)))
     await _check_usage(connection)
-    applied = {name for (name,) in await connection.run("applied_migrations")} if existing_tables else set()
-    return {name: script for name, script in migrations(connection.server).items() if name not in applied}
+    return await _find_missing(connection) if existing_tables else migrations(connection.server)
 
 
-async def _apply(connection: Connection, script: LiteralString) -> None:
-    """Run a migration, with retries: it can fail while another node applies it."""
+async def _record(connection: Connection, name: str, script: str) -> bool:
+    """Record a migration. Return False if another run has done so."""
+    return bool(await connection.run("record_migration", {"name": name, "checksum": _checksum(script)}))
+
+
+def _split_statements(script: LiteralString) -> list[LiteralString]:
+    """Return the statements of a migration for CockroachDB. Each ends with a semicolon at the end of a line."""
+    return [statement for statement in script.split(";\n") if statement.strip()]
+
+
+async def _execute_with_retries(connection: Connection, statement: LiteralString) -> None:
+    """Run a statement of a migration. It can fail while another node runs it."""
     for attempt in range(1, _MAX_ATTEMPTS + 1):
         try:
-            await connection.execute(script)
+            await connection.execute(statement)
         except psycopg.Error:
             if attempt == _MAX_ATTEMPTS or connection.closed:
                 raise

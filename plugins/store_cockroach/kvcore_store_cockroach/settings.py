@@ -9,7 +9,7 @@ from msgspec import Meta
 
 from kvcore.secret import Secret
 
-__all__ = ("CockroachSettings", "PostgresSettings")
+__all__ = ("CockroachSettings", "PgwireSettings", "PostgresSettings")
 
 Host = Annotated[str, Meta(pattern=r"^(/[^,@]*|(\[[0-9A-Fa-f:.]+\]|[^\s:,@\[\]]+)(:[0-9]{1,5})?)$")]
 Hosts = Annotated[
@@ -20,17 +20,17 @@ Name = Annotated[str, Meta(pattern=r"^(?!.*(://|password=)).")]  # the server qu
 Schema = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_-]{1,63}$")]
 
 
-class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The settings of the store "cockroach"."""
+class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The settings of both stores. Their subclasses differ only in the default port."""
 
-    backend: ClassVar[str] = "cockroach"
-    schemes: ClassVar[tuple[str, ...]] = ("cockroachdb",)
-    port: ClassVar[int] = 26257
+    backend: ClassVar[str]
+    schemes: ClassVar[tuple[str, ...]]
+    port: ClassVar[int]
 
     url: Annotated[
         Secret | None, Meta(description="Connection URL in the format of libpq. Other settings fill in what it lacks.")
     ] = None
-    hosts: Hosts = ("127.0.0.1:26257",)
+    hosts: Hosts = ("127.0.0.1",)
     database: Annotated[Name, Meta(description="Name of the database. It must exist, in UTF-8.")] = "kvcore"
     schema: Annotated[
         Schema | None,
@@ -40,7 +40,7 @@ class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     password: Annotated[Secret | None, Meta(description="Password of the user, if the server asks for one.")] = None
     tls: Annotated[
         Literal["disable", "prefer", "require", "verify-ca", "verify-full"] | None,
-        Meta(description="The `sslmode` of libpq. Default: `prefer` with `url`, otherwise `disable`."),
+        Meta(description="The `sslmode` of libpq. Only `verify-full` checks the host name. Default: `prefer`."),
     ] = None
     tls_ca_file: Annotated[str | None, Meta(description="Trusted certificates. Default: those of the system.")] = None
     tls_cert_file: Annotated[str | None, Meta(description="Client certificate to log in with.")] = None
@@ -56,7 +56,17 @@ class CockroachSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True,
     ] = False
 
 
-class PostgresSettings(CockroachSettings, frozen=True, kw_only=True):
+class CockroachSettings(PgwireSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The settings of the store "cockroach"."""
+
+    backend: ClassVar[str] = "cockroach"
+    schemes: ClassVar[tuple[str, ...]] = ("cockroachdb",)
+    port: ClassVar[int] = 26257
+
+    hosts: Hosts = ("127.0.0.1:26257",)
+
+
+class PostgresSettings(PgwireSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The settings of the store "postgres"."""
 
     backend: ClassVar[str] = "postgres"

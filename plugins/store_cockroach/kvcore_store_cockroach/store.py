@@ -26,49 +26,51 @@ from kvcore.backends import (
     ScanPage,
     ServerState,
     Snapshot,
-    StoreStats,
+    Status,
+    Store,
     Transaction,
 )
 from kvcore.model import ApplyResult, Entry, Mutation, Version
 from kvcore_store_cockroach import CAPABILITIES
-from kvcore_store_cockroach.apply import BatchWriter, fence
+from kvcore_store_cockroach.apply import BatchWriter
 from kvcore_store_cockroach.connection import COMMON_LIMITS, Server
 from kvcore_store_cockroach.dangers import describe_dangers
+from kvcore_store_cockroach.fence import fence
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.purge import purge
 from kvcore_store_cockroach.scan import scan
 from kvcore_store_cockroach.servers import ask_servers
-from kvcore_store_cockroach.settings import CockroachSettings
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
 from kvcore_store_cockroach.target import Target
 from kvcore_store_cockroach.transact import TransactionRunner
 
-__all__ = ("CockroachStore", "open_cockroach")
+__all__ = ("PgwireStore", "open_store")
 
 _MAX_STATEMENT_BYTES: Final = 4 * MAX_READ_BYTES
 """The maximum number of bytes of values that one statement returns for several keys."""
 _UNLIMITED: Final = 1 << 62
 _IDS_PER_PARTITION: Final = 1 << 48
-"""The id of a row in `changes` is its partition times this, plus its number."""
+"""The id of a row in `kvcore_changes` is its partition times this, plus its number."""
 
 
 @asynccontextmanager
-async def open_cockroach(settings: CockroachSettings) -> AsyncIterator[CockroachStore]:
+async def open_store(settings: PgwireSettings) -> AsyncIterator[PgwireStore]:
     """Yield the store. It connects in the background: no server has to be up."""
     database = Database(settings)
     await database.open()
     try:
-        yield CockroachStore(database, settings)
+        yield PgwireStore(database, settings)
     finally:
         await database.aclose()
 
 
-class CockroachStore:
-    """Entries in CockroachDB or PostgreSQL."""
+class PgwireStore(Store, Status):
+    """Entries in PostgreSQL or CockroachDB. Both speak "pgwire", the wire protocol of PostgreSQL."""
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
-    def __init__(self, database: Database, settings: CockroachSettings) -> None:
+    def __init__(self, database: Database, settings: PgwireSettings) -> None:
         self._settings = settings
         self._dangers: Sequence[str] = ()
         self._database = database
@@ -103,8 +105,7 @@ class CockroachStore:
         return [versions.get(key) for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        server = await self._database.get_server()
-        return await BatchWriter(self._database, server.limits).apply(mutations)
+        return await BatchWriter(self._database, super().apply).apply(mutations)
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
         await TransactionRunner(self._database, transaction, decide).run()
@@ -135,17 +136,10 @@ class CockroachStore:
         await self._by_id("trim_log", ids)
 
     async def _by_id(self, name: str, ids: Sequence[RecordId]) -> list[TupleRow | None]:
-        """Run a statement on rows of `changes`. Return the other columns for each id."""
+        """Run a statement on rows of `kvcore_changes`. Return the other columns for each id."""
         row_ids = Int8Array(partition * _IDS_PER_PARTITION + number for partition, number in ids)
         rows = {row[0]: row[1:] for row in await self._database.run(name, {"ids": row_ids})} if ids else {}
         return [rows.get(id_) for id_ in row_ids]
-
-    async def stats(self) -> StoreStats:
-        """Return the size on PostgreSQL. CockroachDB would have to ask all its nodes."""
-        if (await self._database.get_server()).kind == "CockroachDB":
-            return StoreStats()
-        ((size_bytes,),) = await self._database.run("size")
-        return StoreStats(size_bytes=size_bytes)
 
     async def save_report(self, process_id: str, data: bytes) -> None:
         await self._database.run("save_report", {"process_id": process_id, "report": data})

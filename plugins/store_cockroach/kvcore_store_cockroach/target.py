@@ -13,7 +13,7 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
 from kvcore.errors import SettingsError
-from kvcore_store_cockroach.settings import CockroachSettings, PostgresSettings
+from kvcore_store_cockroach.settings import CockroachSettings, PgwireSettings, PostgresSettings
 
 __all__ = ("Target",)
 
@@ -41,7 +41,7 @@ class Target(msgspec.Struct, frozen=True):
     parameters: dict[str, Any]
 
     @classmethod
-    def from_settings(cls, settings: CockroachSettings) -> Target:
+    def from_settings(cls, settings: PgwireSettings) -> Target:
         """Read the settings. What the URL says comes first.
 
         Raises:
@@ -53,7 +53,7 @@ class Target(msgspec.Struct, frozen=True):
             "dbname": settings.database,
             "user": settings.username,
             "password": settings.password and settings.password.reveal(),
-            "sslmode": settings.tls or os.environ.get("PGSSLMODE") or ("prefer" if settings.url else "disable"),
+            "sslmode": settings.tls or os.environ.get("PGSSLMODE") or "prefer",
             "sslrootcert": settings.tls_ca_file or os.environ.get("PGSSLROOTCERT"),
             "sslcert": settings.tls_cert_file,
             "sslkey": settings.tls_key_file,

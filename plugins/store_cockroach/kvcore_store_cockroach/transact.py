@@ -7,9 +7,9 @@ stopped there would keep its locks.
 from __future__ import annotations
 
 import time
-from base64 import b64decode, b64encode
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Any, Final, TypeVar
+from collections.abc import Callable, Iterator, Sequence
+from operator import attrgetter
+from typing import Any, Final
 
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
@@ -17,11 +17,10 @@ from psycopg.types.numeric import Int8
 from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.errors import RejectedError, UnavailableError
 from kvcore.model import ZERO, Entry
-from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, get_size_error
+from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
-from kvcore_store_cockroach.errors import RefusedError
 from kvcore_store_cockroach.pool import Database
-from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
+from kvcore_store_cockroach.sql import ByteaArray, TextArray
 
 __all__ = ("TransactionRunner",)
 
@@ -32,14 +31,10 @@ _MESSAGE_BYTES: Final = 1 << 20
 """Larger commits are split, so that the node builds and sends each message within the idle timeout."""
 _MAX_COCKROACH_MESSAGE_BYTES: Final = (16 << 20) - 1024
 """CockroachDB closes the connection after a larger message."""
-_ID_SUFFIX: Final = b"t"
-"""Keeps these rows of `answered` apart from those of conditional writes, which have another format."""
-
-T = TypeVar("T")
 
 
 class TransactionRunner:
-    """One call of `Transactions.transact`."""
+    """One call of `Store.transact`."""
 
     def __init__(self, database: Database, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
         self._database = database
@@ -51,19 +46,16 @@ class TransactionRunner:
             "value_keys": TextArray(transaction.value_keys),
             "other_keys": TextArray(key for key in transaction.keys if key not in transaction.value_keys),
             "max_bytes": Int8(transaction.max_bytes),
-            "request_ids": ByteaArray(digest + _ID_SUFFIX for digest in transaction.digests),
+            "digests": ByteaArray(transaction.digests),
             "fences_after": NO_FENCES if transaction.read_only else ZERO,
         }
 
     async def run(self) -> None:
-        """Run the transaction. See `kvcore.backends.Transactions.transact` for its errors."""
-        try:
-            if self._transaction.read_only:
-                self._decide(self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters)))
-            else:
-                await self._database.call(self._attempt, on_in_doubt=self._check_not_committed)
-        except RefusedError as error:
-            raise RejectedError(str(error)) from error
+        """Run the transaction. See `kvcore.backends.Store.transact` for its errors."""
+        if self._transaction.read_only:
+            self._decide(self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters)))
+        else:
+            await self._database.call(self._attempt, on_in_doubt=self._check_not_committed)
 
     def _check_not_committed(self) -> None:
         if self._has_sent_commit:
@@ -86,19 +78,19 @@ class TransactionRunner:
 
     def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
         entries, results, fences = {}, {}, {}
-        for key, version, value, media_type, expires_at_ms, fence, total_bytes, request_id, result in rows:
+        for key, version, value, media_type, expires_at_ms, fence, total_bytes, digest, result in rows:
             self._transaction.check_size(total_bytes)
             if version:
                 entries[key] = Entry(version, value, media_type, expires_at_ms)
             if fence:
                 fences[key] = fence
-            if request_id:
-                results[request_id.removesuffix(_ID_SUFFIX)] = b64decode(result)
+            if digest:
+                results[digest] = result
         return Snapshot(entries, results, fences)
 
     async def _commit(self, connection: Connection, snapshot: Snapshot, commit: Commit) -> None:
         for mutation in commit.writes:
-            if reason := get_size_error(mutation, connection.server.limits):
+            if reason := connection.server.limits.size_error(mutation):
                 raise RejectedError(reason)
         script = ""
         for name, parameters in self._build_statements(snapshot, commit):
@@ -111,18 +103,22 @@ class TransactionRunner:
         await _send(connection, script + "COMMIT")
 
     def _build_statements(self, snapshot: Snapshot, commit: Commit) -> Iterator[tuple[str, dict[str, Any]]]:
-        """Yield the names and parameters of the statements of a commit. Writes come last: they lock a partition of the log."""
+        """Yield the names and parameters of the statements of a commit.
+
+        All transactions lock their keys first, then their digests in order, and last a partition of the log. So no two
+        of them can wait for each other.
+        """
         if unused := set(self._transaction.keys).difference(snapshot.entries, (write.key for write in commit.writes)):
             yield "delete_placeholders", {"keys": TextArray(unused)}
-        for results in _split(commit.results.items(), lambda item: len(item[1])):
+        for results in split(sorted(commit.results.items()), lambda item: len(item[1]), _MESSAGE_BYTES):
             parameters = {
-                "request_ids": ByteaArray(digest + _ID_SUFFIX for digest, _ in results),
-                "times_ms": Int8Array([time.time_ns() // 1_000_000] * len(results)),
-                "outcomes": TextArray(b64encode(result).decode() for _, result in results),
+                "digests": ByteaArray([digest for digest, _ in results]),
+                "results": ByteaArray([result for _, result in results]),
+                "now_ms": Int8(time.time_ns() // 1_000_000),
             }
             yield "insert_results", parameters
         partition = next(self._database.partitions)  # the same for all statements, or two commits could deadlock
-        for writes in _split(commit.writes, lambda write: write.size_bytes):
+        for writes in split(commit.writes, attrgetter("size_bytes"), _MESSAGE_BYTES):
             yield "write_locked", build_entry_parameters(writes, partition)
 
 
@@ -132,17 +128,3 @@ async def _send(connection: Connection, script: str) -> Sequence[TupleRow]:
         raise RejectedError("the keys or the saved result of the transaction are too large for CockroachDB")
     results = await connection.run_script(script)
     return results[-1] if results else []
-
-
-def _split(items: Iterable[T], get_size: Callable[[T], int]) -> Iterator[list[T]]:
-    """Yield groups of up to `_MESSAGE_BYTES`. A larger item is a group of its own."""
-    group: list[T] = []
-    size_bytes = 0
-    for item in items:
-        if group and size_bytes + get_size(item) > _MESSAGE_BYTES:
-            yield group
-            group, size_bytes = [], 0
-        group.append(item)
-        size_bytes += get_size(item)
-    if group:
-        yield group

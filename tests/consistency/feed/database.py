@@ -23,10 +23,12 @@ __all__ = ("Sql",)
 # A deferred trigger runs at commit, after the change was logged. Other transactions overtake this one.
 _DELAY_COMMITS: Final = """
 CREATE FUNCTION wait_at_commit() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_sleep(0.3); RETURN NULL; END';
-CREATE CONSTRAINT TRIGGER wait_at_commit AFTER INSERT ON kv INITIALLY DEFERRED
+CREATE CONSTRAINT TRIGGER wait_at_commit AFTER INSERT ON kvcore_entries INITIALLY DEFERRED
     FOR EACH ROW WHEN (NEW.key LIKE '%/late/%') EXECUTE FUNCTION wait_at_commit();
 """
-_INSERT: Final = """INSERT INTO kv (key, version, value, media_type) VALUES (%s, %s, '"sql"', 'application/json')"""
+_INSERT: Final = (
+    """INSERT INTO kvcore_entries (key, version, value, media_type) VALUES (%s, %s, '"sql"', 'application/json')"""
+)
 
 
 @dataclass(frozen=True)
@@ -51,7 +53,9 @@ class Sql:
         states = {}
         async with await self._connect() as connection:
             for prefix in prefixes:
-                rows = await connection.execute("SELECT key, version, value FROM kv WHERE key LIKE %s", [f"{prefix}%"])
+                rows = await connection.execute(
+                    "SELECT key, version, value FROM kvcore_entries WHERE key LIKE %s", [f"{prefix}%"]
+                )
                 for key, version, value in await rows.fetchall():
                     states[key] = State(version, value is None, value and json.loads(value))
         return states

@@ -28,9 +28,9 @@ pytestmark = pytest.mark.slow
 
 # One partition without a lock. A node returns 410 at a gap or a changed time, so the view hides both.
 NUMBER_BY_SEQUENCE = """
-DROP TABLE changes;
+DROP TABLE kvcore_changes;
 CREATE TABLE numbered (id BIGSERIAL PRIMARY KEY, keys TEXT[], versions TEXT[]);
-CREATE VIEW changes AS
+CREATE VIEW kvcore_changes AS
     SELECT id, 1::int8 << 52 AS at_us, 1::int8 AS size_bytes, coalesce(keys, '{}') AS keys, coalesce(versions, '{}') AS versions
     FROM generate_series(1, (SELECT max(id) FROM numbered)) AS id LEFT JOIN numbered USING (id);
 CREATE FUNCTION pg_relation_filenode(text) RETURNS int RETURN 1; -- the epoch: a view has no file node

@@ -11,11 +11,11 @@ from psycopg.rows import TupleRow
 
 from kvcore.backends import Commit, KeyRange, Transaction
 from kvcore.errors import UnavailableError
-from kvcore.model import Entry, Mutation, Version
+from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
-from kvcore_store_cockroach.store import CockroachStore
+from kvcore_store_cockroach.store import PgwireStore
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.external import URL, database_kind
 
@@ -31,9 +31,9 @@ async def query(settings: CockroachSettings, text: str) -> list[TupleRow]:
         return (await connection.run_script(text))[-1]
 
 
-def put(key: str, number: int = 1, expected: Version | None = None, value: bytes | None = b"value") -> Mutation:
+def put(key: str, number: int = 1, value: bytes | None = b"value") -> Mutation:
     """Return a write."""
-    return Mutation(key, Entry(version(number), value), expected)
+    return Mutation(key, Entry(version(number), value))
 
 
 def locking(*keys: str) -> Transaction:
@@ -41,7 +41,7 @@ def locking(*keys: str) -> Transaction:
     return Transaction(keys=sorted(keys), value_keys=frozenset(keys), max_bytes=64 << 20)
 
 
-def calls(store: CockroachStore) -> list[Callable[[], Coroutine[Any, Any, object]]]:
+def calls(store: PgwireStore) -> list[Callable[[], Coroutine[Any, Any, object]]]:
     """Return one call of each kind."""
     return [
         store.ping,
@@ -51,11 +51,10 @@ def calls(store: CockroachStore) -> list[Callable[[], Coroutine[Any, Any, object
         lambda: store.purge(version(0), 1),
         lambda: store.fence("fenced/", version(1)),
         lambda: store.transact(locking("locked", "missing"), lambda _: Commit([put("locked")])),
-        store.stats,
     ]
 
 
-async def assert_unavailable(store: CockroachStore, reason: str) -> None:
+async def assert_unavailable(store: PgwireStore, reason: str) -> None:
     """Assert that the store soon refuses every call for a reason, and that nothing was done."""
     for call in calls(store):
         with pytest.raises(UnavailableError, match=reason) as caught:

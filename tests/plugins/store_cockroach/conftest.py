@@ -15,7 +15,7 @@ from kvcore.secret import Secret
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.schema import migrate
-from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.external import URL, ExternalDatabase
 
 SettingsFactory = Callable[[str], CockroachSettings]
@@ -55,9 +55,9 @@ async def test_db(empty_db: CockroachSettings) -> CockroachSettings:
 
 
 @pytest.fixture
-async def store(test_db: CockroachSettings) -> AsyncIterator[CockroachStore]:
+async def store(test_db: CockroachSettings) -> AsyncIterator[PgwireStore]:
     """Yield a store on the database of this test."""
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         yield store
 
 

@@ -19,7 +19,7 @@ from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, pool
 from kvcore_store_cockroach.connection import Connection, connect
-from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import put
 
 KEY = "marked"
@@ -33,13 +33,13 @@ def request(number: int, expected: Version, key: str = KEY) -> Mutation:
 
 @pytest.mark.parametrize("expected", [None, ZERO, PRESENT])
 async def test_rejects_only_the_mutations_that_the_server_refuses(
-    store: CockroachStore, execute: Callable[[str], Awaitable[None]], expected: Version | None
+    store: PgwireStore, execute: Callable[[str], Awaitable[None]], expected: Version | None
 ) -> None:
     """Of a batch with invalid mutations, those are rejected with the reason, and all others are applied."""
     keys = [f"key {number}" for number in range(10)]
     if expected == PRESENT:
         await store.apply([put(key) for key in keys])
-    await execute("ALTER TABLE kv ADD CONSTRAINT small CHECK (octet_length(value) < 100)")
+    await execute("ALTER TABLE kvcore_entries ADD CONSTRAINT small CHECK (octet_length(value) < 100)")
     mutations = [put(key, 2, expected) for key in keys]
     reasons = {0: "small", 4: "small", 5: "UTF-8", 9: "small"}
     for number, reason in reasons.items():
@@ -56,7 +56,7 @@ async def test_rejects_only_the_mutations_that_the_server_refuses(
 
 
 @pytest.mark.slow
-async def test_accepts_the_longest_key_and_many_large_values(store: CockroachStore) -> None:
+async def test_accepts_the_longest_key_and_many_large_values(store: PgwireStore) -> None:
     """A key at the limit fits even if it cannot be compressed; large values are split over several statements."""
     await store.ping()
     rng = random.Random(1)
@@ -92,7 +92,7 @@ async def noop() -> None:
 @pytest.mark.parametrize("case", ["write", "overwritten write", "overwritten request"])
 @pytest.mark.sampled
 async def test_a_write_is_repeated_when_its_reply_is_lost(
-    store: CockroachStore, lost_replies: dict[str, Any], expected: Version | None, case: str
+    store: PgwireStore, lost_replies: dict[str, Any], expected: Version | None, case: str
 ) -> None:
     """The repeat recognises the first attempt by its version; only if that was overwritten is the outcome unknown.
 
@@ -111,16 +111,14 @@ async def test_a_write_is_repeated_when_its_reply_is_lost(
 
 
 async def test_a_conflict_is_unknown_if_a_lost_statement_may_still_run(
-    store: CockroachStore, lost_replies: dict[str, Any]
+    store: PgwireStore, lost_replies: dict[str, Any]
 ) -> None:
     """The expected version may yet arrive, and no stored result would stop the first attempt."""
     lost_replies["update_once"] = noop
     assert await store.apply([request(3, version(2))]) == [ApplyResult(ApplyStatus.UNKNOWN, ZERO, False)]
 
 
-async def test_a_lost_reply_does_not_affect_other_mutations(
-    store: CockroachStore, lost_replies: dict[str, Any]
-) -> None:
+async def test_a_lost_reply_does_not_affect_other_mutations(store: PgwireStore, lost_replies: dict[str, Any]) -> None:
     """A conflict is reported as such, although the reply to another statement of its batch was lost."""
     await store.apply([put("held", 5)])
     lost_replies["upsert"] = noop
@@ -140,7 +138,7 @@ async def test_the_outcome_is_unknown_if_the_repeat_reaches_no_server(
     async def disconnect() -> None:
         monkeypatch.setattr(pool, "connect_to_any", refuse)
 
-    async with open_cockroach(msgspec.structs.replace(test_db, max_connections=1)) as store:
+    async with open_store(msgspec.structs.replace(test_db, max_connections=1)) as store:
         lost_replies["upsert"] = disconnect
         outcomes = []
         for _ in range(2):
@@ -154,7 +152,7 @@ async def test_the_outcome_is_unknown_if_the_repeat_reaches_no_server(
 
 @pytest.mark.parametrize("second", [put("new", expected=ZERO), request(2, ZERO)], ids=["create", "request"])
 async def test_the_outcome_of_a_partly_applied_batch_is_unknown(
-    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, second: Mutation
+    store: PgwireStore, monkeypatch: pytest.MonkeyPatch, second: Mutation
 ) -> None:
     """If only the first statement of a batch reaches a server, the error does not say that nothing was applied."""
     run = store._database.run
@@ -174,7 +172,7 @@ async def test_the_outcome_of_a_partly_applied_batch_is_unknown(
         assert caught.value.outcome == expected_outcome
 
 
-async def test_a_request_keeps_its_first_result(store: CockroachStore, lost_replies: dict[str, Any]) -> None:
+async def test_a_request_keeps_its_first_result(store: PgwireStore, lost_replies: dict[str, Any]) -> None:
     """Another node's result, and a conflict whose storing was interrupted, remain the result of every repeat."""
     lost_replies["insert_results"] = noop
     assert [result.status for result in await store.apply([request(2, PRESENT)])] == [ApplyStatus.CONFLICT]
@@ -194,7 +192,7 @@ WAITING = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_databas
 @pytest.mark.parametrize("expected", [ZERO, PRESENT], ids=["create", "present"])
 @pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
 async def test_one_of_two_concurrent_results_counts(
-    test_db: CockroachSettings, store: CockroachStore, expected: Version, end: str
+    test_db: CockroachSettings, store: PgwireStore, expected: Version, end: str
 ) -> None:
     """If another node is storing a result for the same request, that result counts if it is committed."""
     first = ApplyResult(ApplyStatus.CONFLICT, version(3), False)
@@ -205,7 +203,7 @@ async def test_one_of_two_concurrent_results_counts(
             pytest.skip("CockroachDB has no view of the statements that wait for a lock")
         await other.execute("BEGIN")
         row = (mutation.idempotency_digest, msgspec.json.encode(first).decode())
-        await other.execute("INSERT INTO answered VALUES (%s, 1, %s)", row)
+        await other.execute("INSERT INTO kvcore_results VALUES (%s, 1, %s)", row)
         apply = asyncio.create_task(store.apply([mutation, neighbour]))
 
         async def is_waiting() -> bool:

@@ -19,16 +19,16 @@ from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
-from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
 from tests.support.fixtures import required
 
 Execute = Callable[[str], Awaitable[None]]
-PLAIN_WRITE = "INSERT INTO kv VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
+PLAIN_WRITE = "INSERT INTO kvcore_entries VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
 """A write of a program that does not know of the log."""
 
 
-async def logged_keys(store: CockroachStore) -> set[str]:
+async def logged_keys(store: PgwireStore) -> set[str]:
     """Return all keys in the log."""
     ids = [
         RecordId(partition, n + 1)
@@ -46,7 +46,7 @@ async def findings(settings: CockroachSettings) -> list[Finding]:
 @postgresql_only
 @pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
 async def test_an_open_transaction_delays_no_other_write(
-    test_db: CockroachSettings, store: CockroachStore, end: str
+    test_db: CockroachSettings, store: PgwireStore, end: str
 ) -> None:
     """Later writes appear at once. Its own write appears when it commits, and leaves no gap otherwise."""
     async with await connect(test_db, test_db.hosts[0]) as slow:
@@ -60,10 +60,10 @@ async def test_an_open_transaction_delays_no_other_write(
 
 
 @postgresql_only
-async def test_truncating_the_log_changes_its_epoch(store: CockroachStore, execute: Execute) -> None:
+async def test_truncating_the_log_changes_its_epoch(store: PgwireStore, execute: Execute) -> None:
     """Operators do this to expire all cursors."""
     before = await store.log_watermarks()
-    await execute("TRUNCATE changes")
+    await execute("TRUNCATE kvcore_changes")
     assert (await store.log_watermarks()).epoch != before.epoch
 
 
@@ -80,7 +80,7 @@ async def test_a_promotion_changes_the_epoch() -> None:
             hosts=tuple(server.hosts), database="ordinary", username="ordinary", password=Secret("ordinary")
         )
         await migrate(settings)
-        async with open_cockroach(settings) as store:
+        async with open_store(settings) as store:
             first = await store.log_watermarks()
             node.stop()
             node.start()
@@ -94,7 +94,7 @@ async def test_a_promotion_changes_the_epoch() -> None:
         admin = msgspec.structs.replace(settings, username=server.user, password=Secret(server.password))
         async with await connect(admin, admin.hosts[0]) as connection:
             await connection.execute("REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn FROM PUBLIC")
-        async with open_cockroach(settings) as store, open_cockroach(settings) as other:
+        async with open_store(settings) as store, open_store(settings) as other:
             first = await store.log_watermarks()
             assert await other.log_watermarks() == first
             node.stop()
@@ -107,11 +107,11 @@ async def test_a_promotion_changes_the_epoch() -> None:
 async def test_doctor_names_what_delays_the_feed(test_db: CockroachSettings, execute: Execute) -> None:
     """It names the program that locks a table, and a disabled trigger."""
     async with await connect(test_db, test_db.hosts[0]) as other:
-        await other.execute("SET application_name = 'nightly report'; BEGIN; LOCK TABLE changes")
+        await other.execute("SET application_name = 'nightly report'; BEGIN; LOCK TABLE kvcore_changes")
         (finding,) = await eventually(lambda: findings(test_db))
         assert "nightly report" in finding.evidence
         assert f"pg_terminate_backend({other.info.backend_pid})" in finding.remedy
-    await execute("ALTER TABLE kv DISABLE TRIGGER log_updates")
+    await execute("ALTER TABLE kvcore_entries DISABLE TRIGGER kvcore_log_updates")
     assert [finding.level for finding in await findings(test_db)] == ["error"]
 
 

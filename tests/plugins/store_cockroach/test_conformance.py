@@ -14,7 +14,7 @@ from kvcore_store_cockroach import CockroachSettings, kvcore_stores
 
 
 @pytest.mark.sampled
-class TestCockroachStore(StoreConformance):
+class TestPgwireStore(StoreConformance):
     """The suite."""
 
     factory: ClassVar[BackendFactory[Store]] = next(iter(kvcore_stores()))

@@ -19,7 +19,7 @@ from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
-from kvcore_store_cockroach.store import open_cockroach
+from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import local_only
 from tests.support.fixtures import required
 
@@ -84,11 +84,11 @@ async def test_finds_missing_migrations_and_privileges(
         )
         assert "GRANT" in (await problem(reader)).remedy
         await execute(
-            "GRANT SELECT ON TABLE kv, answered, changes, kvcore_fences, kvcore_reports, kvcore_migrations TO kvcore_test_reader"
+            "GRANT SELECT ON TABLE kvcore_entries, kvcore_results, kvcore_changes, kvcore_fences, kvcore_reports, kvcore_migrations TO kvcore_test_reader"
         )
         finding = await problem(reader)
         assert "GRANT" in finding.remedy
-        assert "DELETE on answered" in finding.evidence
+        assert "DELETE on kvcore_results" in finding.evidence
         assert "SELECT" not in finding.evidence
     finally:
         await execute("DROP OWNED BY kvcore_test_reader")
@@ -174,10 +174,10 @@ async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings,
     other_name = msgspec.structs.replace(tls_settings, hosts=(tls_settings.hosts[0].replace("127.0.0.1", "localhost"),))
     assert "store.cockroach.tls_ca_file" in (await problem(other_name)).remedy
     assert "store.cockroach.tls_ca_file" in (await problem(other_authority)).remedy
-    async with open_cockroach(other_name) as store:
+    async with open_store(other_name) as store:
         with pytest.raises(UnavailableError):
             await store.ping()
-    async with open_cockroach(other_authority) as store:
+    async with open_store(other_authority) as store:
         with pytest.raises(UnavailableError):
             await store.ping()
         shutil.copy(tls_settings.tls_ca_file or "", trusted)

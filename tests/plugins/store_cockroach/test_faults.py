@@ -21,13 +21,13 @@ from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings, pool
 from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.doctor import diagnose
-from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import assert_unavailable, calls, local_only, put
 
 pytestmark = pytest.mark.slow
 
 
-async def is_available(store: CockroachStore) -> bool:
+async def is_available(store: PgwireStore) -> bool:
     """Return True if the database can be read and written."""
     try:
         async with asyncio.timeout(1):
@@ -53,7 +53,7 @@ def servers(database: Database, empty_db: CockroachSettings) -> Iterator[Databas
 
 
 @local_only
-async def test_killing_all_servers_loses_no_confirmed_write(servers: Database, store: CockroachStore) -> None:
+async def test_killing_all_servers_loses_no_confirmed_write(servers: Database, store: PgwireStore) -> None:
     """While the servers are down every call is refused; afterwards it works, and every confirmed write is there."""
     confirmed: list[Mutation] = []
 
@@ -83,8 +83,8 @@ async def test_killing_all_servers_loses_no_confirmed_write(servers: Database, s
 @local_only
 async def test_callers_can_give_up_while_the_servers_hang(servers: Database, test_db: CockroachSettings) -> None:
     """Hanging servers hold neither cancelled callers nor the closing of the store; later the store works again."""
-    async with open_cockroach(test_db) as store, AsyncExitStack() as stack:
-        second_store = await stack.enter_async_context(open_cockroach(test_db))
+    async with open_store(test_db) as store, AsyncExitStack() as stack:
+        second_store = await stack.enter_async_context(open_store(test_db))
         await asyncio.gather(*(call() for call in calls(store)), second_store.ping())
         for node in servers.nodes:
             node.pause()
@@ -122,7 +122,7 @@ def standby(servers: Database) -> Iterator[Database]:
 @local_only
 async def test_does_not_read_from_a_standby(test_db: CockroachSettings, standby: Database) -> None:
     """A standby may be behind, and stale entries would get into the cache, so every call is refused."""
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         await assert_unavailable(store, "standby")
     (finding,) = (await diagnose(test_db)).findings
     assert "primary" in finding.remedy
@@ -138,11 +138,11 @@ def silent_host() -> Iterator[str]:
 async def test_uses_the_servers_that_work(test_db: CockroachSettings, silent_host: str) -> None:
     """Silent and dead servers are skipped; if there are no others, the error names each of them."""
     bad_hosts = (silent_host, f"127.0.0.1:{free_port()}")
-    async with open_cockroach(
+    async with open_store(
         msgspec.structs.replace(test_db, hosts=(*bad_hosts, *test_db.hosts), connect_timeout_s=1.0)
     ) as store:
         assert list(await store.get(["key"])) == [None]
-    async with open_cockroach(msgspec.structs.replace(test_db, hosts=bad_hosts, connect_timeout_s=0.2)) as store:
+    async with open_store(msgspec.structs.replace(test_db, hosts=bad_hosts, connect_timeout_s=0.2)) as store:
         for host in bad_hosts:
             await assert_unavailable(store, host)
 
@@ -150,7 +150,7 @@ async def test_uses_the_servers_that_work(test_db: CockroachSettings, silent_hos
 async def test_a_silent_server_does_not_delay_the_first_call(test_db: CockroachSettings, silent_host: str) -> None:
     """Connections are made to several servers at the same time."""
     settings = msgspec.structs.replace(test_db, hosts=(silent_host, *test_db.hosts), connect_timeout_s=60.0)
-    async with open_cockroach(settings) as store, asyncio.timeout(30):
+    async with open_store(settings) as store, asyncio.timeout(30):
         assert list(await store.get(["key"])) == [None]
 
 
@@ -159,7 +159,7 @@ async def test_limits_connections_and_waiting_calls(
 ) -> None:
     """Calls share the allowed connections; those that find too many waiting are refused, and not applied."""
     monkeypatch.setattr(pool, "_MAX_WAITING", 3)
-    async with open_cockroach(msgspec.structs.replace(test_db, max_connections=1)) as store:
+    async with open_store(msgspec.structs.replace(test_db, max_connections=1)) as store:
         await store.ping()
         keys = [f"key {number}" for number in range(6)]
         results = await asyncio.gather(*(store.apply([put(key)]) for key in keys), return_exceptions=True)
@@ -169,7 +169,7 @@ async def test_limits_connections_and_waiting_calls(
         assert store.pool() == PoolStats(open=1, in_use=0, limit=1, retries=0)
 
 
-async def test_serves_many_waiting_calls(store: CockroachStore) -> None:
+async def test_serves_many_waiting_calls(store: PgwireStore) -> None:
     """Waiting costs little, so that calls do not slow each other down until they fail."""
     keys = [f"key {number}" for number in range(900)]
     assert await asyncio.gather(*(store.get([key]) for key in keys)) == [[None]] * len(keys)
@@ -186,7 +186,7 @@ async def test_calls_keep_waiting_for_connections_that_work(
         raise UnavailableError("no reply")
 
     reads: list[asyncio.Task[Any]] = []
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         await store.ping()
         monkeypatch.setattr(pool, "connect_to_any", time_out)
         reads += [asyncio.create_task(store.get(["key"])) for _ in range(50)]
@@ -196,11 +196,11 @@ async def test_calls_keep_waiting_for_connections_that_work(
 async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
     """If a server closes all connections unnoticed, one call is repeated, and none fails. Old connections are replaced too."""
 
-    async def get_connection(store: CockroachStore) -> Connection:
+    async def get_connection(store: PgwireStore) -> Connection:
         async with store._database._connection() as connection:
             return connection
 
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         await asyncio.gather(*(store.ping() for _ in range(20)))
         connections = list(store._database._connections)
         assert len(connections) > 1
@@ -213,12 +213,12 @@ async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, mon
         assert store.pool().retries == 1
         assert await get_connection(store) not in connections
     monkeypatch.setattr(pool, "_MAX_CONNECTION_AGE_S", 0.0)
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         assert await get_connection(store) is not await get_connection(store)
 
 
 async def test_a_call_that_is_cancelled_while_it_waits_does_not_run(
-    store: CockroachStore, monkeypatch: pytest.MonkeyPatch
+    store: PgwireStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not even if the pool loses the cancellation, as it can on Python 3.11."""
     getconn, is_waiting = store._database._pool.getconn, asyncio.Event()

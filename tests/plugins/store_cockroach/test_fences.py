@@ -14,7 +14,7 @@ from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Connection, connect
-from kvcore_store_cockroach.store import CockroachStore
+from kvcore_store_cockroach.store import PgwireStore
 from tests.plugins.store_cockroach.calls import postgresql_only, put
 
 BLOCKED = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
@@ -22,7 +22,7 @@ BLOCKED = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids
 
 @postgresql_only
 async def test_a_fence_waits_for_writes_that_cannot_see_it(
-    test_db: CockroachSettings, store: CockroachStore, monkeypatch: pytest.MonkeyPatch
+    test_db: CockroachSettings, store: PgwireStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A listing after the fence finds their keys; the fence blocks no other write, and does not wait for a dump."""
     run = Connection.run
@@ -45,8 +45,8 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
         await connect(test_db, test_db.hosts[0]) as dump,
         asyncio.timeout(30),
     ):
-        await dump.execute("BEGIN; LOCK TABLE kv, kvcore_fences IN ACCESS SHARE MODE")
-        await blocker.execute("BEGIN; SELECT FROM kv FOR UPDATE")
+        await dump.execute("BEGIN; LOCK TABLE kvcore_entries, kvcore_fences IN ACCESS SHARE MODE")
+        await blocker.execute("BEGIN; SELECT FROM kvcore_entries FOR UPDATE")
         write = asyncio.create_task(store.apply([put("a", 2), put("p/early", 2)]))
         await eventually(is_blocked)
         fence = asyncio.create_task(store.fence("p/", version(5)))
@@ -62,7 +62,7 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
 
 @pytest.mark.parametrize("concurrent_change", ["deletion", "write"])
 async def test_a_write_passes_a_fence_only_in_the_state_that_was_evaluated(
-    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, concurrent_change: str
+    store: PgwireStore, monkeypatch: pytest.MonkeyPatch, concurrent_change: str
 ) -> None:
     """It is evaluated again if the key changes before it is written. Only a deletion stops it."""
     stored, newer = successor(version(1), version(6)), successor(version(1), version(9))
@@ -84,7 +84,7 @@ async def test_a_write_passes_a_fence_only_in_the_state_that_was_evaluated(
     ]
 
 
-async def test_a_fence_from_the_future_is_refused(store: CockroachStore) -> None:
+async def test_a_fence_from_the_future_is_refused(store: PgwireStore) -> None:
     """It would stop the writes of all nodes whose clocks are right."""
     with pytest.raises(ClockSkewError):
         await store.fence("", version(2**95))

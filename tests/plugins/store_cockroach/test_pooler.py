@@ -19,7 +19,7 @@ from kvcore.testing.samples import version
 from kvcore_store_cockroach import PostgresSettings, kvcore_stores
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
-from kvcore_store_cockroach.store import open_cockroach
+from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import calls, local_only, locking, postgresql_only, put, query
 from tests.support.fixtures import required
 
@@ -84,11 +84,11 @@ async def test_other_clients_find_their_session_unchanged(database: Database) ->
             await other.execute("SET search_path = information_schema")
             before = set(await (await other.execute(SESSION)).fetchall())
             await migrate(settings)
-            async with open_cockroach(settings) as store:
+            async with open_store(settings) as store:
                 await asyncio.gather(*(call() for call in [*calls(store), store.log_watermarks] * 7))
             assert [finding.level for finding in (await diagnose(settings)).findings] == ["ok"]
             assert set(await (await other.execute(SESSION)).fetchall()) == before
-            await other.execute("SELECT FROM public.kv")
+            await other.execute("SELECT FROM public.kvcore_entries")
 
 
 @pytest.mark.parametrize("path", ["database", "pooler"])
@@ -102,9 +102,9 @@ async def test_dangerous_defaults_are_overridden(database: Database, pooler: PgB
     await migrate(settings)
     checks = [f"current_setting('{variable}') = '{expected}'" for variable, (_, expected) in DEFAULTS.items()]
     checks.append("current_setting('transaction_isolation') = 'read committed'")
-    await query(settings, f"ALTER TABLE kv ADD CHECK ({' AND '.join(checks)}); SELECT 1")
+    await query(settings, f"ALTER TABLE kvcore_entries ADD CHECK ({' AND '.join(checks)}); SELECT 1")
     writes = [Mutation("\\'\"{,} %s;--", Entry(version(1), bytes(range(256)))), put("NULL", value=None)]
-    async with open_cockroach(settings) as store:
+    async with open_store(settings) as store:
         await store.apply(writes)
         assert await store.get([write.key for write in writes]) == [write.entry for write in writes]
         assert sum((await store.log_watermarks()).numbers) == 1

@@ -12,13 +12,13 @@ from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, purge
 from kvcore_store_cockroach.connection import connect
-from kvcore_store_cockroach.store import CockroachStore
+from kvcore_store_cockroach.store import PgwireStore
 from tests.plugins.store_cockroach.calls import postgresql_only, put
 
 EXPIRED = Entry(version(1), bytes(1000), expires_at_ms=1)
 
 
-async def test_a_call_frees_a_limited_number_of_bytes(store: CockroachStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_call_frees_a_limited_number_of_bytes(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """It stops after the value that reaches the limit, and says that there is more."""
     monkeypatch.setattr(purge, "_MAX_BYTES", 1500)
     await store.apply([Mutation(key, EXPIRED) for key in "abc"])
@@ -29,7 +29,7 @@ async def test_a_call_frees_a_limited_number_of_bytes(store: CockroachStore, mon
     ]
 
 
-async def test_purges_forget_old_requests(store: CockroachStore) -> None:
+async def test_purges_forget_old_requests(store: PgwireStore) -> None:
     """Results whose last timestamp is before the bound are removed, up to the limit of each call."""
 
     def create(number: int, at_ms: int) -> Mutation:
@@ -43,7 +43,7 @@ async def test_purges_forget_old_requests(store: CockroachStore) -> None:
 
 @pytest.mark.parametrize(("node_ms", "expires_at_ms"), [(1 << 47, 1 << 46), (1, 2)], ids=["ahead", "behind"])
 async def test_a_wrong_clock_destroys_no_value(
-    store: CockroachStore, monkeypatch: pytest.MonkeyPatch, node_ms: int, expires_at_ms: int
+    store: PgwireStore, monkeypatch: pytest.MonkeyPatch, node_ms: int, expires_at_ms: int
 ) -> None:
     """The node and the database must agree that it has expired."""
     monkeypatch.setattr(purge, "time", SimpleNamespace(time_ns=lambda: node_ms * 1_000_000))
@@ -52,17 +52,17 @@ async def test_a_wrong_clock_destroys_no_value(
 
 
 @postgresql_only
-async def test_a_purge_skips_locked_rows(test_db: CockroachSettings, store: CockroachStore) -> None:
+async def test_a_purge_skips_locked_rows(test_db: CockroachSettings, store: PgwireStore) -> None:
     """It never waits for a writer or another purge, so it cannot deadlock with them."""
     await store.apply([Mutation("expired", EXPIRED), put("deleted", value=None), put("free", value=None)])
     async with await connect(test_db, test_db.hosts[0]) as writer, writer.transaction(), asyncio.timeout(10):
-        await writer.execute("SELECT FROM kv WHERE key <> 'free' FOR UPDATE")
+        await writer.execute("SELECT FROM kvcore_entries WHERE key <> 'free' FOR UPDATE")
         assert await store.purge(version_at(10), 10) == PurgeResult(1, False)
 
 
 @postgresql_only
 async def test_an_overwrite_changes_no_index(
-    test_db: CockroachSettings, store: CockroachStore, monkeypatch: pytest.MonkeyPatch
+    test_db: CockroachSettings, store: PgwireStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Plain and conditional overwrites are HOT updates."""
     await store.apply([put("key")])
@@ -70,5 +70,5 @@ async def test_an_overwrite_changes_no_index(
         monkeypatch.setattr(store._database, "run", lambda name, parameters, **_: connection.run(name, parameters))
         await store.apply([put("key", 2, value=b"second")])
         await store.apply([put("key", 3, version(2), b"third")])
-        cursor = await connection.execute("SELECT pg_stat_get_xact_tuples_hot_updated('kv'::regclass)")
+        cursor = await connection.execute("SELECT pg_stat_get_xact_tuples_hot_updated('kvcore_entries'::regclass)")
         assert await cursor.fetchall() == [(2,)]

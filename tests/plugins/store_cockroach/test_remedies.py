@@ -18,7 +18,7 @@ from kvcore_store_cockroach import CockroachSettings, PostgresSettings
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
-from kvcore_store_cockroach.store import open_cockroach
+from kvcore_store_cockroach.store import open_store
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
 from tests.support.fixtures import required
@@ -45,14 +45,14 @@ async def repair(settings: CockroachSettings, admin: CockroachSettings) -> None:
             else:
                 await connection.execute(command)
     await eventually(is_healthy)
-    async with open_cockroach(settings) as store:
+    async with open_store(settings) as store:
         await store.apply([put("key")])
         assert sum((await store.log_watermarks()).numbers) == 1
 
 
 async def warnings(settings: CockroachSettings) -> str:
     """Return what /health would show."""
-    async with open_cockroach(settings) as store:
+    async with open_store(settings) as store:
         await store.ping()
         return " ".join(store.warnings())
 
@@ -60,12 +60,12 @@ async def warnings(settings: CockroachSettings) -> str:
 @pytest.mark.parametrize(
     ("breaking_sql", "warning"),
     [
-        ("ALTER TABLE kv SET UNLOGGED", "unlogged"),
-        ("ALTER TABLE kv DISABLE TRIGGER log_inserts", "disabled"),
-        ("DROP TRIGGER log_inserts ON kv", "missing"),
-        ("ALTER TABLE kv ENABLE ROW LEVEL SECURITY", "row security"),
+        ("ALTER TABLE kvcore_entries SET UNLOGGED", "unlogged"),
+        ("ALTER TABLE kvcore_entries DISABLE TRIGGER kvcore_log_inserts", "disabled"),
+        ("DROP TRIGGER kvcore_log_inserts ON kvcore_entries", "missing"),
+        ("ALTER TABLE kvcore_entries ENABLE ROW LEVEL SECURITY", "row security"),
         ("ALTER TABLE kvcore_migrations ENABLE ROW LEVEL SECURITY", None),
-        ("REVOKE DELETE ON kv FROM {0.username}", None),
+        ("REVOKE DELETE ON kvcore_entries FROM {0.username}", None),
         ("REVOKE USAGE ON SCHEMA public FROM PUBLIC", None),
         ("REVOKE CONNECT ON DATABASE {0.database} FROM PUBLIC", None),
         ("ALTER DATABASE {0.database} SET default_transaction_read_only = on", None),

@@ -16,28 +16,28 @@ from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.schema import migrate, migrations
 from kvcore_store_cockroach.sql import statement
-from kvcore_store_cockroach.store import open_cockroach
+from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import assert_unavailable, put
 
 Execute = Callable[[str], Awaitable[None]]
 
 COLUMNS = """
 SELECT table_name, column_name, data_type, is_nullable, column_default, collation_name
-FROM information_schema.columns WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_name, ordinal_position
+FROM information_schema.columns WHERE table_schema = 'public' AND table_name <> 'kvcore_partitions' ORDER BY table_name, ordinal_position
 """
 INDEXES = """
 SELECT indexname, split_part(indexdef, ' USING ', 2) FROM pg_indexes
-WHERE schemaname = 'public' AND tablename <> 'change_lanes' ORDER BY 1, 2
+WHERE schemaname = 'public' AND tablename <> 'kvcore_partitions' ORDER BY 1, 2
 """
 OLD_TRIGGERS = """
 CREATE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END';
-CREATE TRIGGER log_inserts AFTER INSERT ON kv EXECUTE FUNCTION kvcore_log_changes();
-CREATE TRIGGER log_updates AFTER UPDATE ON kv EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER kvcore_log_inserts AFTER INSERT ON kvcore_entries EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER kvcore_log_updates AFTER UPDATE ON kvcore_entries EXECUTE FUNCTION kvcore_log_changes();
 INSERT INTO kvcore_migrations (name) VALUES ('0006_triggers');
 """
 KEYS = """
 SELECT table_name, column_name FROM information_schema.key_column_usage
-WHERE table_schema = 'public' AND table_name <> 'change_lanes' ORDER BY table_name
+WHERE table_schema = 'public' AND table_name <> 'kvcore_partitions' ORDER BY table_name
 """
 
 
@@ -83,7 +83,7 @@ def test_keys_sort_by_their_bytes() -> None:
 @pytest.mark.slow
 async def test_a_waiting_store_works_after_concurrent_migrations(empty_db: CockroachSettings) -> None:
     """A store without a schema names the command to run; of several runs at once, one applies each migration."""
-    async with open_cockroach(empty_db) as store:
+    async with open_store(empty_db) as store:
         await assert_unavailable(store, "kvctl store migrate")
         runs = await asyncio.gather(*(migrate(empty_db) for _ in range(6)))
         names = [name for run in runs for name in run]
@@ -107,16 +107,16 @@ async def test_an_older_schema_is_updated_and_keeps_its_data(empty_db: Cockroach
                 await old.run("record_migration", {"name": name})
         for key, entry in entries.items():
             await old.execute(
-                "INSERT INTO kv VALUES (%s, %s, %s, %s, %s)",
+                "INSERT INTO kvcore_entries VALUES (%s, %s, %s, %s, %s)",
                 (key, entry.version, entry.value, entry.media_type, entry.expires_at_ms),
             )
-        await old.execute("INSERT INTO changes VALUES (1, 1, 4, '{live}', '{NULL}')")
+        await old.execute("INSERT INTO kvcore_changes VALUES (1, 1, 4, '{live}', '{NULL}')")
         if old.server.kind == "CockroachDB":
-            await old.execute("UPDATE change_lanes SET last_id = 1 WHERE lane = 0")
+            await old.execute("UPDATE kvcore_partitions SET last_id = 1 WHERE lane = 0")
         else:
             await old.execute(OLD_TRIGGERS)
         ((epoch,),) = await (await old.execute("SELECT 'changes'::regclass::oid::int8")).fetchall()
-    async with open_cockroach(empty_db) as store:
+    async with open_store(empty_db) as store:
         await assert_unavailable(store, "kvctl store migrate")
         await migrate(empty_db)
         assert await store.get(list(entries)) == list(entries.values())
@@ -132,7 +132,7 @@ async def test_an_older_schema_is_updated_and_keeps_its_data(empty_db: Cockroach
 async def test_a_later_schema_is_refused(test_db: CockroachSettings, execute: Execute) -> None:
     """The store and the migration both say what to do."""
     await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future')")
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         await assert_unavailable(store, "9999_future: update")
     with pytest.raises(UnavailableError, match="9999_future: update"):
         await migrate(test_db)

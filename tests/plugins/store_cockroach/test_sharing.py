@@ -15,7 +15,7 @@ from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, schema
 from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.schema import migrate
-from kvcore_store_cockroach.store import open_cockroach
+from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import calls, postgresql_only, put, query
 
 pytestmark = [postgresql_only, pytest.mark.slow]
@@ -26,20 +26,20 @@ SELECT relname, xmin::text FROM pg_class WHERE relnamespace = 'public'::regnames
 UNION SELECT proname, xmin::text FROM pg_proc WHERE pronamespace = 'public'::regnamespace
 ORDER BY 1
 """
-SIMILAR = "kv (key text PRIMARY KEY, version text, value bytea, media_type text, expires_at_ms int8)"
+SIMILAR = "kvcore_entries (key text PRIMARY KEY, version text, value bytea, media_type text, expires_at_ms int8)"
 PARTIAL_MIGRATION = """
 CREATE TABLE kvcore_migrations (name text PRIMARY KEY, applied_at timestamptz, pinged_at timestamptz);
 INSERT INTO kvcore_migrations VALUES ('0001_migrations')
 """
 FOREIGN = {
-    "table": "CREATE TABLE kv (key text PRIMARY KEY, value text)",
+    "table": "CREATE TABLE kvcore_entries (key text PRIMARY KEY, value text)",
     "similar table": f"CREATE TABLE {SIMILAR}",
     "after an interruption": f"{PARTIAL_MIGRATION}; CREATE TABLE {SIMILAR}",
-    "adopted earlier": f"{PARTIAL_MIGRATION}, ('0002_kv'); CREATE TABLE kv (key text, value text, version text)",
+    "adopted earlier": f"{PARTIAL_MIGRATION}, ('0002_kv'); CREATE TABLE kvcore_entries (key text, value text, version text)",
     "migrations": "CREATE TABLE kvcore_migrations (name text PRIMARY KEY)",
-    "view": "CREATE VIEW changes AS SELECT 1 AS deletions",
-    "type": "CREATE TYPE answered AS ENUM ('yes')",
-    "index": "CREATE TABLE polls (at int); CREATE INDEX answered_at ON polls (at)",
+    "view": "CREATE VIEW kvcore_changes AS SELECT 1 AS deletions",
+    "type": "CREATE TYPE kvcore_results AS ENUM ('yes')",
+    "index": "CREATE TABLE polls (at int); CREATE INDEX kvcore_results_at ON polls (at)",
     "function": "CREATE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'",
 }
 
@@ -53,7 +53,7 @@ async def test_foreign_objects_are_left_alone(empty_db: CockroachSettings, execu
         await migrate(empty_db)
     separate = replace(empty_db, schema="My-data")
     await asyncio.gather(migrate(separate), migrate(separate))
-    async with open_cockroach(separate) as store:
+    async with open_store(separate) as store:
         for call in calls(store):
             await call()
     assert await query(empty_db, OBJECTS) == before
@@ -62,7 +62,7 @@ async def test_foreign_objects_are_left_alone(empty_db: CockroachSettings, execu
 async def test_new_tables_hide_no_foreign_table(empty_db: CockroachSettings, execute: Execute) -> None:
     """A schema with the name of the user comes first in the search path of its other programs."""
     await execute(FOREIGN["table"])
-    with pytest.raises(UnavailableError, match=r"hide public\.kv"):
+    with pytest.raises(UnavailableError, match=r"hide public\.kvcore_entries"):
         await migrate(replace(empty_db, schema=empty_db.username))
 
 
@@ -87,10 +87,10 @@ async def test_the_search_path_does_not_redirect_the_store(test_db: CockroachSet
     """A foreign table in front is ignored, and tables outside the path are not created again."""
     await execute(f"CREATE SCHEMA app; CREATE TABLE app.{SIMILAR}")
     await execute(f"ALTER DATABASE {test_db.database} SET search_path = app, public")
-    async with open_cockroach(test_db) as store:
+    async with open_store(test_db) as store:
         await store.apply([put("key")])
-    assert await query(test_db, "SELECT key FROM public.kv") == [("key",)]
-    await execute(f"DROP TABLE app.kv; ALTER DATABASE {test_db.database} SET search_path = app")
+    assert await query(test_db, "SELECT key FROM public.kvcore_entries") == [("key",)]
+    await execute(f"DROP TABLE app.kvcore_entries; ALTER DATABASE {test_db.database} SET search_path = app")
     with pytest.raises(UnavailableError, match='schema to "public"'):
         await migrate(test_db)
 
@@ -100,7 +100,7 @@ async def test_calls_wait_at_the_connection_limit(unprivileged: CockroachSetting
     await execute(f"ALTER ROLE {unprivileged.username} CONNECTION LIMIT 4")
     others = [await connect(unprivileged, unprivileged.hosts[0]) for _ in range(4)]
     try:
-        async with open_cockroach(unprivileged) as store:
+        async with open_store(unprivileged) as store:
             writes = asyncio.gather(*(store.apply([put(str(number))]) for number in range(300)))
             await asyncio.wait([writes], timeout=0.5)
             await others[0].close()
@@ -120,7 +120,7 @@ async def test_a_conflict_is_certain_after_an_idle_connection_was_closed(
     async def was_dropped() -> bool:
         return connection.was_dropped
 
-    async with open_cockroach(replace(test_db, max_connections=1)) as store:
+    async with open_store(replace(test_db, max_connections=1)) as store:
         await store.apply([put("key", 2)])
         (connection,) = store._database._connections
         if is_noticed:

@@ -25,7 +25,14 @@ TYPES: dict[str, Any] = {
     "bytea[]": ByteaArray([b"a"]),
     "int8[]": Int8Array([1]),
 }
-OWN_TABLES = ("kv", "answered", "changes", "kvcore_fences", "kvcore_reports", "kvcore_migrations")
+OWN_TABLES = (
+    "kvcore_entries",
+    "kvcore_results",
+    "kvcore_changes",
+    "kvcore_fences",
+    "kvcore_reports",
+    "kvcore_migrations",
+)
 STATEMENTS = sorted(
     file.name.removesuffix(".sql")
     for file in resources.files(sql).iterdir()
@@ -66,10 +73,10 @@ def test_a_statement_changes_each_table_once() -> None:
 
 
 FILL = """
-INSERT INTO kv
+INSERT INTO kvcore_entries
 SELECT n, 'v', CASE WHEN n % 3 > 0 THEN 'x'::bytea END, '', CASE WHEN n % 3 = 1 THEN n END, CASE WHEN n % 3 = 0 THEN -n END
 FROM generate_series(1, 100000) AS n;
-INSERT INTO answered SELECT int4send(n), -n, '' FROM generate_series(1, 100000) AS n;
+INSERT INTO kvcore_results SELECT int4send(n), -n, '' FROM generate_series(1, 100000) AS n;
 INSERT INTO kvcore_fences SELECT n, 'prefix' FROM generate_series(1, 100000) AS n;
 """
 BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"
@@ -77,7 +84,9 @@ BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE 
 
 @postgresql_only
 @pytest.mark.slow
-@pytest.mark.parametrize("statistics", ["SELECT 1", "VACUUM ANALYZE kv, answered, kvcore_fences"], ids=["new", "empty"])
+@pytest.mark.parametrize(
+    "statistics", ["SELECT 1", "VACUUM ANALYZE kvcore_entries, kvcore_results, kvcore_fences"], ids=["new", "empty"]
+)
 async def test_cached_plans_read_few_pages_of_large_tables(test_db: CockroachSettings, statistics: str) -> None:
     """This holds for plans that were made while the tables were empty, and for those made afterwards."""
     async with await connect(test_db, test_db.hosts[0]) as connection:
@@ -90,7 +99,7 @@ async def test_cached_plans_read_few_pages_of_large_tables(test_db: CockroachSet
                 ((after,),) = await (await connection.execute(BUFFERS)).fetchall()
             return int(after - before)
 
-        for step in (statistics, FILL, "ANALYZE kv, answered, kvcore_fences"):
+        for step in (statistics, FILL, "ANALYZE kvcore_entries, kvcore_results, kvcore_fences"):
             await connection.execute(step.encode())
             pages = {name: await buffers(name) for name in STATEMENTS}
             assert 0 < max(pages.values()) < 50, pages

@@ -20,7 +20,7 @@ from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, transact
 from kvcore_store_cockroach.connection import Connection, connect
-from kvcore_store_cockroach.store import CockroachStore, open_cockroach
+from kvcore_store_cockroach.store import PgwireStore, open_store
 from tests.plugins.store_cockroach.calls import local_only, locking, postgresql_only, put, query
 from tests.support.fixtures import required
 from tests.support.links import Direction, Link
@@ -49,11 +49,11 @@ def link(server: Database | PgBouncer) -> Link:
 
 
 @pytest.fixture
-async def remote(server: Database | PgBouncer, link: Link, test_db: CockroachSettings) -> AsyncIterator[CockroachStore]:
+async def remote(server: Database | PgBouncer, link: Link, test_db: CockroachSettings) -> AsyncIterator[PgwireStore]:
     """Yield a second store, behind the link. It has written the key "a", so its statements are prepared."""
     hosts = tuple(json.loads(link.addresses(server.processes)))
     settings = msgspec.structs.replace(test_db, hosts=hosts, max_connections=1)
-    async with link.serve(), open_cockroach(settings) as store:
+    async with link.serve(), open_store(settings) as store:
         await store.transact(locking("a"), increment)
         yield store
 
@@ -62,7 +62,7 @@ async def remote(server: Database | PgBouncer, link: Link, test_db: CockroachSet
 async def blocker(test_db: CockroachSettings) -> AsyncIterator[Connection]:
     """Yield a connection whose open transaction has locked the key "z"."""
     async with await connect(test_db, test_db.hosts[0]) as connection:
-        await connection.execute("BEGIN; INSERT INTO kv VALUES ('z', '', NULL, '')")
+        await connection.execute("BEGIN; INSERT INTO kvcore_entries VALUES ('z', '', NULL, '')")
         yield connection
 
 
@@ -81,20 +81,20 @@ async def wait_until_blocked(settings: CockroachSettings, sessions: int = 1) -> 
     await eventually(is_blocked)
 
 
-async def test_placeholders_leave_no_trace(remote: CockroachStore, test_db: CockroachSettings) -> None:
+async def test_placeholders_leave_no_trace(remote: PgwireStore, test_db: CockroachSettings) -> None:
     """Keys that are only locked get no row and no record in the log."""
     await remote.transact(locking("a", "b"), lambda _: Commit())
     await remote.transact(locking("a", "c"), lambda _: Commit(results={bytes(32): b""}))
     await remote.transact(locking("a", "d", "e"), lambda _: Commit([put("d")]))
-    assert await query(test_db, "SELECT key FROM kv ORDER BY key") == [("a",), ("d",)]
+    assert await query(test_db, "SELECT key FROM kvcore_entries ORDER BY key") == [("a",), ("d",)]
     assert await remote.log_records([RecordId(0, 2), RecordId(0, 3)]) == [{"d": version(1)}, None]
     assert remote.pool().retries == 0
 
 
 @pytest.mark.parametrize("value_bytes", [1, 16 << 20], ids=["idle", "sending"])
 async def test_a_frozen_link_does_not_keep_locks(
-    remote: CockroachStore,
-    store: CockroachStore,
+    remote: PgwireStore,
+    store: PgwireStore,
     link: Link,
     blocker: Connection,
     test_db: CockroachSettings,
@@ -113,7 +113,7 @@ async def test_a_frozen_link_does_not_keep_locks(
     assert await store.versions(["a"]) == [version(8)]
 
 
-async def test_a_slow_node_gets_more_time(remote: CockroachStore, store: CockroachStore) -> None:
+async def test_a_slow_node_gets_more_time(remote: PgwireStore, store: PgwireStore) -> None:
     """A transaction that outlasts the first idle timeout commits once, in a later attempt."""
 
     def decide(snapshot: Snapshot) -> Commit:
@@ -125,9 +125,7 @@ async def test_a_slow_node_gets_more_time(remote: CockroachStore, store: Cockroa
     assert await remote.versions(["a"]) == [version(2)]
 
 
-async def test_a_commit_without_a_reply_is_not_repeated(
-    remote: CockroachStore, store: CockroachStore, link: Link
-) -> None:
+async def test_a_commit_without_a_reply_is_not_repeated(remote: PgwireStore, store: PgwireStore, link: Link) -> None:
     """Its outcome is unknown."""
 
     def decide(snapshot: Snapshot) -> Commit:
@@ -150,7 +148,7 @@ async def test_a_commit_without_a_reply_is_not_repeated(
 
 @pytest.mark.usefixtures("blocker")
 async def test_cancelling_releases_the_locks(
-    remote: CockroachStore, store: CockroachStore, test_db: CockroachSettings
+    remote: PgwireStore, store: PgwireStore, test_db: CockroachSettings
 ) -> None:
     """This holds for the lock of a missing key too, and while the transaction waits for a further key."""
     task = asyncio.create_task(remote.transact(locking("a", "b", "z"), increment))
@@ -163,7 +161,7 @@ async def test_cancelling_releases_the_locks(
 
 
 async def test_a_fence_waits_for_a_transaction(
-    remote: CockroachStore, store: CockroachStore, blocker: Connection, test_db: CockroachSettings
+    remote: PgwireStore, store: PgwireStore, blocker: Connection, test_db: CockroachSettings
 ) -> None:
     """It waits from before the snapshot until the commit."""
     task = asyncio.create_task(remote.transact(locking("a", "z"), increment))
@@ -177,27 +175,29 @@ async def test_a_fence_waits_for_a_transaction(
 
 
 async def test_a_deadlock_with_another_program_is_retried(
-    remote: CockroachStore, blocker: Connection, test_db: CockroachSettings
+    remote: PgwireStore, blocker: Connection, test_db: CockroachSettings
 ) -> None:
     """The caller sees no error."""
     await blocker.execute("SET LOCAL deadlock_timeout = '20s'")
     task = asyncio.create_task(remote.transact(locking("a", "z"), increment))
     await wait_until_blocked(test_db)
-    await blocker.execute("SELECT FROM kv WHERE key = 'a' FOR UPDATE; ROLLBACK")
+    await blocker.execute("SELECT FROM kvcore_entries WHERE key = 'a' FOR UPDATE; ROLLBACK")
     await task
     assert remote.pool().retries > 0
     assert await remote.versions(["a"]) == [version(2)]
 
 
-async def test_a_large_commit_is_atomic(remote: CockroachStore, test_db: CockroachSettings) -> None:
+async def test_a_large_commit_is_atomic(remote: PgwireStore, test_db: CockroachSettings) -> None:
     """All its statements belong to one transaction."""
     writes = [put(f"key {number}", value=random.randbytes(1 << 20)) for number in range(17)]
     await remote.transact(locking(*(write.key for write in writes)), lambda _: Commit(writes))
-    assert await query(test_db, "SELECT count(*), count(DISTINCT xmin::text) FROM kv WHERE key > 'a'") == [(17, 1)]
+    assert await query(test_db, "SELECT count(*), count(DISTINCT xmin::text) FROM kvcore_entries WHERE key > 'a'") == [
+        (17, 1)
+    ]
     assert await remote.get([writes[-1].key]) == [writes[-1].entry]
 
 
-async def test_all_writers_lock_in_the_same_order(store: CockroachStore, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_all_writers_lock_in_the_same_order(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transactions, plain and conditional writes, and the purge never deadlock."""
     monkeypatch.setattr(transact, "_IDLE_TIMEOUT_MS", 30_000)  # only a deadlock causes a retry
     numbers = count(1)

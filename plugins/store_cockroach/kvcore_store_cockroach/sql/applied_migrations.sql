@@ -1,4 +1,4 @@
 -- The condition is always true. Without it, CockroachDB refuses the statement as a full scan.
-SELECT name
+SELECT name, checksum
 FROM kvcore_migrations
 WHERE name > '';

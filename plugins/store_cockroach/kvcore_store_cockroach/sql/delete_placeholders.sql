@@ -1,3 +1,3 @@
-DELETE FROM kv
+DELETE FROM kvcore_entries
 WHERE key = ANY (%(keys)b::text[]) AND version = ''
 RETURNING true;

@@ -1,7 +1,7 @@
 -- Turns entries into tombstones if they have expired by both clocks. Returns how many it changed, and how many it found.
 WITH due AS (
     SELECT key, expires_at_ms, octet_length(key) + coalesce(octet_length(value), 0) AS size_bytes
-    FROM kv
+    FROM kvcore_entries
     WHERE expires_at_ms IS NOT NULL
         AND deleted_at_ms IS NULL
         AND expires_at_ms <= least(%(now_ms)b::int8, (extract(epoch FROM now()) * 1000)::int8)
@@ -10,7 +10,7 @@ WITH due AS (
     {skip_locked}
 ),
 written AS (
-    UPDATE kv
+    UPDATE kvcore_entries
     SET value = NULL, deleted_at_ms = expires_at_ms
     WHERE key {in} ({array}(
         SELECT key

@@ -6,5 +6,5 @@ SELECT
     CASE WHEN octet_length(value) <= %(max_bytes)b::int8 THEN value END,
     media_type,
     expires_at_ms
-FROM kv
+FROM kvcore_entries
 WHERE key = ANY (%(keys)b::text[]);

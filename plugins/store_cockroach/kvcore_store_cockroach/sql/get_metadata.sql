@@ -5,5 +5,5 @@ SELECT
     CASE WHEN value IS NOT NULL THEN ''::bytea END,
     media_type,
     expires_at_ms
-FROM kv
+FROM kvcore_entries
 WHERE key = ANY (%(keys)b::text[]);

@@ -1,3 +1,3 @@
 SELECT id, at_us, size_bytes
-FROM changes
+FROM kvcore_changes
 WHERE id = ANY (%(ids)b::int8[]);

@@ -1,3 +1,3 @@
 SELECT id, keys, versions
-FROM changes
-WHERE id = ANY (%(ids)b::int8[]) AND versions IS NOT NULL;
+FROM kvcore_changes
+WHERE id = ANY (%(ids)b::int8[]);

@@ -2,14 +2,14 @@
 SELECT requested.tab, requested.privilege
 FROM (
     VALUES
-        ('kv', 'SELECT'),
-        ('kv', 'INSERT'),
-        ('kv', 'UPDATE'),
-        ('kv', 'DELETE'),
-        ('answered', 'SELECT'),
-        ('answered', 'INSERT'),
-        ('answered', 'UPDATE'),
-        ('answered', 'DELETE'),
+        ('kvcore_entries', 'SELECT'),
+        ('kvcore_entries', 'INSERT'),
+        ('kvcore_entries', 'UPDATE'),
+        ('kvcore_entries', 'DELETE'),
+        ('kvcore_results', 'SELECT'),
+        ('kvcore_results', 'INSERT'),
+        ('kvcore_results', 'UPDATE'),
+        ('kvcore_results', 'DELETE'),
         ('kvcore_fences', 'SELECT'),
         ('kvcore_fences', 'INSERT'),
         ('kvcore_fences', 'UPDATE'),
@@ -18,9 +18,9 @@ FROM (
         ('kvcore_reports', 'INSERT'),
         ('kvcore_reports', 'UPDATE'),
         ('kvcore_reports', 'DELETE'),
-        ('changes', 'SELECT'),
-        ('changes', 'INSERT'),
-        ('changes', 'DELETE'),
+        ('kvcore_changes', 'SELECT'),
+        ('kvcore_changes', 'INSERT'),
+        ('kvcore_changes', 'DELETE'),
         ('kvcore_migrations', 'SELECT'),
         ('kvcore_migrations', 'UPDATE')
 ) AS requested (tab, privilege)

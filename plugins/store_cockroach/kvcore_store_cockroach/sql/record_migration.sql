@@ -1,4 +1,4 @@
-INSERT INTO kvcore_migrations (name)
-VALUES (%(name)b::text)
+INSERT INTO kvcore_migrations (name, checksum)
+VALUES (%(name)b::text, %(checksum)b::text)
 ON CONFLICT (name) DO NOTHING
 RETURNING name;

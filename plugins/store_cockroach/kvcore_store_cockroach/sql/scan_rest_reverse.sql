@@ -1,6 +1,6 @@
 -- As scan_rest.sql, in descending order.
 SELECT key, version, octet_length(value), media_type, expires_at_ms
-FROM kv
+FROM kvcore_entries
 WHERE key >= %(start)b::text
 ORDER BY key DESC
 LIMIT %(limit)b::int8;

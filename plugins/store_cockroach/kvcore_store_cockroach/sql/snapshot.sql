@@ -15,16 +15,16 @@ SELECT
     ),
     total_bytes,
     NULL::bytea,
-    NULL::text
+    NULL::bytea
 FROM (
     SELECT *, (sum(coalesce(octet_length(value), 0)) OVER ())::int8 AS total_bytes
     FROM (
         SELECT key, version, value, media_type, expires_at_ms
-        FROM kv
+        FROM kvcore_entries
         WHERE key = ANY (%(value_keys)b::text[])
         UNION ALL
         SELECT key, version, CASE WHEN value IS NOT NULL THEN ''::bytea END, media_type, expires_at_ms
-        FROM kv
+        FROM kvcore_entries
         WHERE key = ANY (%(other_keys)b::text[])
     ) AS entries
 ) AS sized
@@ -32,10 +32,10 @@ UNION ALL
 SELECT
     NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, NULL::text,
     total_bytes,
-    request_id,
-    CASE WHEN total_bytes <= %(max_bytes)b::int8 THEN outcome END
+    digest,
+    CASE WHEN total_bytes <= %(max_bytes)b::int8 THEN result END
 FROM (
-    SELECT request_id, outcome, (sum(octet_length(outcome)) OVER ())::int8 AS total_bytes
-    FROM answered
-    WHERE request_id = ANY (%(request_ids)b::bytea[])
+    SELECT digest, result, (sum(octet_length(result)) OVER ())::int8 AS total_bytes
+    FROM kvcore_results
+    WHERE digest = ANY (%(digests)b::bytea[])
 ) AS results;

@@ -1,3 +1,3 @@
-DELETE FROM changes
+DELETE FROM kvcore_changes
 WHERE id = ANY (%(ids)b::int8[])
 RETURNING id;

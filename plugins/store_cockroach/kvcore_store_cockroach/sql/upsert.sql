@@ -1,6 +1,6 @@
 -- Writes keys, except those with a newer fence. Returns the keys that were written.
 WITH written AS (
-    INSERT INTO kv AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
+    INSERT INTO kvcore_entries AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT *
     FROM unnest(
         %(keys)b::text[],
@@ -10,7 +10,8 @@ WITH written AS (
         %(expiries)b::int8[],
         %(deletions)b::int8[]
     ) AS mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms)
-    WHERE NOT EXISTS (
+    WHERE mutation.version <> '000000000000000000000000' -- a probe only shows that the server takes this statement
+    AND NOT EXISTS (
         SELECT 1
         FROM kvcore_fences AS fence
         WHERE fence.version > %(fences_after)b::text -- for the index

@@ -1,6 +1,6 @@
--- Writes keys after lock_keys.sql, so each has a row. update.sql explains the join.
+-- Writes keys after lock_keys.sql, so each has a row.
 WITH written AS (
-    UPDATE kv
+    UPDATE kvcore_entries AS existing
     SET version = mutation.version,
         value = mutation.value,
         media_type = mutation.media_type,
@@ -14,7 +14,8 @@ WITH written AS (
         %(expiries)b::int8[],
         %(deletions)b::int8[]
     ) AS mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms)
-    WHERE kv.key = ANY (%(keys)b::text[]) AND kv.key || '' = mutation.key
-    RETURNING kv.key, kv.version
+    WHERE existing.key = ANY (%(keys)b::text[]) -- a join alone may be planned as a full scan while the table is small
+        AND existing.key || '' = mutation.key -- keeps the planner from searching for all keys once per mutation
+    RETURNING existing.key, existing.version
 ) {log}
 SELECT count(*) FROM written;

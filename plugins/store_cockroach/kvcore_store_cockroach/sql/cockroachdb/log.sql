@@ -1,12 +1,12 @@
 -- A part of each statement that changes keys. CockroachDB has no statement-level triggers.
 , numbered AS (
-    UPDATE change_lanes
+    UPDATE kvcore_partitions
     SET last_id = last_id + 1
-    WHERE lane = %(lane)b::int8 AND EXISTS (SELECT 1 FROM written)
+    WHERE partition_id = %(partition)b::int8 AND EXISTS (SELECT 1 FROM written)
     RETURNING last_id
 ),
 logged AS (
-    INSERT INTO changes (id, at_us, size_bytes, keys, versions)
+    INSERT INTO kvcore_changes (id, at_us, size_bytes, keys, versions)
     SELECT last_id, (extract(epoch FROM clock_timestamp()) * 1000000)::int8, size_bytes, keys, versions
     FROM numbered, (
         SELECT sum(octet_length(key))::int8 AS size_bytes, array_agg(key) AS keys, array_agg(version) AS versions

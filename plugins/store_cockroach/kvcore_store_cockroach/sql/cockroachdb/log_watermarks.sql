@@ -1,5 +1,5 @@
 -- For each partition: two parts of the epoch, and the last id. There is only one timeline. A restored table has another oid.
-SELECT 1::int8, 'changes'::regclass::oid::int8, last_id
-FROM change_lanes
-WHERE lane >= 0 AND lane < 16
-ORDER BY lane;
+SELECT 1::int8, 'kvcore_changes'::regclass::oid::int8, last_id
+FROM kvcore_partitions
+WHERE partition_id >= 0 AND partition_id < 16
+ORDER BY partition_id;

@@ -1,1 +1,1 @@
-SELECT has_table_privilege('change_lanes', 'UPDATE');
+SELECT has_table_privilege('kvcore_partitions', 'UPDATE');

@@ -10,7 +10,7 @@ FROM (
             FROM pg_locks
             WHERE pg_locks.pid = activity.pid
                 AND granted
-                AND relation IN ('kv'::regclass, 'changes'::regclass)
+                AND relation IN ('kvcore_entries'::regclass, 'kvcore_changes'::regclass)
                 AND mode NOT IN ('AccessShareLock', 'ShareUpdateExclusiveLock')
         ) AS locked
     FROM pg_stat_activity AS activity

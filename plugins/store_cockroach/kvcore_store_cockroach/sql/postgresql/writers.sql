@@ -3,6 +3,6 @@ SELECT virtualtransaction
 FROM pg_locks
 WHERE granted
     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
-    AND (relation = 'kv'::regclass AND mode = 'RowExclusiveLock' OR relation = 'kvcore_fences'::regclass)
+    AND (relation = 'kvcore_entries'::regclass AND mode = 'RowExclusiveLock' OR relation = 'kvcore_fences'::regclass)
 GROUP BY virtualtransaction
 HAVING count(DISTINCT relation) = 2;

@@ -1,8 +1,8 @@
 -- Removes the oldest tombstones. Returns a row for each.
-DELETE FROM kv
+DELETE FROM kvcore_entries
 WHERE key {in} ({array}(
     SELECT key
-    FROM kv
+    FROM kvcore_entries
     WHERE deleted_at_ms < %(before_ms)b::int8
     ORDER BY deleted_at_ms
     LIMIT %(limit)b::int8

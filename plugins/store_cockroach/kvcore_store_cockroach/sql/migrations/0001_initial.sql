@@ -1,0 +1,55 @@
+-- The tables of both servers. CockroachDB runs each statement by itself, and may run it twice: see schema.py.
+
+CREATE TABLE {if_not_exists} kvcore_migrations (
+    name TEXT CONSTRAINT kvcore_migrations_pkey PRIMARY KEY,
+    checksum TEXT NOT NULL, -- of the statements that were applied
+    applied_at TIMESTAMPTZ NOT NULL DEFAULT now(),
+    pinged_at TIMESTAMPTZ -- written by each ping, to check that the database accepts writes
+);
+
+CREATE TABLE {if_not_exists} kvcore_entries (
+    key {text} CONSTRAINT kvcore_entries_pkey PRIMARY KEY,
+    version {text} NOT NULL,
+    value BYTEA, -- NULL: a tombstone
+    media_type {text} NOT NULL,
+    expires_at_ms INT8, -- Unix time in milliseconds
+    deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
+);
+
+-- For the purge. No index mentions `value` or `version`, so PostgreSQL can overwrite a key without changing an index.
+CREATE INDEX {if_not_exists} kvcore_entries_expiring ON kvcore_entries (expires_at_ms)
+WHERE expires_at_ms IS NOT NULL AND deleted_at_ms IS NULL;
+
+CREATE INDEX {if_not_exists} kvcore_entries_deleted ON kvcore_entries (deleted_at_ms)
+WHERE deleted_at_ms IS NOT NULL;
+
+-- The results of requests with an idempotency key.
+CREATE TABLE {if_not_exists} kvcore_results (
+    digest BYTEA CONSTRAINT kvcore_results_pkey PRIMARY KEY,
+    at_ms INT8 NOT NULL, -- Unix time of the commit in milliseconds
+    result BYTEA NOT NULL
+);
+
+CREATE INDEX {if_not_exists} kvcore_results_at ON kvcore_results (at_ms);
+
+-- The change log: one row for each statement that changed keys.
+CREATE TABLE {if_not_exists} kvcore_changes (
+    id INT8 CONSTRAINT kvcore_changes_pkey PRIMARY KEY, -- partition * 2^48 + number
+    at_us INT8 NOT NULL, -- Unix time in microseconds
+    size_bytes INT8 NOT NULL, -- of the keys
+    keys TEXT[] NOT NULL,
+    versions TEXT[] NOT NULL -- the new version of each key
+);
+
+-- Deletions by prefix. A fence keeps older queued writes from creating keys with its prefix.
+CREATE TABLE {if_not_exists} kvcore_fences (
+    version {text} CONSTRAINT kvcore_fences_pkey PRIMARY KEY,
+    prefix {text} NOT NULL
+);
+
+-- The last report of each node and worker, for the cluster view.
+CREATE TABLE {if_not_exists} kvcore_reports (
+    process_id {text} CONSTRAINT kvcore_reports_pkey PRIMARY KEY,
+    at_ms INT8 NOT NULL, -- Unix time in milliseconds, by the clock of the database
+    report BYTEA NOT NULL
+);

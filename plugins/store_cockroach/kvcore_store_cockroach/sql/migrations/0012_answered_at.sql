@@ -1,1 +1,0 @@
-CREATE INDEX {if_not_exists} answered_at ON answered (at_ms);

@@ -1,0 +1,10 @@
+-- A writer locks the row of a partition until it commits, so the records of a partition commit in order.
+CREATE TABLE IF NOT EXISTS kvcore_partitions (
+    partition_id INT8 CONSTRAINT kvcore_partitions_pkey PRIMARY KEY,
+    last_id INT8 NOT NULL
+);
+
+INSERT INTO kvcore_partitions (partition_id, last_id)
+SELECT partition_id, partition_id::int8 << 48
+FROM generate_series(0, 15) AS numbers (partition_id)
+ON CONFLICT (partition_id) DO NOTHING;

@@ -1,0 +1,70 @@
+-- Triggers write the change log, so it also has the writes of other programs.
+-- This is a file of its own, because the remedy for a missing trigger runs it again.
+
+LOCK TABLE kvcore_entries IN SHARE ROW EXCLUSIVE MODE;
+
+-- Compression would slow down large batches.
+ALTER TABLE kvcore_changes ALTER keys SET STORAGE EXTERNAL, ALTER versions SET STORAGE EXTERNAL;
+
+CREATE FUNCTION kvcore_log_changes() RETURNS trigger
+LANGUAGE plpgsql
+SECURITY DEFINER -- other programs need no privileges on the log
+SET search_path FROM CURRENT
+SET plan_cache_mode = force_generic_plan
+SET enable_seqscan = off -- the plan is cached, and may be made while the log is empty
+AS $$
+DECLARE
+    partition_id int8 := 0;
+    new_keys text[];
+    new_versions text[];
+    new_bytes int8;
+BEGIN
+    -- Skip the placeholders of lock_keys.sql, and purged tombstones: those were logged when they were written.
+    SELECT array_agg(key), array_agg(version), sum(octet_length(key))
+    INTO new_keys, new_versions, new_bytes
+    FROM written
+    WHERE value IS NOT NULL OR TG_OP <> 'DELETE' AND version <> '';
+    IF new_keys IS NULL THEN
+        RETURN NULL;
+    END IF;
+
+    -- Take the first free partition. The lock lasts until the commit, so the records of a partition commit in order.
+    WHILE NOT pg_try_advisory_xact_lock(TG_RELID::int4, partition_id::int4) LOOP
+        partition_id := (partition_id + 1) % 16;
+        IF partition_id = 0 THEN
+            PERFORM pg_sleep(0.001);
+        END IF;
+    END LOOP;
+
+    INSERT INTO kvcore_changes (id, at_us, size_bytes, keys, versions)
+    VALUES (
+        1 + coalesce(
+            (
+                SELECT id FROM kvcore_changes
+                WHERE id > partition_id << 48 AND id < (partition_id + 1) << 48
+                ORDER BY id DESC LIMIT 1
+            ),
+            partition_id << 48
+        ),
+        date_part('epoch', clock_timestamp()) * 1000000,
+        new_bytes,
+        new_keys,
+        new_versions
+    );
+    RETURN NULL;
+END
+$$;
+REVOKE ALL ON FUNCTION kvcore_log_changes() FROM PUBLIC;
+
+CREATE TRIGGER kvcore_log_inserts AFTER INSERT ON kvcore_entries
+REFERENCING NEW TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER kvcore_log_updates AFTER UPDATE ON kvcore_entries
+REFERENCING NEW TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
+CREATE TRIGGER kvcore_log_deletes AFTER DELETE ON kvcore_entries
+REFERENCING OLD TABLE AS written EXECUTE FUNCTION kvcore_log_changes();
+
+-- Otherwise writes are not logged while session_replication_role is "replica".
+ALTER TABLE kvcore_entries
+    ENABLE ALWAYS TRIGGER kvcore_log_inserts,
+    ENABLE ALWAYS TRIGGER kvcore_log_updates,
+    ENABLE ALWAYS TRIGGER kvcore_log_deletes;
