@@ -1,7 +1,7 @@
 """Conformance suites: the tests that every backend and authenticator must pass.
 
-Inherit a suite and say how to open the backend. The suite tests each capability that the backend declares, and checks that
-the others are absent or refused::
+Inherit a suite and say how to open the backend. The suite tests the contract, and each capability that the backend
+declares::
 
     from typing import ClassVar
 

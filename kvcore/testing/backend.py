@@ -11,8 +11,8 @@ from typing import Any, ClassVar, get_args
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Capability, Diagnosis, Pooled, PoolStats, Reports, Servers, require
-from kvcore.errors import SettingsError, UnavailableError, UnsupportedError
+from kvcore.backends import BackendFactory, Capability, Diagnosis, PoolStats, Status, require
+from kvcore.errors import SettingsError, UnavailableError
 
 __all__ = ("BackendConformance",)
 
@@ -95,22 +95,23 @@ class BackendConformance:
             assert backend.capabilities == self.factory.capabilities
             assert backend.capabilities <= set(Capability)
 
-    async def test_reports_pool_stats_if_declared(self, settings: msgspec.Struct) -> None:
-        """A backend reports its connections at any time, if it declares the capability."""
+    async def test_counts_its_connections_if_declared(self, settings: msgspec.Struct) -> None:
+        """A backend that has a pool knows its connections at any time, and has none once it is closed."""
+        if Capability.STATUS not in self.factory.capabilities:
+            return
         async with self.factory.open(settings) as backend:
-            if Capability.POOL not in self.factory.capabilities:
-                with pytest.raises(UnsupportedError):
-                    require(backend, Capability.POOL)
-                return
-            pooled = require(backend, Capability.POOL)
+            status = require(backend, Capability.STATUS)
             await backend.ping()
-            for stats in [pooled.pool(), *await _pool_stats_during(pooled, (backend.ping() for _ in range(100)))]:
+            if status.pool() is None:
+                return
+            for stats in [status.pool(), *await _pool_stats_during(status, (backend.ping() for _ in range(100)))]:
                 assert isinstance(stats, PoolStats)
                 assert 0 <= stats.in_use <= stats.open
                 assert stats.open >= 1
                 assert stats.limit is None or stats.in_use <= stats.limit
                 assert stats.retries >= 0
-        assert pooled.pool().open == 0
+        closed = status.pool()
+        assert closed is None or closed.open == 0
 
     async def test_ping_returns_the_server_name(self, settings: msgspec.Struct) -> None:
         """A ping returns the name of the server."""
@@ -120,13 +121,13 @@ class BackendConformance:
             assert served_by
 
     async def test_opens_while_the_server_is_down(self, unreachable: Any) -> None:
-        """Opening works, and `ping` reports the outage."""
+        """Opening works, and `ping` raises."""
         if unreachable is not None:
             await self.assert_unavailable(unreachable.ping())
 
-    async def test_reports_warnings_if_declared(self, settings: msgspec.Struct) -> None:
+    async def test_returns_warnings_if_declared(self, settings: msgspec.Struct) -> None:
         """`warnings` is not async, and returns a sequence of messages."""
-        if Capability.WARNINGS in self.factory.capabilities:
+        if Capability.STATUS in self.factory.capabilities:
             async with self.factory.open(settings) as backend:
                 await backend.ping()
                 warnings = backend.warnings()
@@ -140,8 +141,8 @@ class BackendConformance:
         one, other = secrets.token_hex(4), secrets.token_hex(4)
         async with self.open_twice(settings) as (first, second):
             assert second is not None, "a backend with the capability REPORTS must be SHARED"
-            writer: Reports = require(first, Capability.REPORTS)
-            reader: Reports = require(second, Capability.REPORTS)
+            writer = require(first, Capability.REPORTS)
+            reader = require(second, Capability.REPORTS)
 
             async def read_ages() -> dict[bytes, int]:
                 reports = await reader.reports()
@@ -161,11 +162,11 @@ class BackendConformance:
 
     async def test_lists_its_servers_if_declared(self, settings: msgspec.Struct, unreachable: Any) -> None:
         """Each server has an address and a role. One that does not reply is down, which is not an error."""
-        if Capability.SERVERS not in self.factory.capabilities:
+        if Capability.STATUS not in self.factory.capabilities:
             return
         async with self.factory.open(settings) as backend, asyncio.timeout(self.timeout_s):
-            servers: Servers = require(backend, Capability.SERVERS)
-            states = await servers.servers()
+            if not (states := await require(backend, Capability.STATUS).servers()):
+                return
             assert any(state.status == "up" for state in states)
             assert all(state.address and state.role and "@" not in state.address for state in states)
             assert len({state.address for state in states}) == len(states)
@@ -175,7 +176,7 @@ class BackendConformance:
     async def test_diagnose_never_raises(
         self, settings: msgspec.Struct, unreachable_settings: msgspec.Struct | None
     ) -> None:
-        """`diagnose` reports an unreachable server as a finding."""
+        """An unreachable server is a finding."""
         if self.factory.diagnose is not None:
             assert isinstance(await self.factory.diagnose(settings), Diagnosis)
             if unreachable_settings is not None:
@@ -221,12 +222,12 @@ class BackendConformance:
             await backend.ping()
 
 
-async def _pool_stats_during(pooled: Pooled, calls: Iterable[Coroutine[Any, Any, Any]]) -> list[PoolStats]:
+async def _pool_stats_during(status: Status, calls: Iterable[Coroutine[Any, Any, Any]]) -> list[PoolStats | None]:
     """Make concurrent calls, and return the pool statistics during and after them."""
     future = asyncio.gather(*calls)
     samples = []
     while not future.done():
-        samples.append(pooled.pool())
+        samples.append(status.pool())
         await asyncio.sleep(0)  # sample at each iteration of the event loop
     await future
-    return [*samples, pooled.pool()]
+    return [*samples, status.pool()]

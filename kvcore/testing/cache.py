@@ -202,10 +202,12 @@ class CacheConformance(BackendConformance):
         refreshes = [RefreshRequest(prefix, entry.version, None, LONG_MS) for entry in (low, middle, high)]
         assert list(await cache.refresh(refreshes)) == [False, False, True]
 
-    # --- scanning ---
+    # --- accepted writes ---
 
     async def test_scans_entries_but_not_leases(self, cache: Cache, prefix: str) -> None:
         """A scan finds the version of every kind of entry, and neither leases nor slots whose TTL has ended."""
+        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
+            return
         for name, slot in SLOTS.items():
             await _set_slot(cache, prefix + name, slot)
         await self._wait_for_short_ttl(cache, prefix)
@@ -215,6 +217,8 @@ class CacheConformance(BackendConformance):
 
     async def test_scans_a_prefix_literally(self, cache: Cache, prefix: str) -> None:
         """No character of a prefix has a special meaning, and a prefix may be as long as a key."""
+        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
+            return
         keys = edge_case_keys(prefix)
         await _fill(cache, dict.fromkeys(keys, FIVE))
         for start in keys:
@@ -222,9 +226,11 @@ class CacheConformance(BackendConformance):
 
     async def test_a_scan_misses_no_entry_while_others_change(self, cache: Cache, prefix: str) -> None:
         """Reads, removals and new entries between the pages hide no entry that was there throughout."""
+        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
+            return
         keys = [f"{prefix}{n}" for n in range(7000)]
         await _fill(cache, dict.fromkeys(keys, FIVE))
-        page = await cache.scan(prefix, None)
+        page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, None)
         await read_all(cache.read, keys[::-7])
         await cache.refresh([RefreshRequest(key, version(9), None, LONG_MS) for key in list(page.versions)[:500]])
         await _fill(cache, {f"{prefix}new {n}": FIVE for n in range(100)})
@@ -232,41 +238,51 @@ class CacheConformance(BackendConformance):
         assert set(keys) - set(page.versions) - set(rest) == set()
         await cache.clear()
 
-    # --- the checkpoint ---
-
-    async def test_a_fence_stops_older_accepted_entries(self, cache: Cache, prefix: str) -> None:
-        """Newer ones and fills from the store pass, and a lower fence changes nothing."""
+    async def test_the_floor_stops_older_accepted_entries(self, cache: Cache, prefix: str) -> None:
+        """Newer ones and fills from the store pass, and a lower floor changes nothing."""
+        if Capability.ACCEPTED_WRITES not in self.factory.capabilities:
+            return
         cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
-        await cache.reserve([ReserveRequest(key, "token", False, LONG_MS) for key in cases])
+        await cache.reserve([ReserveRequest(key, "mine", False, LONG_MS) for key in cases])
         for number in (5, 3):
-            await cache.fence(version(number))
+            await require(cache, Capability.ACCEPTED_WRITES).raise_floor(version(number))
         installs = [
-            InstallRequest(key, Entry(version(number), b""), "token", LONG_MS, accepted)
+            InstallRequest(key, Entry(version(number), b""), "mine", LONG_MS, accepted)
             for key, (number, accepted) in cases.items()
         ]
         assert list(await cache.install(installs)) == [False, True, True]
         assert [entry is not None for entry in await cache.read(list(cases))] == [False, True, True]
 
+    # --- the checkpoint ---
+
     async def test_replaces_only_the_expected_checkpoint(self, cache: Cache, prefix: str) -> None:
         """Exactly one of many concurrent callers replaces a checkpoint, and an empty string does not match a saved one."""
-        previous = await cache.checkpoint()
+        if Capability.CHECKPOINT not in self.factory.capabilities:
+            return
+        keeper = require(cache, Capability.CHECKPOINT)
+        previous = await keeper.checkpoint()
         candidates = [f"{prefix}{n}".ljust(1023, ".") for n in range(20)]
-        saved = await asyncio.gather(*(cache.save_checkpoint(previous, candidate) for candidate in candidates))
+        saved = await asyncio.gather(*(keeper.save_checkpoint(previous, candidate) for candidate in candidates))
         assert saved.count(True) == 1
         winner = candidates[saved.index(True)]
-        assert not await cache.save_checkpoint("", prefix)
-        assert await cache.checkpoint() == winner
-        assert await cache.save_checkpoint(winner, winner)
+        assert not await keeper.save_checkpoint("", prefix)
+        assert await keeper.checkpoint() == winner
+        assert await keeper.save_checkpoint(winner, winner)
 
     async def test_clear_keeps_the_checkpoint(self, cache: Cache, prefix: str) -> None:
         """The checkpoint is not a slot: it is neither cleared nor scanned."""
-        assert await cache.save_checkpoint(await cache.checkpoint(), prefix)
+        if Capability.CHECKPOINT not in self.factory.capabilities:
+            return
+        keeper = require(cache, Capability.CHECKPOINT)
+        assert await keeper.save_checkpoint(await keeper.checkpoint(), prefix)
         await cache.clear()
-        assert await cache.checkpoint() == prefix
-        assert await _scan(cache, "") == {}
+        assert await keeper.checkpoint() == prefix
+        assert Capability.ACCEPTED_WRITES not in cache.capabilities or await _scan(cache, "") == {}
 
     async def test_shares_the_checkpoint_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """Nodes have the same checkpoint exactly if they have the same slots."""
+        if Capability.CHECKPOINT not in self.factory.capabilities:
+            return
         async with self.open_twice(settings) as (first, second):
             assert await first.save_checkpoint(await first.checkpoint(), prefix)
             if second is not None:
@@ -339,7 +355,7 @@ class CacheConformance(BackendConformance):
         """Of any number of readers who ask at once exactly one gets the lease."""
         for round_ in range(5):
             key = f"{prefix}{round_}"
-            requests = (cache.reserve([ReserveRequest(key, f"token {n}", True, LONG_MS)]) for n in range(100))
+            requests = (cache.reserve([ReserveRequest(key, f"lease {n}", True, LONG_MS)]) for n in range(100))
             granted = [result.granted for (result,) in await asyncio.gather(*requests)]
             assert granted.count(True) == 1
 
@@ -390,22 +406,23 @@ class CacheConformance(BackendConformance):
 
     async def test_an_in_process_read_never_waits(self, cache: Cache, prefix: str) -> None:
         """Such a read has no deadline, so it must return before the event loop runs anything else."""
-        if Capability.IN_PROCESS in cache.capabilities:
+        if cache.in_process:
             await _fill(cache, {f"{prefix}entry": FIVE})
             turns: list[None] = []
             asyncio.get_running_loop().call_soon(turns.append, None)
             await cache.read([f"{prefix}entry", f"{prefix}missing"])
-            assert not turns, "declared IN_PROCESS, yet `read` has waited"
+            assert not turns, "`in_process` is set, yet `read` has waited"
 
     async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Cache | None) -> None:
         """No exception of the driver escapes."""
         if unreachable is not None:
             await self.assert_unavailable(
                 unreachable.read(["a"]),
-                unreachable.reserve([ReserveRequest("a", "token", True, 1000)]),
-                unreachable.checkpoint(),
+                unreachable.reserve([ReserveRequest("a", "mine", True, 1000)]),
                 unreachable.clear(),
             )
+            if Capability.CHECKPOINT in unreachable.capabilities:
+                await self.assert_unavailable(require(unreachable, Capability.CHECKPOINT).checkpoint())
 
     async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
         """A durable cache has its entries after reopening; an in-process one has lost them."""
@@ -457,7 +474,7 @@ async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[st
     """Return all pages from a cursor on."""
     versions: dict[str, Version] = {}
     while True:
-        page = await cache.scan(prefix, cursor)
+        page = await require(cache, Capability.ACCEPTED_WRITES).scan(prefix, cursor)
         versions.update(page.versions)
         if (cursor := page.cursor) is None:
             return versions
@@ -465,7 +482,7 @@ async def _scan(cache: Cache, prefix: str, cursor: str | None = None) -> dict[st
 
 async def _set_slot(cache: Cache, key: str, slot: Slot) -> None:
     if isinstance(slot, Lease):
-        await cache.reserve([ReserveRequest(key, slot.token, False, LONG_MS)])
+        await cache.reserve([ReserveRequest(key, slot.id, False, LONG_MS)])
     elif slot is not None:
         await _fill(cache, {key: slot})
 
@@ -475,8 +492,8 @@ async def _inspect_slot(cache: Cache, key: str) -> Slot:
     (entry,) = await cache.read([key])
     if entry is not None:
         return entry
-    for token, slot in (("nobody's", None), ("mine", Lease("mine")), ("theirs", Lease("theirs"))):
-        (result,) = await cache.reserve([ReserveRequest(key, token, True, LONG_MS)])
+    for lease_id, slot in (("nobody's", None), ("mine", Lease("mine")), ("theirs", Lease("theirs"))):
+        (result,) = await cache.reserve([ReserveRequest(key, lease_id, True, LONG_MS)])
         if result.granted:
             return slot
     raise AssertionError("the slot is neither absent, nor an entry, nor a lease of this test")
@@ -484,9 +501,9 @@ async def _inspect_slot(cache: Cache, key: str) -> Slot:
 
 async def _exercise(cache: Cache, key: str, number: int) -> None:
     """Run each operation on an unused key, and check the results."""
-    token, entry = f"token {number}", Entry(version(number + 1), b"%d" % number)
-    assert list(await cache.reserve([ReserveRequest(key, token, True, LONG_MS)])) == [Reservation(granted=True)]
-    await cache.install([InstallRequest(key, entry, token, LONG_MS)])
+    lease_id, entry = f"lease {number}", Entry(version(number + 1), b"%d" % number)
+    assert list(await cache.reserve([ReserveRequest(key, lease_id, True, LONG_MS)])) == [Reservation(granted=True)]
+    await cache.install([InstallRequest(key, entry, lease_id, LONG_MS)])
     assert list(await cache.read([key])) == [entry]
     assert list(await cache.reserve([ReserveRequest(key, "another", False, LONG_MS)])) == [
         Reservation(False, entry.version)

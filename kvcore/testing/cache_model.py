@@ -19,19 +19,19 @@ LONG_MS = 600_000
 
 Request = ReserveRequest | InstallRequest | RefreshRequest
 KEYS = ("a", "b", "c")
-TOKENS = ("red", "green")
+LEASE_IDS = ("red", "green")
 
 
 def transition(slot: Slot, request: Request) -> tuple[Slot, Reservation | bool]:
     """Return the slot after a request, and the result."""
     match request:
-        case ReserveRequest(token=token, reader=reader):
-            return slots.reserve(slot, token, reader=reader)
-        case InstallRequest(entry=entry, token=token):
-            after = slots.install(slot, entry, token)
+        case ReserveRequest(lease_id=lease_id, reader=reader):
+            return slots.reserve(slot, lease_id, reader=reader)
+        case InstallRequest(entry=entry, lease_id=lease_id):
+            after = slots.install(slot, entry, lease_id)
             return after, slots.has_at_least(after, entry.version)
-        case RefreshRequest(version=stored, entry=fresh, token=token):
-            return slots.refresh(slot, stored, fresh, token), slots.is_stale(slot, stored)
+        case RefreshRequest(version=stored, entry=fresh, lease_id=lease_id):
+            return slots.refresh(slot, stored, fresh, lease_id), slots.is_stale(slot, stored)
 
 
 async def perform(cache: Cache, requests: Sequence[Request]) -> Sequence[Reservation | bool]:
@@ -52,17 +52,21 @@ def with_prefix(prefix: str, request: Request) -> Request:
 
 
 def histories() -> st.SearchStrategy[list[list[Request]]]:
-    """Generate calls with requests of one type each. Keys, tokens and versions are few, so that they collide."""
-    keys, tokens, long = st.sampled_from(KEYS), st.sampled_from(TOKENS), st.just(LONG_MS)
-    plain = st.integers(0, 3).map(version)
-    versions = plain | st.builds(successor, plain, st.integers(4, 5).map(version))
+    """Generate calls with requests of one type each. Keys, lease ids and versions are few, so that they collide."""
+    keys, lease_ids, long = st.sampled_from(KEYS), st.sampled_from(LEASE_IDS), st.just(LONG_MS)
+    unconditional = st.integers(0, 3).map(version)
+    versions = unconditional | st.builds(successor, unconditional, st.integers(4, 5).map(version))
     entries = st.builds(Entry, versions, st.sampled_from((None, b"", b"x")))
-    reserves = st.builds(ReserveRequest, keys, tokens, st.booleans(), long)
-    installs = st.builds(InstallRequest, keys, entries, tokens, long)
-    fresh = st.builds(lambda key, entry, token: RefreshRequest(key, entry.version, entry, LONG_MS, token),
-                      keys, entries, st.sampled_from(("", *TOKENS)))  # fmt: skip
-    stale = st.builds(RefreshRequest, keys, versions, st.none(), long, st.sampled_from(("", *TOKENS)))
+    reserves = st.builds(ReserveRequest, keys, lease_ids, st.booleans(), long)
+    installs = st.builds(InstallRequest, keys, entries, lease_ids, long)
+    own_or_none = st.sampled_from(("", *LEASE_IDS))
+    fresh = st.builds(_refresh_with_entry, keys, entries, own_or_none)
+    stale = st.builds(RefreshRequest, keys, versions, st.none(), long, own_or_none)
     calls = st.one_of(
         *(st.lists(requests, min_size=1, max_size=4) for requests in (reserves, installs, fresh | stale)),
     )
     return st.lists(calls, min_size=1, max_size=12)
+
+
+def _refresh_with_entry(key: str, entry: Entry, lease_id: str) -> RefreshRequest:
+    return RefreshRequest(key, entry.version, entry, LONG_MS, lease_id)

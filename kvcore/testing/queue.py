@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any, ClassVar, TypeVar, get_args
 
@@ -15,7 +15,6 @@ from kvcore.backends import (
     BackendFactory,
     Capability,
     Channel,
-    DeadLetter,
     DeadLetters,
     Delivery,
     Message,
@@ -23,8 +22,8 @@ from kvcore.backends import (
     QueueStats,
     require,
 )
-from kvcore.errors import UnavailableError, UnsupportedError
-from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
+from kvcore.errors import UnavailableError
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing.backend import BackendConformance
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually
@@ -54,7 +53,7 @@ class QueueConformance(BackendConformance):
         await self._assert_empty(queue)
 
     async def test_delivers_mutations_as_they_were_published(self, queue: Queue, prefix: str) -> None:
-        """Keys of every kind, any bytes, tombstones, conditions, media types, expiries and idempotency digests arrive unchanged, once."""
+        """Every field of every kind of mutation arrives unchanged, once."""
         mutations = list(_edge_case_mutations(prefix))
         await queue.publish("writes", mutations)
         received = await self._drain(queue, len(mutations))
@@ -85,7 +84,7 @@ class QueueConformance(BackendConformance):
                 delivery = await self._next(deliveries)
                 assert 1 <= len(delivery.messages) <= 7
                 seen += delivery.messages
-                await delivery.settle(_applied_results(delivery))
+                await delivery.settle(_results(delivery))
         assert {message.mutation.key for message in seen} == {f"{prefix}{n}" for n in range(1, 101)}
 
     async def test_keeps_the_channels_apart(self, queue: Queue, prefix: str) -> None:
@@ -105,7 +104,7 @@ class QueueConformance(BackendConformance):
             assert not waiting.done()
             await queue.publish("writes", [_mutation(prefix, 1)])
             delivery = await waiting
-            await delivery.settle(_applied_results(delivery))
+            await delivery.settle(_results(delivery))
         assert [message.mutation.key for message in delivery.messages] == [prefix]
 
     async def test_many_publish_at_once(self, queue: Queue, prefix: str) -> None:
@@ -134,7 +133,7 @@ class QueueConformance(BackendConformance):
             await queue.publish("writes", [mutation])
         async with queue.consume("writes", 2) as deliveries:
             settled = await self._next(deliveries)
-            await settled.settle(_applied_results(settled))
+            await settled.settle(_results(settled))
             unacked = await self._next(deliveries)
         acked_keys = {message.mutation.key for message in settled.messages}
         received = await self._drain(queue, len(mutations) - len(acked_keys))
@@ -170,7 +169,7 @@ class QueueConformance(BackendConformance):
             while len(received) < 8:
                 delivery = await self._next(remaining)
                 received |= {message.mutation.key: message.redelivered for message in delivery.messages}
-                await delivery.settle(_applied_results(delivery))
+                await delivery.settle(_results(delivery))
         assert all(received[message.mutation.key] for message in unacked.messages)
 
     async def test_consumers_compete(self, queue: Queue, prefix: str) -> None:
@@ -182,7 +181,7 @@ class QueueConformance(BackendConformance):
             async with queue.consume("writes", 5) as deliveries:
                 async for delivery in deliveries:
                     seen.update(message.mutation.key for message in delivery.messages)
-                    await delivery.settle(_applied_results(delivery))
+                    await delivery.settle(_results(delivery))
                     if seen.total() >= count:
                         finished.set()
 
@@ -198,20 +197,27 @@ class QueueConformance(BackendConformance):
 
     # --- probes ---
 
-    async def test_a_probe_waits_until_it_is_settled(self, queue: Queue, prefix: str) -> None:
-        """Each of several probes returns when its own mutation is settled."""
-        keys = [f"{prefix}{n}" for n in range(5)]
-        probes = {key: asyncio.ensure_future(queue.probe(_mutation(key, 1))) for key in keys}
+    @pytest.mark.parametrize("equal", [False, True], ids=["different", "equal"])
+    async def test_a_probe_waits_until_it_is_settled(self, queue: Queue, prefix: str, equal: bool) -> None:
+        """Each of several probes returns when its own message is settled, even if they are all equal."""
+        if Capability.PROBES not in self.factory.capabilities:
+            return
+        keys = [prefix if equal else f"{prefix}{n}" for n in range(5)]
+        probes = {asyncio.ensure_future(_probe(queue, key)): key for key in keys}
         async with queue.consume("writes", 1) as deliveries:
             while probes:
                 delivery = await self._next(deliveries)
-                assert not any(probe.done() for probe in probes.values())
-                await delivery.settle([ApplyResult(ApplyStatus.CONFLICT)])
-                await self._with_timeout(probes.pop(delivery.messages[0].mutation.key))
+                assert not any(probe.done() for probe in probes)
+                await delivery.settle([ApplyResult(ApplyStatus.SUPERSEDED)])
+                returned, _ = await self._with_timeout(asyncio.wait(probes, return_when=asyncio.FIRST_COMPLETED))
+                await asyncio.gather(*returned)
+                assert [probes.pop(probe) for probe in returned] == [delivery.messages[0].mutation.key]
 
     async def test_a_probe_waits_for_the_next_worker(self, queue: Queue, prefix: str) -> None:
         """If the first worker leaves, a probe returns when the next one has settled it."""
-        probe = asyncio.ensure_future(queue.probe(_mutation(prefix, 1)))
+        if Capability.PROBES not in self.factory.capabilities:
+            return
+        probe = asyncio.ensure_future(_probe(queue, prefix))
         async with queue.consume("writes", 10) as deliveries:
             await self._next(deliveries)
         assert not probe.done()
@@ -220,13 +226,15 @@ class QueueConformance(BackendConformance):
 
     async def test_a_cancelled_probe_can_be_settled(self, queue: Queue, prefix: str) -> None:
         """A caller that stops waiting disturbs neither the worker nor the next probe."""
-        probe = asyncio.ensure_future(queue.probe(_mutation(f"{prefix}left", 1)))
+        if Capability.PROBES not in self.factory.capabilities:
+            return
+        probe = asyncio.ensure_future(_probe(queue, f"{prefix}left"))
         async with queue.consume("writes", 10) as deliveries:
             delivery = await self._next(deliveries)
             await _cancel(probe)
-            await delivery.settle(_applied_results(delivery))
+            await delivery.settle(_results(delivery))
         async with self._worker(queue, {}) as seen:
-            await self._with_timeout(queue.probe(_mutation(f"{prefix}next", 2)))
+            await self._with_timeout(_probe(queue, f"{prefix}next"))
         assert seen == [f"{prefix}next"]
 
     # --- cancellation ---
@@ -234,12 +242,14 @@ class QueueConformance(BackendConformance):
     async def test_stays_usable_when_publishers_are_cancelled(self, queue: Queue, prefix: str) -> None:
         """A cancelled publish may have happened or not; those that were confirmed arrive, and results do not cross."""
         await cancel_midway(queue.publish("writes", [_mutation(f"{prefix}perhaps {n}", 1)]) for n in range(50))
-        await cancel_midway(queue.probe(_mutation(f"{prefix}perhaps {n}", 1)) for n in range(50))
+        if Capability.PROBES in queue.capabilities:
+            await cancel_midway(_probe(queue, f"{prefix}perhaps {n}") for n in range(50))
         confirmed = [_mutation(f"{prefix}{n}", n + 1) for n in range(50)]
         await asyncio.gather(*(queue.publish("writes", [mutation]) for mutation in confirmed))
         async with self._worker(queue, {}) as seen:
-            await self._with_timeout(queue.probe(_mutation(f"{prefix}last", 98)))
-            assert f"{prefix}last" in seen
+            if Capability.PROBES in queue.capabilities:
+                await self._with_timeout(_probe(queue, f"{prefix}last"))
+                assert f"{prefix}last" in seen
 
             async def all_seen() -> bool:
                 return {mutation.key for mutation in confirmed} <= set(seen)
@@ -276,7 +286,7 @@ class QueueConformance(BackendConformance):
             delivery = await self._next(deliveries)
             await self._wait_for_stat(queue, "consumers", 1, channel="refreshes")
             await self._wait_for_stat(queue, "unacked", len(delivery.messages), channel="refreshes", at_least=True)
-            await delivery.settle(_applied_results(delivery))
+            await delivery.settle(_results(delivery))
         await self._wait_for_stat(queue, "consumers", 0, channel="refreshes")
         await self._drain(queue, 3 - len(delivery.messages), channel="refreshes")
         for stat in ("waiting", "unacked"):
@@ -286,28 +296,34 @@ class QueueConformance(BackendConformance):
     # --- dead letters ---
 
     async def test_dead_letters_rejected_mutations_if_declared(self, queue: Queue, prefix: str) -> None:
-        """Only rejected mutations become dead letters. They are listed with their reason before their probes return."""
+        """Only rejected mutations become dead letters. They are listed with their reason once they are settled."""
         rejected = [mutation for mutation in _edge_case_mutations(prefix) if len(mutation.key) < 1000][:40]
         results = {
             mutation.key: ApplyResult(ApplyStatus.REJECTED, reason=f"reason {n}") for n, mutation in enumerate(rejected)
         }
-        valid = _mutation(f"{prefix}fine", 1)
-        async with self._worker(queue, results):
-            await self._with_timeout(asyncio.gather(*map(queue.probe, rejected)))
-            if (letters := await self._list_dead_letters(queue)) is not None:
-                assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
-                assert {letter.mutation.key: letter.reason for letter in letters} == {
-                    key: result.reason for key, result in results.items()
-                }
-                assert len({letter.id for letter in letters}) == len(rejected)
-            await self._with_timeout(queue.probe(valid))
-            if (letters := await self._list_dead_letters(queue)) is not None:
-                assert valid.key not in {letter.mutation.key for letter in letters}
+        await queue.publish("writes", [*rejected[:20], _mutation(f"{prefix}fine", 1), *rejected[20:]])
+        await self._drain(queue, len(rejected) + 1, results=results)
+        if (dead_letter_queue := self._dead_letters(queue)) is not None:
+            letters = await dead_letter_queue.dead_letters(1000)
+            assert _sorted(letter.mutation for letter in letters) == _sorted(rejected)
+            assert {letter.mutation.key: letter.reason for letter in letters} == {
+                key: result.reason for key, result in results.items()
+            }
+            assert len({letter.id for letter in letters}) == len(rejected)
         await self._assert_empty(queue)
+
+    async def test_lists_a_rejected_probe_before_it_returns_if_declared(self, queue: Queue, prefix: str) -> None:
+        """When a probe returns, the dead letters of its delivery exist."""
+        if Capability.PROBES not in queue.capabilities or (dead_letter_queue := self._dead_letters(queue)) is None:
+            return
+        results = {f"{prefix}{n}": ApplyResult(ApplyStatus.REJECTED, reason="for a test") for n in range(40)}
+        async with self._worker(queue, results):
+            await self._with_timeout(asyncio.gather(*(_probe(queue, key) for key in results)))
+            assert {letter.mutation.key for letter in await dead_letter_queue.dead_letters(1000)} == results.keys()
 
     async def test_lists_dead_letters_oldest_first_if_declared(self, queue: Queue, prefix: str) -> None:
         """With dead letters: a listing begins with the oldest and has at most as many as asked for; they are counted."""
-        dead_letter_queue = await self._dead_letters(queue)
+        dead_letter_queue = self._dead_letters(queue)
         if dead_letter_queue is None:
             return
         await self._reject(queue, *(f"{prefix}{n}" for n in range(5)))
@@ -325,7 +341,7 @@ class QueueConformance(BackendConformance):
 
     async def test_replays_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
         """Replayed dead letters move back to the channel "writes", as restored mutations. Unknown ids are ignored."""
-        dead_letter_queue = await self._dead_letters(queue)
+        dead_letter_queue = self._dead_letters(queue)
         if dead_letter_queue is None:
             return
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
@@ -342,7 +358,7 @@ class QueueConformance(BackendConformance):
 
     async def test_discards_dead_letters_if_declared(self, queue: Queue, prefix: str) -> None:
         """Discarded dead letters are deleted permanently. Unknown ids are ignored."""
-        dead_letter_queue = await self._dead_letters(queue)
+        dead_letter_queue = self._dead_letters(queue)
         if dead_letter_queue is None:
             return
         await self._reject(queue, *(f"{prefix}{n}" for n in range(3)))
@@ -379,16 +395,19 @@ class QueueConformance(BackendConformance):
             if Capability.SHARED in self.factory.capabilities:
                 (message,) = await self._drain(second, 1)
                 assert message.mutation.key == f"{prefix}published"
-                async with self._worker(second, {}) as seen:
-                    await self._with_timeout(first.probe(_mutation(f"{prefix}probe", 2)))
-                assert seen == [f"{prefix}probe"]
+                if Capability.PROBES in self.factory.capabilities:
+                    async with self._worker(second, {}) as seen:
+                        await self._with_timeout(_probe(first, f"{prefix}probe"))
+                    assert seen == [f"{prefix}probe"]
             elif second is not None:
                 await self._assert_empty(second)
 
-    async def test_closing_fails_waiting_calls(self, settings: msgspec.Struct, prefix: str) -> None:
-        """Closing the queue fails waiting calls with the outcome "unknown"."""
+    async def test_closing_fails_waiting_probes(self, settings: msgspec.Struct, prefix: str) -> None:
+        """Closing the queue fails waiting probes with the outcome "unknown"."""
+        if Capability.PROBES not in self.factory.capabilities:
+            return
         async with self.factory.open(settings) as queue:
-            probe = asyncio.ensure_future(queue.probe(_mutation(prefix, 1)))
+            probe = asyncio.ensure_future(_probe(queue, prefix))
             await self._wait_for_stat(queue, "waiting", 1)
         with pytest.raises(UnavailableError) as caught:
             await self._with_timeout(probe)
@@ -411,14 +430,16 @@ class QueueConformance(BackendConformance):
         except TimeoutError:
             raise AssertionError(f"no delivery within {self.timeout_s:g} s: a message was lost") from None
 
-    async def _drain(self, queue: Queue, count: int, *, channel: Channel = "writes") -> list[Message]:
-        """Consume and settle until `count` messages have come."""
+    async def _drain(
+        self, queue: Queue, count: int, *, channel: Channel = "writes", results: Mapping[str, ApplyResult] | None = None
+    ) -> list[Message]:
+        """Consume until `count` messages have come. Settle them with the results given by key, or as applied."""
         received: list[Message] = []
         async with queue.consume(channel, 50) as deliveries:
             while len(received) < count:
                 delivery = await self._next(deliveries)
                 received += delivery.messages
-                await delivery.settle(_applied_results(delivery))
+                await delivery.settle(_results(delivery, results))
         assert len(received) == count, "more messages came than were published"
         return received
 
@@ -449,9 +470,8 @@ class QueueConformance(BackendConformance):
         async def work() -> None:
             async with queue.consume("writes", 16) as deliveries:
                 async for delivery in deliveries:
-                    keys = [message.mutation.key for message in delivery.messages]
-                    seen.extend(keys)
-                    await delivery.settle([results.get(key, ApplyResult(ApplyStatus.APPLIED)) for key in keys])
+                    seen.extend(message.mutation.key for message in delivery.messages)
+                    await delivery.settle(_results(delivery, results))
 
         task = asyncio.create_task(work())
         try:
@@ -459,25 +479,19 @@ class QueueConformance(BackendConformance):
         finally:
             await _cancel(task)
 
-    async def _dead_letters(self, queue: Queue) -> DeadLetters | None:
-        """Return the dead letters; None where they are not declared, after asserting that they are refused."""
-        if Capability.DEAD_LETTERS in self.factory.capabilities:
-            letters: DeadLetters = require(queue, Capability.DEAD_LETTERS)
-            return letters
-        with pytest.raises(UnsupportedError):
-            require(queue, Capability.DEAD_LETTERS)
-        return None
-
-    async def _list_dead_letters(self, queue: Queue) -> Sequence[DeadLetter] | None:
-        dead_letter_queue = await self._dead_letters(queue)
-        return None if dead_letter_queue is None else await dead_letter_queue.dead_letters(1000)
+    def _dead_letters(self, queue: Queue) -> DeadLetters | None:
+        """Return the queue, or None if it does not have the capability."""
+        return require(queue, Capability.DEAD_LETTERS) if Capability.DEAD_LETTERS in queue.capabilities else None
 
     async def _reject(self, queue: Queue, *keys: str) -> None:
         """Create dead letters, in order."""
-        result = ApplyResult(ApplyStatus.REJECTED, reason="for a test")
-        async with self._worker(queue, dict.fromkeys(keys, result)):
-            for n, key in enumerate(keys):
-                await self._with_timeout(queue.probe(_mutation(key, n + 1)))
+        for n, key in enumerate(keys):
+            await queue.publish("writes", [_mutation(key, n + 1)])
+            await self._drain(queue, 1, results={key: ApplyResult(ApplyStatus.REJECTED, reason="for a test")})
+
+
+async def _probe(queue: Queue, key: str) -> None:
+    await require(queue, Capability.PROBES).probe(Mutation(key, Entry(ZERO)))
 
 
 def _mutation(key: str, number: int) -> Mutation:
@@ -486,21 +500,23 @@ def _mutation(key: str, number: int) -> Mutation:
 
 def _edge_case_mutations(prefix: str) -> Iterable[Mutation]:
     for n, key in enumerate(edge_case_keys(prefix)):
-        media_type, expected = MEDIA_TYPES[n % len(MEDIA_TYPES)], (None, ZERO, PRESENT, version(7))[n % 4]
         value = None if n % 11 == 0 else VALUES[n % len(VALUES)]
-        idempotency_digest = bytes((n + i) % 256 for i in range(32)) if expected is not None else b""
-        new_version = version(n + 1) if expected is None else successor(version(7), version(n + 8))
-        entry = Entry(new_version, value, media_type, n * 2**40 or None)
+        new_version = (version(n + 1), successor(version(7), version(n + 8)), ZERO)[n % 4 % 3]
+        entry = Entry(new_version, value, MEDIA_TYPES[n % len(MEDIA_TYPES)], n * 2**40 or None)
         traceparent = f"00-{n + 1:032x}-{n + 1:016x}-01" if n % 3 else ""
-        yield Mutation(key, entry, expected, idempotency_digest, traceparent, restored=n % 5 == 0)
+        yield Mutation(key, entry, traceparent, restored=n % 5 == 0, lease_id=f"lease {n}" if n % 2 else "")
 
 
 def _sorted(mutations: Iterable[Mutation]) -> list[Mutation]:
     return sorted(mutations, key=lambda mutation: (mutation.version, mutation.key))
 
 
-def _applied_results(delivery: Delivery) -> list[ApplyResult]:
-    return [ApplyResult(ApplyStatus.APPLIED, message.mutation.version, True) for message in delivery.messages]
+def _results(delivery: Delivery, given: Mapping[str, ApplyResult] | None = None) -> list[ApplyResult]:
+    """Return a result for each message: the one given for its key, or APPLIED."""
+    mutations = [message.mutation for message in delivery.messages]
+    return [
+        (given or {}).get(mutation.key, ApplyResult(ApplyStatus.APPLIED, mutation.version)) for mutation in mutations
+    ]
 
 
 async def _cancel(task: asyncio.Future[Any]) -> None:

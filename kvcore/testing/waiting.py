@@ -20,17 +20,19 @@ def now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-async def eventually(probe: Callable[[], Awaitable[T]], *, timeout_s: float = 60.0, what: str = "the condition") -> T:
-    """Await `probe` repeatedly until it returns a true value, and return that.
+async def eventually(
+    condition: Callable[[], Awaitable[T]], *, timeout_s: float = 60.0, what: str = "the condition"
+) -> T:
+    """Await `condition` repeatedly until it returns a true value, and return that.
 
     Raises:
-        AssertionError: it did not within `timeout_s` seconds; the message has `what`, and what the last probe returned.
+        AssertionError: it did not within `timeout_s` seconds; the message has `what`, and what the last call returned.
     """
     loop = asyncio.get_running_loop()
     deadline_at = loop.time() + timeout_s
-    while not (result := await probe()):
+    while not (result := await condition()):
         if loop.time() > deadline_at:
-            raise AssertionError(f"{what} did not come true within {timeout_s:g} s; the last probe returned {result!r}")
+            raise AssertionError(f"{what} did not come true within {timeout_s:g} s; the last call returned {result!r}")
         await asyncio.sleep(0.005)  # a backend does not announce the change, so poll
     return result
 

@@ -10,10 +10,7 @@ import pytest
 _MAX_UNSAMPLED_CASES: Final = 10
 _SAMPLE_STEP: Final = 7  # a prime, so that a sample varies all parameters of a product
 
-_SLOW_CONFORMANCE_TESTS: Final = {
-    "test_agrees_with_the_idempotency_model_on_any_history",
-    "test_lists_as_a_dictionary_would_after_any_history",
-}
+_SLOW_CONFORMANCE_TESTS: Final = {"test_lists_as_a_dictionary_would_after_any_history"}
 """Left out of a sampled suite. They are in kvcore.testing, which cannot use this repository's markers."""
 
 

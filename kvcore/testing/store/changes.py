@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import Callable
 from pathlib import Path
 
@@ -11,10 +10,10 @@ import msgspec
 import pytest
 
 from kvcore.backends import Capability, RecordId, Store, require
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, successor, version_at
+from kvcore.model import ZERO, Entry, Mutation, successor, version_at
 from kvcore.testing.samples import edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures, purge_all
-from kvcore.testing.store.model import PAST_MS
+from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all
+from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import cancel_midway, now_ms
 
 __all__ = ("ChangeLogTests",)
@@ -35,51 +34,49 @@ class ChangeLogTests(StoreFixtures):
 
         return delete_files
 
-    async def test_logs_every_kind_of_write(self, store: Store, prefix: str) -> None:
-        """Puts and deletes are logged, with any condition or idempotency digest. Each has its whole version."""
+    async def test_logs_every_kind_of_write(self, store: Store, prefix: str, write: Write) -> None:
+        """Creates, updates and deletes are logged, with or without an expiry. Each has its whole version."""
         if (reader := await self.open_reader(store)) is None:
             return
         steps = [
-            (ZERO, b"a"),
-            (PRESENT, b""),
-            (successor(version(2), version(9)), None),
-            (ZERO, b"b"),
+            (b"a", None),
+            (b"", None),
             (None, None),
-            (None, b"c"),
+            (b"b", FUTURE_MS),
+            (b"c", PAST_MS),
+            (None, None),
+            (None, None),
         ]
-        for id_bytes in (0, 32) if Capability.IDEMPOTENCY in store.capabilities else (0,):
-            key = f"{prefix}{id_bytes}"
-            for number, (expected, value) in enumerate(steps, start=1):
-                idempotency_digest = secrets.token_bytes(id_bytes if expected else 0)
-                new = successor(version(number), version(9)) if expected else version(number)
-                await store.apply([Mutation(key, Entry(new, value), expected, idempotency_digest)])
+        for conditional in (False, True):
+            key = f"{prefix}{conditional}"
+            for number, (value, expires_at_ms) in enumerate(steps, start=1):
+                new = successor(version(1), version(number + 1)) if conditional else version(number)
+                await write(store, {key: Entry(new, value, expires_at_ms=expires_at_ms)})
                 assert await reader.read_new() == {key: new}
 
-    async def test_logs_every_key_of_a_batch(self, store: Store, prefix: str) -> None:
+    async def test_logs_every_key_of_a_batch(self, store: Store, prefix: str, write: Write) -> None:
         """A batch can have new and existing keys of every kind, and both puts and deletes."""
         keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(900))]
-        await self.write_entries(store, dict.fromkeys(keys[::3], Entry(version(1), b"old")))
+        await write(store, dict.fromkeys(keys[::3], Entry(version(1), b"old")))
         if (reader := await self.open_reader(store)) is None:
             return
-        await self.write_entries(
-            store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)}
-        )
+        await write(store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)})
         assert await reader.read_new() == {key: version(n + 2) for n, key in enumerate(keys)}
 
     async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
-        """A repeated write, an older one and a failed condition are not changes."""
+        """A repeated write and an older one are not changes."""
         await self.write_entries(store, {prefix: Entry(version(5), b"five")})
         if (reader := await self.open_reader(store)) is None:
             return
-        for number, expected in ((5, None), (4, None), (6, ZERO)):
-            await store.apply([Mutation(prefix, Entry(version(number), b"five"), expected)])
+        for number in (5, 4):
+            await store.apply([Mutation(prefix, Entry(version(number), b"five"))])
         assert await reader.read_new() == {}
 
-    async def test_logs_the_purge_of_an_expired_key(self, store: Store, prefix: str) -> None:
+    async def test_logs_the_purge_of_an_expired_key(self, store: Store, prefix: str, write: Write) -> None:
         """The key is logged when it becomes a tombstone, and not again when the tombstone is removed."""
         await purge_all(store, version_at(PAST_MS))
         expired = dict.fromkeys(edge_case_keys(prefix, 255)[:40], Entry(version(1), b"x", expires_at_ms=PAST_MS - 1))
-        await self.write_entries(store, expired | {f"{prefix}deleted": Entry(version(2))})
+        await write(store, expired | {f"{prefix}deleted": Entry(version(2))})
         if (reader := await self.open_reader(store)) is None:
             return
         await purge_all(store, ZERO)
@@ -87,7 +84,9 @@ class ChangeLogTests(StoreFixtures):
         await purge_all(store, version_at(PAST_MS))
         assert await reader.read_new() == {}
 
-    async def test_a_reader_misses_no_concurrent_write(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_a_reader_misses_no_concurrent_write(
+        self, settings: msgspec.Struct, prefix: str, write: Write
+    ) -> None:
         """Small batches overtake large ones. The log never has a gap, or a key that `versions` does not find yet."""
         async with self.open_twice(settings) as (store, second):
             if (reader := await self.open_reader(store)) is None:
@@ -96,15 +95,17 @@ class ChangeLogTests(StoreFixtures):
             written: set[str] = set()
             seen: set[str] = set()
 
-            async def write(number: int, size: int) -> None:
+            async def write_batches(number: int, size: int) -> None:
                 for iteration in range(8 if size > 1 else 40):
                     keys = [f"{prefix}{number}/{iteration}/{n}" for n in range(size)]
-                    await self.write_entries(stores[number % 2], dict.fromkeys(keys, Entry(version(1), b"x")))
+                    await write(stores[number % 2], dict.fromkeys(keys, Entry(version(1), b"x")))
                     written.update(keys)
                     await asyncio.sleep(0)  # let the reader run
 
             async with asyncio.TaskGroup() as tasks:
-                writers = [tasks.create_task(write(*arguments)) for arguments in enumerate((200, 1, 1, 50, 1, 1))]
+                writers = [
+                    tasks.create_task(write_batches(*arguments)) for arguments in enumerate((200, 1, 1, 50, 1, 1))
+                ]
                 while not all(writer.done() for writer in writers):
                     keys = list(await reader.read_new())
                     assert None not in await store.versions(keys)
@@ -122,13 +123,13 @@ class ChangeLogTests(StoreFixtures):
         await store.apply(mutations)  # writes only the missing ones
         assert set(await reader.read_new()) == set(keys)
 
-    async def test_trims_only_the_given_records(self, store: Store, prefix: str) -> None:
+    async def test_trims_only_the_given_records(self, store: Store, prefix: str, write: Write) -> None:
         """Trimming can be repeated, and changes neither the high watermarks nor other records."""
         if (reader := await self.open_reader(store)) is None:
             return
         log = reader.log
         for number in range(len(reader.watermarks.numbers) + 1):
-            await self.write_entries(store, {prefix: Entry(version(number + 1), b"x")})
+            await write(store, {prefix: Entry(version(number + 1), b"x")})
         await reader.read_new()
         end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))
         *old, last = [RecordId(partition, number) for number in range(1, end + 1)]
@@ -140,15 +141,17 @@ class ChangeLogTests(StoreFixtures):
         assert list(await log.log_headers([old[-1], last])) == [None, header]
         assert [record is None for record in await log.log_records([old[-1], last])] == [True, False]
         assert [*await log.log_headers([]), *await log.log_records([])] == []
-        await self.write_entries(store, {f"{prefix}later": Entry(version(1), b"x")})
+        await write(store, {f"{prefix}later": Entry(version(1), b"x")})
         assert await reader.read_new() == {f"{prefix}later": version(1)}
 
-    async def test_the_log_survives_reopening_or_gets_a_new_epoch(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_the_log_survives_reopening_or_gets_a_new_epoch(
+        self, settings: msgspec.Struct, prefix: str, write: Write
+    ) -> None:
         """A store that keeps its entries keeps its log. If it loses them, old cursors must expire."""
         async with self.factory.open(settings) as store:
             if (reader := await self.open_reader(store)) is None:
                 return
-            await self.write_entries(store, {prefix: Entry(version(1), b"x")})
+            await write(store, {prefix: Entry(version(1), b"x")})
         async with self.factory.open(settings) as store:
             reader.log = require(store, Capability.CHANGES)
             if list(await store.versions([prefix])) == [None]:
@@ -171,18 +174,18 @@ class ChangeLogTests(StoreFixtures):
             assert list(await store.versions([prefix])) == [None], "not empty: override the fixture `replace_store`"
             assert (await require(store, Capability.CHANGES).log_watermarks()).epoch != reader.watermarks.epoch
 
-    async def test_nodes_share_the_log_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_nodes_share_the_log_if_declared(self, settings: msgspec.Struct, prefix: str, write: Write) -> None:
         """A cursor of one node works on another: they see the same epoch, numbers and records."""
         async with self.open_twice(settings) as (first, second):
             if Capability.SHARED not in first.capabilities or (reader := await self.open_reader(first)) is None:
                 return
-            await self.write_entries(first, {prefix: Entry(version(1), b"x")})
+            await write(first, {prefix: Entry(version(1), b"x")})
             reader.log = require(second, Capability.CHANGES)
             assert await reader.read_new() == {prefix: version(1)}
 
-    async def test_returns_records_in_request_order(self, store: Store, prefix: str) -> None:
+    async def test_returns_records_in_request_order(self, store: Store, prefix: str, write: Write) -> None:
         """A record that does not exist yet is None, and the others have a size."""
-        await self.write_entries(store, {prefix: Entry(version(1), b"x")})
+        await write(store, {prefix: Entry(version(1), b"x")})
         if (reader := await self.open_reader(store)) is None:
             return
         end, partition = max((end, partition) for partition, end in enumerate(reader.watermarks.numbers))

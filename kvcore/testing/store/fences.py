@@ -9,10 +9,8 @@ import msgspec
 import pytest
 
 from kvcore.backends import Capability, Fences, Store, require
-from kvcore.errors import UnsupportedError
 from kvcore.model import (
     FENCED,
-    ZERO,
     ApplyResult,
     ApplyStatus,
     Entry,
@@ -22,8 +20,9 @@ from kvcore.model import (
     version_at,
 )
 from kvcore.testing.samples import edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures, purge_all, purge_up_to, unique_version
-from kvcore.testing.store.model import CONDITIONS, NOW_MS, PAST_MS, STORED_ENTRIES
+from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all, purge_up_to, unique_version
+from kvcore.testing.store.model import NOW_MS, PAST_MS, SOON_MS, STORED_ENTRIES
+from kvcore.testing.waiting import eventually, now_ms
 
 __all__ = ("FenceTests",)
 
@@ -33,22 +32,20 @@ def _old_write(key: str) -> Mutation:
 
 
 class FenceTests(StoreFixtures):
-    """A fence stops older plain writes and creates below its prefix."""
+    """A fence stops older writes from creating keys below its prefix."""
 
     async def test_compares_a_create_by_its_base(self, store: Store, prefix: str) -> None:
         """A key that was created below a fence would let queued writes through."""
         if (fences := self.get_fences(store)) is None:
             return
         await fences.fence(prefix, unique_version(20))
-        creates = [
-            Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b""), ZERO) for ms in (10, 30)
-        ]
+        creates = [Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b"")) for ms in (10, 30)]
         assert [result.status for result in await store.apply(creates)] == [
             ApplyStatus.SUPERSEDED,
             ApplyStatus.APPLIED,
         ]
 
-    async def test_passes_fences_to_the_pure_function(self, store: Store, prefix: str) -> None:
+    async def test_passes_fences_to_the_pure_function(self, store: Store, prefix: str, write: Write) -> None:
         """Writes of every kind before, between and after two fences give the same result as `evaluate_mutation`."""
         if (fences := self.get_fences(store)) is None:
             return
@@ -57,12 +54,12 @@ class FenceTests(StoreFixtures):
             *STORED_ENTRIES.values(),
             *(Entry(successor(version(5), version_at(ms)), b"x") for ms in (5, 25, 45)),
         ]
-        kinds = itertools.product(entries, (10, 30, 50), (b"new", None), CONDITIONS.values(), (False, True))
+        kinds = itertools.product(entries, (10, 30, 50), (b"new", None), (False, True))
         cases = [
-            (current, Mutation(f"{prefix}in/{number}", Entry(version_at(ms), value), expected, restored=restored))
-            for number, (current, ms, value, expected, restored) in enumerate(kinds)
+            (current, Mutation(f"{prefix}in/{number}", Entry(version_at(ms), value), restored=restored))
+            for number, (current, ms, value, restored) in enumerate(kinds)
         ]
-        await self.write_entries(store, {mutation.key: current for current, mutation in cases if current is not None})
+        await write(store, {mutation.key: current for current, mutation in cases if current is not None})
         await fences.fence(f"{prefix}in/", versions[1])
         await fences.fence(prefix, versions[0])
         results = await store.apply([mutation for _, mutation in cases])
@@ -71,6 +68,21 @@ class FenceTests(StoreFixtures):
             assert result == evaluate_mutation(mutation, current, NOW_MS, versions), (current, mutation)
             after = mutation.entry if result.status is ApplyStatus.APPLIED else current
             assert stored == (None if after is None else after.version), (current, mutation)
+
+    async def test_a_fence_covers_a_key_once_it_expires(self, store: Store, prefix: str) -> None:
+        """A write that comes after the expiry would create the key. No purge is needed for that."""
+        if (fences := self.get_fences(store)) is None:
+            return
+        expires_at_ms, numbers = now_ms() + SOON_MS, itertools.count(2)
+        await self.write_entries(store, {prefix: Entry(version(1), b"x", expires_at_ms=expires_at_ms)})
+        await fences.fence(prefix, unique_version(20))
+
+        async def is_fenced() -> bool:
+            entry = Entry(version(next(numbers)), b"x", expires_at_ms=expires_at_ms)
+            (result,) = await store.apply([Mutation(prefix, entry)])
+            return result.reason == FENCED
+
+        await eventually(is_fenced, timeout_s=self.timeout_s + SOON_MS / 1000, what="the expiry of an entry")
 
     @pytest.mark.parametrize(
         "end", ["", "a", "%", "_", "\\", "\uffff", "\U0010ffff", "k" * 200], ids=lambda end: end[:3]
@@ -119,15 +131,8 @@ class FenceTests(StoreFixtures):
                 return
             await fences.fence(prefix, fence)
         async with self.factory.open(settings) as store:
-            assert list(await store.apply([_old_write(prefix)])) == [
-                ApplyResult(ApplyStatus.SUPERSEDED, fence, False, FENCED)
-            ]
+            assert list(await store.apply([_old_write(prefix)])) == [ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)]
 
     def get_fences(self, store: Store) -> Fences | None:
         """Return the store, or None if it does not have the capability."""
-        if Capability.FENCES not in self.factory.capabilities:
-            with pytest.raises(UnsupportedError):
-                require(store, Capability.FENCES)
-            return None
-        fences: Fences = require(store, Capability.FENCES)
-        return fences
+        return require(store, Capability.FENCES) if Capability.FENCES in store.capabilities else None

@@ -3,18 +3,41 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import ClassVar
 
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, Capability, ChangeLog, HighWatermarks, PurgeResult, RecordId, Store, require
-from kvcore.errors import UnsupportedError
+from kvcore.backends import (
+    BackendFactory,
+    Capability,
+    ChangeLog,
+    Commit,
+    HighWatermarks,
+    PurgeResult,
+    RecordId,
+    Snapshot,
+    Store,
+    Transaction,
+    require,
+)
 from kvcore.model import ApplyStatus, Entry, Mutation, Version
 from kvcore.testing.backend import BackendConformance
 
-__all__ = ("StoreFixtures", "purge_all", "purge_up_to", "unique_version")
+__all__ = (
+    "StoreFixtures",
+    "Write",
+    "commit_entries",
+    "purge_all",
+    "purge_up_to",
+    "read_snapshot",
+    "transact",
+    "unique_version",
+)
+
+Write = Callable[[Store, Mapping[str, Entry]], Awaitable[object]]
+"""A function that writes entries to a store."""
 
 
 class StoreFixtures(BackendConformance):
@@ -29,8 +52,13 @@ class StoreFixtures(BackendConformance):
             await store.ping()
             yield store
 
+    @pytest.fixture(params=["apply", "transact"])
+    def write(self, request: pytest.FixtureRequest) -> Write:
+        """Run the test once for each way to write. A store has separate code for them, and must treat both alike."""
+        return self.write_entries if request.param == "apply" else commit_entries
+
     async def write_entries(self, store: Store, entries: Mapping[str, Entry]) -> None:
-        """Write entries to the store."""
+        """Write entries with `apply`."""
         results = await store.apply([Mutation(key, entry) for key, entry in entries.items()])
         refused = [result for result in results if result.status is not ApplyStatus.APPLIED]
         assert not refused, f"not applied: {refused}"
@@ -38,10 +66,8 @@ class StoreFixtures(BackendConformance):
     async def open_reader(self, store: Store) -> _Reader | None:
         """Return a reader at the end of the log, or None if the store does not have the capability."""
         if Capability.CHANGES not in self.factory.capabilities:
-            with pytest.raises(UnsupportedError):
-                require(store, Capability.CHANGES)
             return None
-        log: ChangeLog = require(store, Capability.CHANGES)
+        log = require(store, Capability.CHANGES)
         watermarks = await log.log_watermarks()
         assert 1 <= len(watermarks.numbers) <= 64
         return _Reader(log, watermarks)
@@ -67,6 +93,39 @@ class _Reader(msgspec.Struct):
             keys |= record
         assert None not in await self.log.log_headers(ids)
         return keys
+
+
+async def transact(
+    store: Store,
+    keys: Iterable[str],
+    decide: Callable[[Snapshot], Commit],
+    digests: Sequence[bytes] = (),
+    **fields: object,
+) -> Snapshot:
+    """Run a transaction, and return its last snapshot. It reads all values, unless `fields` say otherwise."""
+    snapshots: list[Snapshot] = []
+
+    def record(snapshot: Snapshot) -> Commit:
+        snapshots.append(snapshot)
+        return decide(snapshot)
+
+    ordered = sorted(keys)
+    transaction = Transaction(keys=ordered, value_keys=frozenset(ordered), max_bytes=64 << 20, digests=sorted(digests))
+    await store.transact(msgspec.structs.replace(transaction, **fields), record)
+    return snapshots[-1]
+
+
+async def read_snapshot(store: Store, keys: Iterable[str], digests: Sequence[bytes] = (), **fields: object) -> Snapshot:
+    """Run a transaction that writes nothing."""
+    return await transact(store, keys, lambda _: Commit(), digests, **fields)
+
+
+async def commit_entries(
+    store: Store, entries: Mapping[str, Entry], results: Mapping[bytes, bytes] | None = None
+) -> Snapshot:
+    """Write entries and results in one transaction."""
+    commit = Commit([Mutation(key, entry) for key, entry in entries.items()], results or {})
+    return await transact(store, entries, lambda _: commit, list(commit.results))
 
 
 def unique_version(ms: int) -> Version:

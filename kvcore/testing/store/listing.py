@@ -11,11 +11,10 @@ from typing import Final
 import pytest
 
 from kvcore.backends import MAX_KEY_BYTES, Capability, KeyMetadata, KeyRange, Listing, Store, require
-from kvcore.errors import UnsupportedError
 from kvcore.model import Entry, Mutation, version_at
 from kvcore.testing.samples import VALUES, edge_case_keys, version
-from kvcore.testing.store.fixtures import StoreFixtures
-from kvcore.testing.store.model import FUTURE_MS, PAST_MS, StoreModel, histories, with_prefix
+from kvcore.testing.store.fixtures import StoreFixtures, Write
+from kvcore.testing.store.model import FUTURE_MS, PAST_MS, SOON_MS, StoreModel, histories, with_prefix
 from kvcore.testing.waiting import eventually, for_all, now_ms
 
 __all__ = ("ListingTests",)
@@ -27,21 +26,24 @@ DELETED_KEY_COUNT: Final = 12_000
 class ListingTests(StoreFixtures):
     """A listing has the keys that exist, in order, and comes to its end, in pages of any size."""
 
-    async def test_lists_live_keys_with_their_metadata(self, store: Store, prefix: str) -> None:
+    async def test_lists_live_keys_with_their_metadata(self, store: Store, prefix: str, write: Write) -> None:
         """A listing has the version, size, media type and expiry of each key. It omits tombstones and expired entries."""
         if (listing := self.get_listing(store)) is None:
             return
         live = Entry(version(1), b"12345", "text/plain", FUTURE_MS)
         dead_entries = {f"{prefix}b": Entry(version(2)), f"{prefix}c": Entry(version(3), b"old", expires_at_ms=PAST_MS)}
-        await self.write_entries(store, {f"{prefix}a": live, **dead_entries})
+        await write(store, {f"{prefix}a": live, **dead_entries})
         assert await scan_all(listing, prefix) == [KeyMetadata(f"{prefix}a", version(1), 5, "text/plain", FUTURE_MS)]
+        again = Entry(version(4), b"abc", "a/b")
+        await write(store, {f"{prefix}a": Entry(version(4)), **dict.fromkeys(dead_entries, again)})
+        assert await scan_all(listing, prefix) == [KeyMetadata(key, version(4), 3, "a/b", None) for key in dead_entries]
 
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
-    async def test_reports_the_size_of_any_value(self, store: Store, prefix: str, value: bytes) -> None:
+    async def test_lists_the_size_of_any_value(self, store: Store, prefix: str, write: Write, value: bytes) -> None:
         """A listing has the size of each value. An empty value is not a tombstone."""
         if (listing := self.get_listing(store)) is None:
             return
-        await self.write_entries(store, {prefix: Entry(version(1), value)})
+        await write(store, {prefix: Entry(version(1), value)})
         assert [item.size_bytes for item in await scan_all(listing, prefix)] == [len(value)]
 
     async def test_lists_as_a_dictionary_would_after_any_history(self, store: Store, prefix: str) -> None:
@@ -63,12 +65,12 @@ class ListingTests(StoreFixtures):
         await for_all(histories(), check, examples=50)
 
     @pytest.mark.parametrize("limit", [1, 7, 1000])
-    async def test_lists_keys_of_every_kind_in_order(self, store: Store, prefix: str, limit: int) -> None:
+    async def test_lists_keys_of_every_kind_in_order(self, store: Store, prefix: str, write: Write, limit: int) -> None:
         """Keys of any characters, up to the longest, come in the byte order of UTF-8, whatever the size of a page."""
         if (listing := self.get_listing(store)) is None:
             return
         keys = edge_case_keys(prefix, min(store.limits.max_key_bytes, MAX_KEY_BYTES))
-        await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
+        await write(store, {key: Entry(version(1), b"") for key in keys})
         listed_keys = [item.key for item in await scan_all(listing, prefix, limit)]
         assert [key[:80] for key in listed_keys] == [key[:80] for key in sorted(keys, key=str.encode)]
         descending = await scan_all(listing, prefix, limit, reverse=True)
@@ -154,15 +156,15 @@ class ListingTests(StoreFixtures):
             assert [item.key for item in page.items] == expected, f"after {after}"
         assert [item.key for item in (await listing.scan(KeyRange().after(f"{prefix}im"), 3)).items] == keys
 
-    async def test_continues_after_a_deleted_key(self, store: Store, prefix: str) -> None:
+    async def test_continues_after_a_deleted_key(self, store: Store, prefix: str, write: Write) -> None:
         """A listing continues even if its last key was deleted or purged."""
         if (listing := self.get_listing(store)) is None:
             return
         keys = [f"{prefix}{n}" for n in range(6)]
-        await self.write_entries(store, {key: Entry(version(1), b"") for key in keys})
+        await write(store, {key: Entry(version(1), b"") for key in keys})
         first = await listing.scan(KeyRange().with_prefix(prefix), 2)
         assert [item.key for item in first.items] == keys[:2]
-        await self.write_entries(store, {key: Entry(version(2)) for key in keys[:3]})
+        await write(store, {key: Entry(version(2)) for key in keys[:3]})
         await store.purge(version_at(PAST_MS), 1000)
         assert [item.key for item in await scan_all(listing, prefix, 2, first.after)] == keys[3:]
 
@@ -181,7 +183,7 @@ class ListingTests(StoreFixtures):
             assert [item.key for item in await scan_all(listing, prefix, limit)] == live
         assert [item.key for item in await scan_all(listing, prefix, reverse=True)] == live[::-1]
 
-    async def test_lists_each_stable_key_once(self, store: Store, prefix: str) -> None:
+    async def test_lists_each_stable_key_once(self, store: Store, prefix: str, write: Write) -> None:
         """While keys are written, deleted and purged, a listing has each key that existed all the time once, and none twice."""
         if (listing := self.get_listing(store)) is None:
             return
@@ -193,50 +195,45 @@ class ListingTests(StoreFixtures):
             transient_keys = [f"{key}{rng.choice(' /x')}" for key in rng.sample(stable_keys, 20)]
             entries = {key: Entry(version(number), rng.choice((b"x", None))) for key in transient_keys}
             entries |= {key: Entry(version(number), b"%d" % number) for key in rng.sample(stable_keys, 5)}
-            await self.write_entries(store, entries)
+            await write(store, entries)
             if number % 5 == 0:
                 await store.purge(version_at(PAST_MS), 1000)
 
-        await self.write_entries(store, {key: Entry(version(1), b"") for key in stable_keys})
+        await write(store, {key: Entry(version(1), b"") for key in stable_keys})
         for limit in (1, 7, 10, 20, 50):
             seen = [item.key for item in await scan_all(listing, prefix, limit, during_scan=change)]
             assert sorted(set(seen)) == seen
             assert set(stable_keys) <= set(seen)
 
-    async def test_lists_what_was_applied_before_it(self, store: Store, prefix: str) -> None:
-        """A write is visible to listings as soon as `apply` returns, even under concurrency."""
+    async def test_lists_what_was_written_before_it(self, store: Store, prefix: str, write: Write) -> None:
+        """A write is visible to listings as soon as it returns, even under concurrency."""
         if (listing := self.get_listing(store)) is None:
             return
 
         async def use(key: str) -> None:
             for n in range(1, 6):
-                await self.write_entries(store, {key: Entry(version(n), b"%d" % n)})
+                await write(store, {key: Entry(version(n), b"%d" % n)})
                 assert [item.version for item in (await listing.scan(KeyRange().with_prefix(key), 1)).items] == [
                     version(n)
                 ]
 
         await asyncio.gather(*(use(f"{prefix}{n:03}") for n in range(50)))
 
-    async def test_lists_an_entry_until_it_expires(self, store: Store, prefix: str) -> None:
+    async def test_lists_an_entry_until_it_expires(self, store: Store, prefix: str, write: Write) -> None:
         """An expired key disappears from listings without being accessed."""
         if (listing := self.get_listing(store)) is None:
             return
-        soon_ms = now_ms() + 300
-        await self.write_entries(store, {prefix: Entry(version(1), b"value", expires_at_ms=soon_ms)})
+        soon_ms = now_ms() + SOON_MS
+        await write(store, {prefix: Entry(version(1), b"value", expires_at_ms=soon_ms)})
 
         async def has_expired() -> bool:
             return await scan_all(listing, prefix) == []
 
-        await eventually(has_expired, timeout_s=self.timeout_s, what="the expiry of an entry")
+        await eventually(has_expired, timeout_s=self.timeout_s + SOON_MS / 1000, what="the expiry of an entry")
 
     def get_listing(self, store: Store) -> Listing | None:
-        """Return the store's listing; None where it is not declared, after asserting that it is refused."""
-        if Capability.LISTING in self.factory.capabilities:
-            listing: Listing = require(store, Capability.LISTING)
-            return listing
-        with pytest.raises(UnsupportedError):
-            require(store, Capability.LISTING)
-        return None
+        """Return the store, or None if it does not have the capability."""
+        return require(store, Capability.LISTING) if Capability.LISTING in store.capabilities else None
 
 
 async def _noop() -> None:

@@ -5,19 +5,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 import random
+from collections.abc import Sequence
 from typing import Final
 
 import msgspec
 import pytest
 
-from kvcore.backends import MAX_KEY_BYTES, Capability, Store, StoreStats
+from kvcore.backends import MAX_KEY_BYTES, Capability, Store
+from kvcore.errors import RejectedError
 from kvcore.model import (
     ZERO,
     ApplyResult,
     ApplyStatus,
     Entry,
     Mutation,
-    Version,
     evaluate_mutation,
     successor,
     version_at,
@@ -26,11 +27,9 @@ from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key
 from kvcore.testing.store.changes import ChangeLogTests
 from kvcore.testing.store.expiry import ExpiryTests
 from kvcore.testing.store.fences import FenceTests
-from kvcore.testing.store.fixtures import purge_all, purge_up_to
-from kvcore.testing.store.idempotency import IdempotencyTests
+from kvcore.testing.store.fixtures import Write, purge_all, purge_up_to
 from kvcore.testing.store.listing import ListingTests
 from kvcore.testing.store.model import (
-    CONDITIONS,
     FUTURE_MS,
     NOW_MS,
     PAST_MS,
@@ -52,36 +51,38 @@ WRITES: Final[dict[str, Entry]] = {
     "newer-expired": Entry(version(6), b"six", expires_at_ms=PAST_MS),
     "same-version": Entry(version(5), b"five"),
     "older-value": Entry(version(3), b"three"),
+    "probe": Entry(ZERO),
 }
 
 
-class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, TransactionTests, ChangeLogTests):
+class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, ChangeLogTests):
     """Tests for every store. It may contain other keys; the suite purges expired values, tombstones, results and fences."""
 
-    # --- the guarded apply ---
+    # --- the newest version wins ---
 
     @pytest.mark.parametrize("write_name", WRITES)
-    @pytest.mark.parametrize("condition_name", CONDITIONS)
     @pytest.mark.parametrize("stored_name", STORED_ENTRIES)
     async def test_decides_as_the_pure_function_does(
-        self, store: Store, prefix: str, stored_name: str, condition_name: str, write_name: str
+        self, store: Store, prefix: str, write: Write, stored_name: str, write_name: str
     ) -> None:
-        """Every combination of write, condition and existing entry gives the same result as `evaluate_mutation`."""
+        """Every combination of write and existing entry gives the same result as `evaluate_mutation`."""
         stored = STORED_ENTRIES[stored_name]
         # A version has one content: a write of the stored version is the same write again.
         entry = stored if stored is not None and write_name == "same-version" else WRITES[write_name]
         if stored is not None:
-            await store.apply([Mutation(prefix, stored)])
-        mutation = Mutation(prefix, entry, CONDITIONS[condition_name])
+            await write(store, {prefix: stored})
+        mutation = Mutation(prefix, entry)
         result = evaluate_mutation(mutation, stored, NOW_MS)
         assert list(await store.apply([mutation])) == [result]
         after = mutation.entry if result.status is ApplyStatus.APPLIED else stored
         assert list(await store.get([prefix])) == [after]
 
-    async def test_a_restored_entry_does_not_replace_a_later_write(self, store: Store, prefix: str) -> None:
+    async def test_a_restored_entry_does_not_replace_a_later_write(
+        self, store: Store, prefix: str, write: Write
+    ) -> None:
         """This holds even if the later write has a lower base."""
         later = Entry(successor(version(1), version(5)), b"later")
-        await store.apply([Mutation(prefix, later)])
+        await write(store, {prefix: later})
         for number, status in ((4, ApplyStatus.SUPERSEDED), (6, ApplyStatus.APPLIED)):
             (result,) = await store.apply([Mutation(prefix, Entry(version(number), b"restored"), restored=True)])
             assert result.status is status
@@ -100,51 +101,60 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
         await for_all(histories(), check, examples=100)
 
     async def test_applying_again_changes_nothing(self, store: Store, prefix: str) -> None:
-        """A redelivered batch has the results that it had, conditional mutations included."""
-        mutations = [
-            Mutation(f"{prefix}{n}", Entry(version(9), b"value"), expected) for n, expected in enumerate((None, ZERO))
-        ]
+        """A redelivered batch has the results that it had."""
+        entries = (Entry(version(9), b"value"), Entry(version(9)))
+        mutations = [Mutation(f"{prefix}{n}", entry) for n, entry in enumerate(entries)]
         first = list(await store.apply(mutations))
         assert list(await store.apply(mutations)) == first
         assert [result.status for result in first] == [ApplyStatus.APPLIED] * 2
         assert list(await store.get([mutation.key for mutation in mutations])) == [m.entry for m in mutations]
 
-    async def test_compares_versions_in_all_their_digits(self, store: Store, prefix: str) -> None:
+    @pytest.mark.parametrize("value", [None, b"probe"])
+    async def test_a_probe_changes_and_logs_nothing(self, store: Store, prefix: str, value: bytes | None) -> None:
+        """It leaves no row for a missing key, and does not disturb the other mutations of its call."""
+        stored = {prefix + name: entry for name, entry in STORED_ENTRIES.items()}
+        await self.write_entries(store, {key: entry for key, entry in stored.items() if entry is not None})
+        reader = await self.open_reader(store)
+        probes = [Mutation(key, Entry(ZERO, value)) for key in stored]
+        expected = [ApplyResult(ApplyStatus.SUPERSEDED, entry.version if entry else ZERO) for entry in stored.values()]
+        assert list(await store.apply(probes)) == expected
+        assert reader is None or await reader.read_new() == {}
+        results = await store.apply([*probes, Mutation(prefix, Entry(version(1), b"x"))])
+        assert list(results) == [*expected, ApplyResult(ApplyStatus.APPLIED, version(1))]
+        assert reader is None or await reader.read_new() == {prefix: version(1)}
+        assert list(await store.get(list(stored))) == list(stored.values())
+        assert list(await store.versions(list(stored))) == [entry and entry.version for entry in stored.values()]
+
+    async def test_compares_versions_in_all_their_digits(self, store: Store, prefix: str, write: Write) -> None:
         """Versions that differ in the last of 96 bits are told apart."""
         high, low = Entry(version(2**96 - 1), b"high"), Entry(version(2**96 - 2), b"low")
-        await store.apply([Mutation(prefix, high)])
-        assert list(await store.apply([Mutation(prefix, low)])) == [
-            ApplyResult(ApplyStatus.SUPERSEDED, high.version, True)
-        ]
+        await write(store, {prefix: high})
+        assert list(await store.apply([Mutation(prefix, low)])) == [ApplyResult(ApplyStatus.SUPERSEDED, high.version)]
         assert list(await store.get([prefix])) == [high]
 
-    async def test_sorts_a_conditional_write_directly_after_its_base(self, store: Store, prefix: str) -> None:
-        """Versions of two parts are kept and compared whole, and a plain write with a higher base replaces them."""
+    async def test_sorts_a_conditional_write_directly_after_its_base(
+        self, store: Store, prefix: str, write: Write
+    ) -> None:
+        """Versions of two parts are kept and compared whole. An unconditional write with a higher base replaces them."""
         base = version(4)
-        first, second, third = (successor(base, version(stamp)) for stamp in (7, 8, 9))
-        for new, expected, status, stored in (
-            (base, None, ApplyStatus.APPLIED, base),
-            (first, base, ApplyStatus.APPLIED, first),
-            (base, None, ApplyStatus.SUPERSEDED, first),
-            (second, base, ApplyStatus.CONFLICT, first),
-            (second, first, ApplyStatus.APPLIED, second),
-            (third, first, ApplyStatus.CONFLICT, second),
-            (version(5), None, ApplyStatus.APPLIED, version(5)),
-        ):
-            results = await store.apply([Mutation(prefix, Entry(new, b"x"), expected)])
-            assert list(results) == [ApplyResult(status, stored, True)]
-            assert list(await store.versions([prefix])) == [stored]
+        first, second = (successor(base, version(stamp)) for stamp in (7, 8))
+        for new, older in ((base, version(3)), (first, base), (second, first), (version(5), second)):
+            await write(store, {prefix: Entry(new, b"x")})
+            results = await store.apply([Mutation(prefix, Entry(older, b"x"))])
+            assert list(results) == [ApplyResult(ApplyStatus.SUPERSEDED, new)]
+            assert list(await store.versions([prefix])) == [new]
 
     async def test_rejects_what_is_too_large_and_applies_the_rest(self, store: Store, prefix: str) -> None:
         """A key or value above the limit is rejected with a reason, alone."""
         limits, valid = store.limits, Entry(version(1), b"fine")
-        results = await store.apply(
+        results = await _apply_what_is_valid(
+            store,
             [
                 Mutation(f"{prefix}before", valid),
                 Mutation(make_key_of_size(prefix, limits.max_key_bytes + 1), valid),
                 Mutation(f"{prefix}large", Entry(version(1), bytes(limits.max_value_bytes + 1))),
                 Mutation(f"{prefix}after", valid),
-            ]
+            ],
         )
         applied, rejected = ApplyStatus.APPLIED, ApplyStatus.REJECTED
         assert [result.status for result in results] == [applied, rejected, rejected, applied]
@@ -171,35 +181,35 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
 
     # --- round trips ---
 
-    async def test_reads_many_large_values(self, store: Store, prefix: str) -> None:
+    async def test_reads_many_large_values(self, store: Store, prefix: str, write: Write) -> None:
         """However large values are together, all can be read, large and small ones mixed; versions come without them."""
         size_bytes = min(1 << 20, store.limits.max_value_bytes)
         entries = {f"{prefix}{n}": Entry(version(n + 1), bytes(size_bytes if n % 3 else n)) for n in range(40)}
         for key, entry in entries.items():
-            await store.apply([Mutation(key, entry)])
+            await write(store, {key: entry})
         keys = [*entries, f"{prefix}missing", f"{prefix}1"]
         assert await read_all(store.get, keys) == [entries.get(key) for key in keys]
         assert list(await store.versions(keys)) == [*(e.version for e in entries.values()), None, version(2)]
 
-    async def test_keeps_keys_of_every_kind_apart(self, store: Store, prefix: str) -> None:
+    async def test_keeps_keys_of_every_kind_apart(self, store: Store, prefix: str, write: Write) -> None:
         """Keys are equal only if all their bytes are, up to the longest."""
         keys = edge_case_keys(prefix, min(store.limits.max_key_bytes, MAX_KEY_BYTES))
         entries = {key: Entry(version(n + 1), b"%d" % n) for n, key in enumerate(keys)}
-        await self.write_entries(store, entries)
+        await write(store, entries)
         actual = dict(zip(keys, await read_all(store.get, keys), strict=True))
         assert {key[:80]: entry for key, entry in actual.items() if entry != entries[key]} == {}
 
     @pytest.mark.parametrize("value", VALUES, ids=lambda value: repr(value[:12]))
-    async def test_returns_any_bytes_unchanged(self, store: Store, prefix: str, value: bytes) -> None:
+    async def test_returns_any_bytes_unchanged(self, store: Store, prefix: str, write: Write, value: bytes) -> None:
         """A value is bytes; an empty one is a value, and no tombstone."""
-        await self.write_entries(store, {prefix: Entry(version(1), value)})
+        await write(store, {prefix: Entry(version(1), value)})
         assert list(await store.get([prefix])) == [Entry(version(1), value)]
 
-    async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str) -> None:
+    async def test_takes_a_value_of_the_limit(self, store: Store, prefix: str, write: Write) -> None:
         """A value of the maximum size, capped at 16 MiB here, is returned intact."""
         size_bytes = min(store.limits.max_value_bytes, LARGE_BYTES)
         entry = Entry(version(1), (bytes(range(256)) * (size_bytes // 256 + 1))[:size_bytes])
-        await self.write_entries(store, {prefix: entry})
+        await write(store, {prefix: entry})
         (actual,) = await store.get([prefix])
         assert actual is not None
         assert actual.value == entry.value, "the value came back changed"
@@ -207,25 +217,14 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
     @pytest.mark.parametrize("media_type", MEDIA_TYPES, ids=lambda media_type: media_type[:20])
     @pytest.mark.parametrize("expires_at_ms", [None, 0, PAST_MS, FUTURE_MS, 2**48 - 1])
     async def test_returns_media_type_and_expiry(
-        self, store: Store, prefix: str, media_type: str, expires_at_ms: int | None
+        self, store: Store, prefix: str, write: Write, media_type: str, expires_at_ms: int | None
     ) -> None:
         """All fields come back, expired or not."""
         entry = Entry(version(1), b"value", media_type, expires_at_ms)
-        await self.write_entries(store, {prefix: entry})
+        await write(store, {prefix: entry})
         assert list(await store.get([prefix])) == [entry]
 
     # --- concurrency ---
-
-    @pytest.mark.parametrize("expected", [ZERO, version(1)], ids=["create", "update"])
-    async def test_one_of_many_conditional_writes_wins(self, store: Store, prefix: str, expected: Version) -> None:
-        """Of conditional writes on one version that overlap, in separate calls, exactly one is applied."""
-        if expected != ZERO:
-            await self.write_entries(store, {prefix: Entry(expected, b"first")})
-        writes = [Mutation(prefix, Entry(version(n), b"%d" % n), expected) for n in range(2, 52)]
-        statuses = [result.status for (result,) in await asyncio.gather(*(store.apply([write]) for write in writes))]
-        assert (statuses.count(ApplyStatus.APPLIED), statuses.count(ApplyStatus.CONFLICT)) == (1, 49)
-        (stored,) = await store.get([prefix])
-        assert stored == writes[statuses.index(ApplyStatus.APPLIED)].entry
 
     async def test_the_highest_version_of_many_overlapping_writes_stays(self, store: Store, prefix: str) -> None:
         """Concurrent calls with the same keys in different orders do not deadlock, and the newest version wins."""
@@ -236,15 +235,13 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
             await asyncio.gather(*(store.apply(call) for call in calls))
         assert list(await store.get(keys)) == [Entry(version(30), b"30")] * 40
 
-    async def test_a_get_sees_what_was_applied_before_it(self, store: Store, prefix: str) -> None:
-        """A write is visible to reads as soon as `apply` returns, even under concurrency."""
+    async def test_a_get_sees_what_was_written_before_it(self, store: Store, prefix: str, write: Write) -> None:
+        """A write is visible to reads as soon as it returns, even under concurrency."""
 
         async def use(key: str) -> None:
             for n in range(1, 6):
                 entry = Entry(version(n), b"%d" % n)
-                assert list(await store.apply([Mutation(key, entry)])) == [
-                    ApplyResult(ApplyStatus.APPLIED, entry.version, True)
-                ]
+                await write(store, {key: entry})
                 assert list(await store.get([key])) == [entry]
 
         await asyncio.gather(*(use(f"{prefix}{n:03}") for n in range(100)))
@@ -264,7 +261,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
 
     # --- purging ---
 
-    async def test_purges_only_old_tombstones(self, store: Store, prefix: str) -> None:
+    async def test_purges_only_old_tombstones(self, store: Store, prefix: str, write: Write) -> None:
         """A purge removes only tombstones that are older than the bound, by the last part of their version."""
         bound, early, late = version_at(PAST_MS), version_at(PAST_MS - 1), version_at(PAST_MS + 1)
         await purge_all(store, bound)
@@ -276,18 +273,18 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
             "deleted at the bound": Entry(bound),
             "deleted later": Entry(late),
         }
-        await self.write_entries(store, {f"{prefix}{name}": entry for name, entry in (purgeable | kept).items()})
+        await write(store, {f"{prefix}{name}": entry for name, entry in (purgeable | kept).items()})
         assert (await purge_up_to(store, bound, 100)).removed == len(purgeable)
         actual = dict(
             zip(purgeable | kept, await store.get([f"{prefix}{name}" for name in purgeable | kept]), strict=True)
         )
         assert {name: entry for name, entry in actual.items() if entry is not None} == kept
 
-    async def test_purges_up_to_a_limit(self, store: Store, prefix: str) -> None:
+    async def test_purges_up_to_a_limit(self, store: Store, prefix: str, write: Write) -> None:
         """Each call removes at most as many as asked for, and says how many; none are left when that is fewer."""
         bound, early = version_at(PAST_MS), version_at(PAST_MS - 1)
         await purge_all(store, bound)
-        await self.write_entries(store, {f"{prefix}{n}": Entry(early) for n in range(5)})
+        await write(store, {f"{prefix}{n}": Entry(early) for n in range(5)})
         calls = [await purge_up_to(store, bound, 2) for _ in range(4)]
         assert [call.removed for call in calls] == [2, 2, 1, 0]
         assert calls[0].more
@@ -296,16 +293,16 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
 
     # --- other methods ---
 
-    async def test_reports_limits_and_stats(self, store: Store, prefix: str) -> None:
-        """Limits meet the minimum, and the newest version, if reported, is at least the one just applied."""
+    async def test_the_limits_meet_the_minimum(self, store: Store) -> None:
+        """Every store takes keys of 255 bytes, and values of 64 KiB."""
         assert store.limits.max_key_bytes >= 255
         assert store.limits.max_value_bytes >= 65_536
-        applied = version(int(version_at(now_ms()), 16) + 0xFFFF_FFFF)  # with the tag of a node
-        await self.write_entries(store, {prefix: Entry(applied, b"value")})
-        stats = await store.stats()
-        assert isinstance(stats, StoreStats)
-        assert stats.newest is None or stats.newest >= applied
-        assert stats.size_bytes is None or stats.size_bytes >= 0
+
+    async def test_takes_a_version_of_the_present(self, store: Store, prefix: str, write: Write) -> None:
+        """A store that checks versions against its server's clock takes the one that a node would make now."""
+        entry = Entry(version(int(version_at(now_ms()), 16) + 0xFFFF_FFFF), b"value")  # with the tag of a node
+        await write(store, {prefix: entry})
+        assert list(await store.get([prefix])) == [entry]
 
     async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Store | None) -> None:
         """No exception of the driver escapes."""
@@ -319,11 +316,11 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
 
     # --- capabilities ---
 
-    async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_survives_reopening_if_declared(self, settings: msgspec.Struct, prefix: str, write: Write) -> None:
         """A durable store has its entries after reopening; an in-process one has lost them."""
         entries = {f"{prefix}live": Entry(version(2), b"value"), f"{prefix}deleted": Entry(version(3))}
         async with self.factory.open(settings) as store:
-            await self.write_entries(store, entries)
+            await write(store, entries)
         async with self.factory.open(settings) as store:
             actual = list(await store.get(list(entries)))
         if Capability.DURABLE in self.factory.capabilities:
@@ -331,13 +328,25 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, IdempotencyTests, 
         elif Capability.SHARED not in self.factory.capabilities:
             assert actual == [None, None]
 
-    async def test_shares_entries_between_nodes_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
+    async def test_shares_entries_between_nodes_if_declared(
+        self, settings: msgspec.Struct, prefix: str, write: Write
+    ) -> None:
         """Nodes that share a store see and guard each other's writes; those that do not share see none of them."""
         async with self.open_twice(settings) as (first, second):
-            await self.write_entries(first, {prefix: Entry(version(5), b"five")})
+            await write(first, {prefix: Entry(version(5), b"five")})
             if Capability.SHARED in self.factory.capabilities:
                 assert list(await second.get([prefix])) == [Entry(version(5), b"five")]
                 (result,) = await second.apply([Mutation(prefix, Entry(version(4), b"four"))])
                 assert result.status is ApplyStatus.SUPERSEDED
             elif second is not None:
                 assert list(await second.get([prefix])) == [None], "declare SHARED, or refuse a second `open`"
+
+
+async def _apply_what_is_valid(store: Store, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+    """Apply mutations. If the store refuses the whole call, apply each alone to find out which it means."""
+    try:
+        return await store.apply(mutations)
+    except RejectedError as error:
+        if len(mutations) == 1:
+            return [ApplyResult(ApplyStatus.REJECTED, reason=str(error))]
+    return [result for mutation in mutations for result in await _apply_what_is_valid(store, [mutation])]

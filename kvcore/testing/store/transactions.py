@@ -1,26 +1,35 @@
-"""Conformance tests for stores with the capability TRANSACTIONS."""
+"""The part of the suite for stores that is about transactions."""
 
 from __future__ import annotations
 
 import asyncio
+import random
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, Commit, Snapshot, Store, Transaction, Transactions, require
+from kvcore.backends import Capability, Commit, Snapshot, Store, require
 from kvcore.errors import RejectedError, ResponseTooLargeError
-from kvcore.model import NEVER, ZERO, ApplyStatus, Entry, Mutation, successor, version_at
+from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_at
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, version
-from kvcore.testing.store.fixtures import StoreFixtures, purge_all, purge_up_to, unique_version
+from kvcore.testing.store.fixtures import (
+    StoreFixtures,
+    commit_entries,
+    purge_all,
+    purge_up_to,
+    read_snapshot,
+    transact,
+    unique_version,
+)
 from kvcore.testing.store.model import FUTURE_MS, STORED_ENTRIES
 from kvcore.testing.waiting import now_ms, read_all
 
-__all__ = ("TransactionTests", "commit_entries", "read_snapshot", "transact")
+__all__ = ("TransactionTests",)
 
 T = TypeVar("T")
 
@@ -31,48 +40,10 @@ _STEPS: Final = range(12)
 _MAX_CLOCK_SKEW_MS: Final = 60_000
 
 
-class _Store(Store, Transactions, Protocol): ...
-
-
-_Nodes = tuple[_Store, _Store]
+_Nodes = tuple[Store, Store]
 
 _both_modes = pytest.mark.parametrize("read_only", [False, True], ids=["read-write", "read-only"])
 _both_states = pytest.mark.parametrize("stored", [None, _OLD], ids=["missing", "existing"])
-
-
-async def transact(
-    store: Transactions,
-    keys: Iterable[str],
-    decide: Callable[[Snapshot], Commit],
-    digests: Sequence[bytes] = (),
-    **fields: object,
-) -> Snapshot:
-    """Run a transaction, and return its last snapshot. It reads all values, unless `fields` of `Transaction` say otherwise."""
-    snapshots: list[Snapshot] = []
-
-    def record(snapshot: Snapshot) -> Commit:
-        snapshots.append(snapshot)
-        return decide(snapshot)
-
-    ordered = sorted(keys)
-    transaction = Transaction(keys=ordered, value_keys=frozenset(ordered), max_bytes=64 << 20, digests=digests)
-    await store.transact(msgspec.structs.replace(transaction, **fields), record)
-    return snapshots[-1]
-
-
-async def read_snapshot(
-    store: Transactions, keys: Iterable[str], digests: Sequence[bytes] = (), **fields: object
-) -> Snapshot:
-    """Run a transaction that writes nothing."""
-    return await transact(store, keys, lambda _: Commit(), digests, **fields)
-
-
-async def commit_entries(
-    store: Transactions, entries: Mapping[str, Entry], results: Mapping[bytes, bytes] | None = None
-) -> Snapshot:
-    """Write entries and results in one transaction."""
-    commit = Commit([Mutation(key, entry) for key, entry in entries.items()], results or {})
-    return await transact(store, entries, lambda _: commit, list(commit.results))
 
 
 def _counter(number: int) -> Entry:
@@ -92,6 +63,12 @@ def _is_unchanged(snapshot: Snapshot) -> bool:
     return all(entry == _OLD for entry in snapshot.entries.values())
 
 
+def _save_missing(key: str, digests: Sequence[bytes], snapshot: Snapshot) -> Commit:
+    """Save the key as the result of each digest that has none. If there is such a digest, also write the key."""
+    results = {digest: key.encode() for digest in digests if digest not in snapshot.results}
+    return Commit([Mutation(key, _NEW)] if results else [], results)
+
+
 async def _pause(step: int) -> None:
     """Let another call get ahead: by iterations of the event loop, and from step 6 on by milliseconds."""
     for _ in range(step):
@@ -104,11 +81,8 @@ class TransactionTests(StoreFixtures):
     """Transactions are atomic and serializable, together with their results and the change log."""
 
     @pytest.fixture
-    async def nodes(self, settings: msgspec.Struct) -> AsyncIterator[_Nodes | None]:
-        """Yield the store as two nodes see it, or the same one twice if it is not shared. None: it has no transactions."""
-        if Capability.TRANSACTIONS not in self.factory.capabilities:
-            yield None
-            return
+    async def nodes(self, settings: msgspec.Struct) -> AsyncIterator[_Nodes]:
+        """Yield the store as two nodes see it, or the same one twice if it is not shared."""
         async with self.open_twice(settings) as (first, second):
             nodes = first, second if Capability.SHARED in first.capabilities else first
             for node in nodes:
@@ -123,12 +97,8 @@ class TransactionTests(StoreFixtures):
     # --- snapshots ---
 
     @_both_modes
-    async def test_a_snapshot_has_entries_of_every_kind(
-        self, nodes: _Nodes | None, prefix: str, read_only: bool
-    ) -> None:
+    async def test_a_snapshot_has_entries_of_every_kind(self, nodes: _Nodes, prefix: str, read_only: bool) -> None:
         """It has tombstones and expired entries, and a value that was not requested does not look like a tombstone."""
-        if nodes is None:
-            return
         keys = [prefix + name for name in STORED_ENTRIES]
         entries = {prefix + name: entry for name, entry in STORED_ENTRIES.items() if entry is not None}
         await self.write_entries(nodes[0], entries)
@@ -139,12 +109,8 @@ class TransactionTests(StoreFixtures):
             assert snapshot.entries[key] in (entry, msgspec.structs.replace(entry, value=entry.value and b""))
 
     @_both_modes
-    async def test_a_snapshot_has_values_up_to_max_bytes(
-        self, nodes: _Nodes | None, prefix: str, read_only: bool
-    ) -> None:
+    async def test_a_snapshot_has_values_up_to_max_bytes(self, nodes: _Nodes, prefix: str, read_only: bool) -> None:
         """Only the requested values count, and `MAX_READ_BYTES` does not apply."""
-        if nodes is None:
-            return
         entry, keys = Entry(version(1), bytes(65_536)), [f"{prefix}{n}" for n in range(71)]
         await self.write_entries(nodes[0], dict.fromkeys(keys, entry))
         read = partial(read_snapshot, nodes[0], keys, read_only=read_only, value_keys=frozenset(keys[1:]))
@@ -154,12 +120,8 @@ class TransactionTests(StoreFixtures):
         assert [key for key in keys[1:] if snapshot.entries.get(key) != entry] == []
 
     @pytest.mark.parametrize("writes", [0, 1])
-    async def test_keys_that_were_only_read_stay_as_they_are(
-        self, nodes: _Nodes | None, prefix: str, writes: int
-    ) -> None:
+    async def test_keys_that_were_only_read_stay_as_they_are(self, nodes: _Nodes, prefix: str, writes: int) -> None:
         """Locking a key leaves no row, no new version and no record in the change log."""
-        if nodes is None:
-            return
         store, keys = nodes[0], [f"{prefix}existing", f"{prefix}missing"]
         await self.write_entries(store, {keys[0]: _OLD})
         reader = await self.open_reader(store)
@@ -170,10 +132,8 @@ class TransactionTests(StoreFixtures):
 
     # --- atomic commits ---
 
-    async def test_a_transaction_writes_entries_as_they_are(self, nodes: _Nodes | None, prefix: str) -> None:
-        """It creates, replaces and deletes 1,000 keys of every kind, logs them, and checks no condition."""
-        if nodes is None:
-            return
+    async def test_a_transaction_writes_entries_as_they_are(self, nodes: _Nodes, prefix: str) -> None:
+        """It creates, replaces and deletes 1,000 keys of every kind, and logs them."""
         store = nodes[0]
         keys = [*edge_case_keys(prefix, store.limits.max_key_bytes), *(f"{prefix}key {n}" for n in range(1000))][:1000]
         await self.write_entries(store, dict.fromkeys(keys[::3], Entry(version(1), bytes(300), "a/b", FUTURE_MS + 1)))
@@ -186,18 +146,14 @@ class TransactionTests(StoreFixtures):
         ]
         entries = {key: kinds[n % len(kinds)] for n, key in enumerate(keys)}
         reader = await self.open_reader(store)
-        await transact(store, keys, lambda _: Commit([Mutation(key, entries[key], NEVER) for key in keys]))
+        await transact(store, keys, lambda _: Commit([Mutation(key, entries[key]) for key in keys]))
         assert await read_all(nodes[1].get, keys) == list(entries.values())
         assert (await read_snapshot(nodes[1], keys)).entries == entries
         assert reader is None or await reader.read_new() == {key: entries[key].version for key in keys}
 
     @pytest.mark.parametrize("too_large", ["key", "value"])
-    async def test_a_refused_write_aborts_the_transaction(
-        self, nodes: _Nodes | None, prefix: str, too_large: str
-    ) -> None:
+    async def test_a_refused_write_aborts_the_transaction(self, nodes: _Nodes, prefix: str, too_large: str) -> None:
         """No write before or after it remains, nor a result or a record."""
-        if nodes is None:
-            return
         store, digest, keys = nodes[0], secrets.token_bytes(32), [f"{prefix}{n:03}" for n in range(999)]
         if too_large == "key":
             refused = {make_key_of_size(keys[-2], store.limits.max_key_bytes + 1): _NEW}
@@ -213,11 +169,9 @@ class TransactionTests(StoreFixtures):
 
     @pytest.mark.parametrize("error_type", [ZeroDivisionError, OSError])
     async def test_an_exception_of_decide_is_passed_on(
-        self, nodes: _Nodes | None, prefix: str, error_type: type[Exception]
+        self, nodes: _Nodes, prefix: str, error_type: type[Exception]
     ) -> None:
         """The store does not mistake it for a driver error, and releases its locks."""
-        if nodes is None:
-            return
 
         def fail(_: Snapshot) -> Commit:
             raise error_type("raised by the caller")
@@ -230,11 +184,9 @@ class TransactionTests(StoreFixtures):
 
     @pytest.mark.parametrize("after_decide", [False, True], ids=["reading", "committing"])
     async def test_a_cancelled_transaction_is_complete_or_absent(
-        self, nodes: _Nodes | None, prefix: str, after_decide: bool
+        self, nodes: _Nodes, prefix: str, after_decide: bool
     ) -> None:
         """Its writes, its result and its record stay together, and it leaves no lock."""
-        if nodes is None:
-            return
         loop, reader = asyncio.get_running_loop(), await self.open_reader(nodes[1])
 
         def decide(commit: Commit, decided: asyncio.Event, _: Snapshot) -> Commit:
@@ -264,11 +216,9 @@ class TransactionTests(StoreFixtures):
 
     @_both_modes
     async def test_a_snapshot_sees_all_of_a_commit_or_nothing(
-        self, nodes: _Nodes | None, prefix: str, read_only: bool
+        self, nodes: _Nodes, prefix: str, read_only: bool
     ) -> None:
         """While transactions commit, all keys and results of a snapshot are from the same moment."""
-        if nodes is None:
-            return
         keys, digests = [f"{prefix}{n}" for n in range(20)], [secrets.token_bytes(32) for _ in _STEPS]
 
         async def write() -> None:
@@ -286,9 +236,9 @@ class TransactionTests(StoreFixtures):
                 assert versions == {version(len(snapshot.results))}
                 await asyncio.sleep(0)  # let the writer run, even if the store never yields
 
-    async def test_the_log_shows_all_of_a_commit_at_once(self, nodes: _Nodes | None, prefix: str) -> None:
+    async def test_the_log_shows_all_of_a_commit_at_once(self, nodes: _Nodes, prefix: str) -> None:
         """No high watermark lies inside a transaction."""
-        if nodes is None or (reader := await self.open_reader(nodes[1])) is None:
+        if (reader := await self.open_reader(nodes[1])) is None:
             return
         entries = {f"{prefix}{n}": _NEW for n in range(1000)}
         async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
@@ -300,20 +250,14 @@ class TransactionTests(StoreFixtures):
 
     # --- isolation ---
 
-    async def test_transactions_lose_no_update(self, nodes: _Nodes | None, prefix: str) -> None:
+    async def test_transactions_lose_no_update(self, nodes: _Nodes, prefix: str) -> None:
         """Each of many concurrent increments counts once, including the one that creates the key."""
-        if nodes is None:
-            return
         await self.run_concurrently(transact(node, [prefix], partial(_increment, [prefix])) for node in nodes * 15)
         assert list(await nodes[0].get([prefix])) == [_counter(30)]
 
     @_both_states
-    async def test_transactions_allow_no_write_skew(
-        self, nodes: _Nodes | None, prefix: str, stored: Entry | None
-    ) -> None:
+    async def test_transactions_allow_no_write_skew(self, nodes: _Nodes, prefix: str, stored: Entry | None) -> None:
         """Of two transactions that each read the key that the other writes, one sees the other."""
-        if nodes is None:
-            return
         for step in _STEPS:
             keys = [f"{prefix}{step}/{n}" for n in range(2)]
             await self.write_entries(nodes[0], dict.fromkeys(keys, stored) if stored else {})
@@ -323,32 +267,25 @@ class TransactionTests(StoreFixtures):
             assert list(await nodes[0].get(keys)).count(_NEW) == 1
 
     @_both_states
-    @pytest.mark.parametrize("conditional", [False, True], ids=["plain", "conditional"])
     async def test_a_transaction_loses_no_update_of_apply(
-        self, nodes: _Nodes | None, prefix: str, stored: Entry | None, conditional: bool
+        self, nodes: _Nodes, prefix: str, stored: Entry | None
     ) -> None:
         """A concurrent write of the same key comes before the snapshot or after the commit."""
-        if nodes is None:
-            return
-        expected = (stored.version if stored else ZERO) if conditional else None
         for step in _STEPS:
             key = f"{prefix}{step}"
             await self.write_entries(nodes[0], {key: stored} if stored else {})
             async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
-                task = tasks.create_task(transact(nodes[0], [key], partial(_write_if_unchanged, key)))
+                tasks.create_task(transact(nodes[0], [key], partial(_write_if_unchanged, key)))
                 await _pause(step)
-                (result,) = await nodes[1].apply([Mutation(key, _counter(9), expected)])
-            conflicts = conditional and _is_unchanged(task.result())
-            assert result.status is (ApplyStatus.CONFLICT if conflicts else ApplyStatus.APPLIED)
-            assert list(await nodes[0].get([key])) == [_NEW if conflicts else _counter(9)]
+                (result,) = await nodes[1].apply([Mutation(key, _counter(9))])
+            assert result.status is ApplyStatus.APPLIED
+            assert list(await nodes[0].get([key])) == [_counter(9)]
 
     @_both_states
     async def test_apply_changes_no_key_that_a_transaction_has_read(
-        self, nodes: _Nodes | None, prefix: str, stored: Entry | None
+        self, nodes: _Nodes, prefix: str, stored: Entry | None
     ) -> None:
         """When `apply` returns, a concurrent transaction has either committed or will see the write."""
-        if nodes is None:
-            return
         for step in _STEPS:
             read_key, written_key = keys = f"{prefix}{step}/read", f"{prefix}{step}/written"
             await self.write_entries(nodes[0], {read_key: stored} if stored else {})
@@ -359,10 +296,8 @@ class TransactionTests(StoreFixtures):
                 seen = list(await nodes[1].get([written_key]))
             assert list(await nodes[1].get([written_key])) == seen
 
-    async def test_transactions_do_not_deadlock(self, nodes: _Nodes | None, prefix: str) -> None:
+    async def test_transactions_do_not_deadlock(self, nodes: _Nodes, prefix: str) -> None:
         """Transactions and calls of `apply` write overlapping keys in opposite orders, and all succeed."""
-        if nodes is None:
-            return
         keys = [f"{prefix}{n}" for n in range(10)]
         orders = [keys, keys[::-1], keys[::2], keys[::-3], keys[5:] + keys[:2]] * 4
         calls: list[Awaitable[object]] = []
@@ -376,23 +311,20 @@ class TransactionTests(StoreFixtures):
     # --- saved results ---
 
     @_both_modes
-    async def test_a_snapshot_has_the_saved_results(self, nodes: _Nodes | None, prefix: str, read_only: bool) -> None:
+    async def test_a_snapshot_has_the_saved_results(self, nodes: _Nodes, prefix: str, read_only: bool) -> None:
         """A result is any bytes, needs no write, and belongs to its whole digest."""
-        if nodes is None:
-            return
-        start = secrets.token_bytes(31)
-        results = {start + bytes([n]): value for n, value in enumerate(VALUES)}
-        digests = [*results, start + b"\xff"]
+        start = secrets.token_bytes(29)
+        ends = (b"\0\0\0", b"\0\0\1", b"\xff\xff\xff", b"\xff\xfe\0", b"'\\%", b"aA\n", b"AA\n", b"a  ", b"a \0")
+        results = {start + end: value for end, value in zip(ends, VALUES, strict=True)}
+        digests = [*results, start + b"\0\0\2"]
         await transact(nodes[0], [prefix], lambda _: Commit(results=results), digests)
         assert await read_snapshot(nodes[1], [prefix], digests, read_only=read_only) == Snapshot({}, results)
 
     @_both_modes
     async def test_a_snapshot_has_saved_results_up_to_max_bytes(
-        self, nodes: _Nodes | None, prefix: str, read_only: bool
+        self, nodes: _Nodes, prefix: str, read_only: bool
     ) -> None:
         """Otherwise a thousand concurrent retries could load gigabytes."""
-        if nodes is None:
-            return
         results = {secrets.token_bytes(32): bytes(1000) for _ in range(10)}
         await commit_entries(nodes[0], {prefix: _NEW}, results)
         read = partial(read_snapshot, nodes[0], [prefix], list(results), read_only=read_only)
@@ -401,12 +333,8 @@ class TransactionTests(StoreFixtures):
         assert (await read(max_bytes=20_000)).results == results
 
     @pytest.mark.parametrize("writes", [0, 1])
-    async def test_one_of_many_transactions_saves_a_result(
-        self, nodes: _Nodes | None, prefix: str, writes: int
-    ) -> None:
+    async def test_one_of_many_transactions_saves_a_result(self, nodes: _Nodes, prefix: str, writes: int) -> None:
         """Of concurrent attempts with one digest, all but one see the result."""
-        if nodes is None:
-            return
         digest = secrets.token_bytes(32)
 
         def decide(snapshot: Snapshot) -> Commit:
@@ -417,12 +345,48 @@ class TransactionTests(StoreFixtures):
         snapshots = await self.run_concurrently(transact(node, [prefix], decide, [digest]) for node in nodes * 8)
         assert sum(not snapshot.results for snapshot in snapshots) == 1
 
-    async def test_a_purge_removes_saved_results_by_the_time_of_the_commit(
-        self, nodes: _Nodes | None, prefix: str
+    async def test_transactions_on_different_keys_save_one_result(self, nodes: _Nodes, prefix: str) -> None:
+        """They have only the digest in common. All but one see the result, and nothing of theirs is written or logged."""
+        reader = await self.open_reader(nodes[0])
+        for step in _STEPS:
+            keys, digest = [f"{prefix}{step}/{n}" for n in range(2 + step)], secrets.token_bytes(32)
+            snapshots = await self.run_concurrently(
+                transact(nodes[n % 2], [key], partial(_save_missing, key, [digest]), [digest])
+                for n, key in enumerate(keys)
+            )
+            winners = [key for key, snapshot in zip(keys, snapshots, strict=True) if not snapshot.results]
+            assert len(winners) == 1, "each of these transactions found no result under the same digest"
+            saved = {digest: winners[0].encode()}
+            assert [snapshot.results for snapshot in snapshots if snapshot.results] == [saved] * (len(keys) - 1)
+            assert await read_snapshot(nodes[1], keys, [digest]) == Snapshot({winners[0]: _NEW}, saved)
+            assert reader is None or list(await reader.read_new()) == winners
+
+    async def test_transactions_with_overlapping_digests_save_each_result_once(
+        self, nodes: _Nodes, prefix: str
     ) -> None:
+        """The core puts many requests into one transaction. Such groups do not deadlock, and agree on every result."""
+        rng, digests = random.Random(1), [secrets.token_bytes(32) for _ in range(30)]
+        groups = {f"{prefix}{n}": rng.sample(digests, 8) for n in range(20)}
+        snapshots = await self.run_concurrently(
+            transact(nodes[n % 2], [key], partial(_save_missing, key, group), group)
+            for n, (key, group) in enumerate(groups.items())
+        )
+        saved = (await read_snapshot(nodes[0], [prefix], digests)).results
+        for (key, group), snapshot in zip(groups.items(), snapshots, strict=True):
+            assert [snapshot.results.get(digest, key.encode()) for digest in group] == list(map(saved.get, group))
+
+    async def test_a_purge_removes_tombstones_and_results_up_to_one_limit(self, store: Store, prefix: str) -> None:
+        """The limit of a call is for all kinds of rows together."""
+        late = version_at(now_ms() + _MAX_CLOCK_SKEW_MS)
+        await purge_all(store, late)
+        await commit_entries(store, {prefix: Entry(version(1))}, {secrets.token_bytes(32): b"x" for _ in range(4)})
+        calls = [await purge_up_to(store, late, 2) for _ in range(4)]
+        assert [call.removed for call in calls] == [2, 2, 1, 0]
+        assert calls[0].more
+        assert not calls[3].more
+
+    async def test_a_purge_removes_saved_results_by_the_time_of_the_commit(self, nodes: _Nodes, prefix: str) -> None:
         """The versions of the writes do not matter, and the results count towards the limit."""
-        if nodes is None:
-            return
         store, results = nodes[0], {secrets.token_bytes(32): b"result" for _ in range(3)}
         early, late = version_at(now_ms() - _MAX_CLOCK_SKEW_MS), version_at(now_ms() + _MAX_CLOCK_SKEW_MS)
         await purge_all(store, late)
@@ -435,9 +399,9 @@ class TransactionTests(StoreFixtures):
 
     # --- fences ---
 
-    async def test_a_snapshot_has_the_highest_fence_of_each_key(self, nodes: _Nodes | None, prefix: str) -> None:
+    async def test_a_snapshot_has_the_highest_fence_of_each_key(self, nodes: _Nodes, prefix: str) -> None:
         """Fences nest and repeat, and concern every key that is missing, is deleted or has an expiry."""
-        if nodes is None or Capability.FENCES not in self.factory.capabilities:
+        if Capability.FENCES not in self.factory.capabilities:
             return
         ends = ("a/b", "a", "a/a", "a/b/c", "%", "_", "\U0010ffff", "a/a", "stored/")
         fences = {unique_version(20 + n): prefix + end for n, end in enumerate(ends)}
@@ -455,9 +419,9 @@ class TransactionTests(StoreFixtures):
         highest = {key: fence for fence, start in fences.items() for key in keys if key.startswith(start)}
         assert (await read_snapshot(nodes[1], keys)).fences == highest
 
-    async def test_no_transaction_commits_behind_a_fence(self, nodes: _Nodes | None, prefix: str) -> None:
+    async def test_no_transaction_commits_behind_a_fence(self, nodes: _Nodes, prefix: str) -> None:
         """When `fence` returns, a concurrent transaction has either committed or will see the fence."""
-        if nodes is None or Capability.FENCES not in self.factory.capabilities:
+        if Capability.FENCES not in self.factory.capabilities:
             return
         for step in _STEPS:
             key = f"{prefix}{step}/"
@@ -471,19 +435,20 @@ class TransactionTests(StoreFixtures):
     # --- restarts and outages ---
 
     async def test_a_transaction_survives_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
-        """A retry may arrive after a restart."""
-        if not {Capability.TRANSACTIONS, Capability.DURABLE} <= self.factory.capabilities:
-            return
+        """A retry may arrive after a restart. An in-process store has lost the result together with the write."""
         results = {secrets.token_bytes(32): b"result"}
         async with self.factory.open(settings) as store:
-            await commit_entries(require(store, Capability.TRANSACTIONS), {prefix: _NEW}, results)
+            await commit_entries(store, {prefix: _NEW}, results)
         async with self.factory.open(settings) as store:
-            snapshot = await read_snapshot(require(store, Capability.TRANSACTIONS), [prefix], list(results))
-        assert snapshot == Snapshot({prefix: _NEW}, results)
+            snapshot = await read_snapshot(store, [prefix], list(results))
+        if Capability.DURABLE in self.factory.capabilities:
+            assert snapshot == Snapshot({prefix: _NEW}, results)
+        elif Capability.SHARED not in self.factory.capabilities:
+            assert snapshot == Snapshot({})
 
-    async def test_transact_raises_unavailable_while_the_server_is_down(self, unreachable: _Store | None) -> None:
+    async def test_transact_raises_unavailable_while_the_server_is_down(self, unreachable: Store | None) -> None:
         """No exception of the driver escapes."""
-        if unreachable is not None and Capability.TRANSACTIONS in self.factory.capabilities:
+        if unreachable is not None:
             await self.assert_unavailable(
                 commit_entries(unreachable, {"a": _NEW}), read_snapshot(unreachable, ["a"], read_only=True)
             )

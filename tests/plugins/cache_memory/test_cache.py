@@ -35,8 +35,8 @@ class Clock:
 
 async def fill(cache: MemoryCache, key: str, value: bytes = b"value", ttl_ms: int = LONG_MS) -> None:
     """Install an entry; like a real one, it has a media type object of its own."""
-    await cache.reserve([ReserveRequest(key, "token", False, LONG_MS)])
-    await cache.install([InstallRequest(key, Entry(version(1), value, f"text/{key}"), "token", ttl_ms)])
+    await cache.reserve([ReserveRequest(key, "lease", False, LONG_MS)])
+    await cache.install([InstallRequest(key, Entry(version(1), value, f"text/{key}"), "lease", ttl_ms)])
 
 
 async def cached_keys(cache: MemoryCache, *keys: str) -> list[str]:
@@ -77,9 +77,9 @@ async def test_an_entry_larger_than_the_cache_removes_only_its_older_version() -
 async def test_does_not_confirm_an_entry_that_the_same_call_evicts() -> None:
     """The result of an install describes the cache after it has made room."""
     cache = MemoryCache(MemoryCacheSettings(max_bytes=100_000))
-    await cache.reserve([ReserveRequest(key, "token", False, LONG_MS) for key in "ab"])
+    await cache.reserve([ReserveRequest(key, "lease", False, LONG_MS) for key in "ab"])
     large = Entry(version(1), bytes(60_000))
-    assert await cache.install([InstallRequest(key, large, "token", LONG_MS) for key in "ab"]) == [False, True]
+    assert await cache.install([InstallRequest(key, large, "lease", LONG_MS) for key in "ab"]) == [False, True]
     assert await cached_keys(cache, "a", "b") == ["b"]
 
 

@@ -33,8 +33,8 @@ VALUE = Entry(version(1), b"value")
 
 async def fill(cache: RedisCache, entries: dict[str, Entry], ttl_ms: int = LONG_TTL_MS) -> None:
     """Install entries for keys that are not cached."""
-    await cache.reserve([ReserveRequest(key, "token", False, LONG_TTL_MS) for key in entries])
-    await cache.install([InstallRequest(key, entry, "token", ttl_ms) for key, entry in entries.items()])
+    await cache.reserve([ReserveRequest(key, "lease", False, LONG_TTL_MS) for key in entries])
+    await cache.install([InstallRequest(key, entry, "lease", ttl_ms) for key, entry in entries.items()])
 
 
 async def count(cache: RedisCache, keys: Sequence[str]) -> int:
@@ -53,9 +53,9 @@ async def test_an_unreadable_entry_is_a_miss(private_server: ServerProcess, make
 async def test_splits_long_calls(cache: RedisCache) -> None:
     """A call for more keys or bytes than one command should carry returns all results."""
     entries = {f"long/{n}": Entry(version(n + 1), b"v" * (3000 if n % 2 else 0)) for n in range(1500)}
-    reservations = await cache.reserve([ReserveRequest(key, "token", True, LONG_TTL_MS) for key in entries])
+    reservations = await cache.reserve([ReserveRequest(key, "lease", True, LONG_TTL_MS) for key in entries])
     assert [result.granted for result in reservations] == [True] * 1500
-    await cache.install([InstallRequest(key, entry, "token", LONG_TTL_MS) for key, entry in entries.items()])
+    await cache.install([InstallRequest(key, entry, "lease", LONG_TTL_MS) for key, entry in entries.items()])
     assert await read_all(cache.read, list(entries)) == list(entries.values())
     await cache.refresh([RefreshRequest(key, version(5000), None, LONG_TTL_MS) for key in entries])
     assert await count(cache, list(entries)) == 0
@@ -228,7 +228,7 @@ async def test_a_server_that_refuses_writes_grants_no_lease(
     async with open_redis(make_settings(private_server)) as cache:
         redis_command(private_server.port, "ACL", "SETUSER", "default", "-set")
         with pytest.raises(UnavailableError):
-            await cache.reserve([ReserveRequest("key", "token", False, LONG_TTL_MS)])
+            await cache.reserve([ReserveRequest("key", "lease", False, LONG_TTL_MS)])
 
 
 async def test_flushall_removes_the_checkpoint_but_keeps_the_generation(

@@ -97,7 +97,7 @@ async def test_finds_a_forbidden_command(
         with pytest.raises(UnavailableError, match=f"(?i)forbids.*{command}"):
             await cache.ping()
         with pytest.raises(UnavailableError, match="forbids"):
-            await cache.fence(version(1))
+            await cache.raise_floor(version(1))
         with pytest.raises(UnavailableError, match="forbids"):
             await cache.scan("", None)
     if how == "acl":
@@ -111,12 +111,12 @@ async def test_the_documented_permissions_are_enough(start_redis: StartRedis, ma
     server = start_redis("--user", "limited", "on", ">sesame", "~kvcore*", *[f"+{name}" for name in COMMANDS])
     settings = make_settings(server, username="limited", password=Secret("sesame"))
     async with open_redis(settings) as cache:
-        await cache.reserve([ReserveRequest("key", "token", False, 60_000)])
-        await cache.install([InstallRequest("key", Entry(version(1), b"value"), "token", 60_000)])
+        await cache.reserve([ReserveRequest("key", "lease", False, 60_000)])
+        await cache.install([InstallRequest("key", Entry(version(1), b"value"), "lease", 60_000)])
         async with open_redis(settings) as other:
             assert await other.refresh([RefreshRequest("key", version(2), None, 60_000)]) == [True]
         assert list(await cache.read(["key"])) == [None]
-        await cache.reserve([ReserveRequest("key", "token", False, 60_000)])
+        await cache.reserve([ReserveRequest("key", "lease", False, 60_000)])
         await cache.clear()
         assert (await cache.stats()).keys_count == 0
         assert await cache.ping()

@@ -33,8 +33,8 @@ NEW = Entry(version(2), b"new")
 
 async def fill(cache: RedisCache, key: str, entry: Entry) -> None:
     """Install an entry for a key that is not cached."""
-    await cache.reserve([ReserveRequest(key, "token", False, LONG_TTL_MS)])
-    await cache.install([InstallRequest(key, entry, "token", LONG_TTL_MS)])
+    await cache.reserve([ReserveRequest(key, "lease", False, LONG_TTL_MS)])
+    await cache.install([InstallRequest(key, entry, "lease", LONG_TTL_MS)])
 
 
 async def uses_server(cache: RedisCache, server: ServerProcess) -> bool:

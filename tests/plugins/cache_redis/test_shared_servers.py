@@ -59,7 +59,7 @@ async def test_the_key_limit_spares_pending_writes_and_foreign_keys(
     )
     async with open_redis(make_settings(private_server, max_keys=100)) as cache:
         pending = {f"pending/{n}": VALUE for n in range(50)}
-        await cache.reserve([ReserveRequest("leased", "token", False, 60_000)])
+        await cache.reserve([ReserveRequest("leased", "lease", False, 60_000)])
         await fill(cache, pending, ttl_ms=86_400_000)
         await fill(cache, {f"{n}": VALUE for n in range(1000)})
 

@@ -1,4 +1,4 @@
-"""The store in memory: the conformance suite, its clock, its statistics and its listing."""
+"""The store in memory: the conformance suite, its clock and its listing."""
 
 from __future__ import annotations
 
@@ -29,20 +29,6 @@ async def test_lists_a_key_until_the_millisecond_of_its_expiry() -> None:
     assert len((await store.scan(KeyRange(), 9)).items) == 1
     now_ms = 2000
     assert len((await store.scan(KeyRange(), 9)).items) == 0
-
-
-async def test_reports_its_size_and_newest_version() -> None:
-    """The size is that of the present keys and values in bytes; the newest version is the highest ever applied."""
-    store = MemoryStore()
-    assert (await store.stats()).newest is None
-    sizes = []
-    for number, value in ((3, b"12345"), (4, b"1"), (5, None)):
-        await store.apply([Mutation("é", Entry(version(number), value))])
-        sizes.append((await store.stats()).size_bytes)
-    assert (await store.purge(version(2**96 - 1), 9)).removed == 1
-    assert [*sizes, (await store.stats()).size_bytes] == [7, 3, 2, 0]
-    await store.apply([Mutation("b", Entry(version(4), b""))])
-    assert (await store.stats()).newest == version(5)
 
 
 async def test_lists_in_order_after_writes_and_purges() -> None:

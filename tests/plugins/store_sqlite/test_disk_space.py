@@ -19,7 +19,7 @@ from kvcore.backends import Snapshot
 from kvcore.errors import DiskFullError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore.testing.store.transactions import commit_entries
+from kvcore.testing.store.fixtures import commit_entries
 from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.api.calls import make_client

@@ -15,7 +15,7 @@ from kvcore.backends import RecordId, Snapshot
 from kvcore.errors import ResponseTooLargeError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore.testing.store.transactions import commit_entries, read_snapshot
+from kvcore.testing.store.fixtures import commit_entries, read_snapshot
 from kvcore_store_sqlite import SqliteSettings, purge
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.fences import find_fences

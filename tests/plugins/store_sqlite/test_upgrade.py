@@ -12,7 +12,7 @@ from kvcore.backends import RecordId, Snapshot
 from kvcore.errors import SettingsError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore.testing.store.transactions import commit_entries
+from kvcore.testing.store.fixtures import commit_entries
 from kvcore_store_sqlite import SqliteSettings, rows
 from kvcore_store_sqlite.database import Database
 from kvcore_store_sqlite.doctor import diagnose
