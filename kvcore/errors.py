@@ -13,6 +13,7 @@
     │   ├── KeyNotFoundError        the expiry of a missing key cannot be changed
     │   ├── WrongTypeError          the value is not a counter, or not JSON
     │   ├── CounterOverflowError    the result does not fit into 64 bits
+    │   ├── IdempotencyKeyReusedError  another request has used this idempotency key
     │   ├── RejectedError           the store refuses this write
     │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
@@ -56,6 +57,7 @@ __all__ = (
     "DiskFullError",
     "FailedCondition",
     "ForbiddenError",
+    "IdempotencyKeyReusedError",
     "InvalidKeyError",
     "KeyNotFoundError",
     "KeyTooLongError",
@@ -142,6 +144,10 @@ class CounterOverflowError(RequestError):
     """The result of an increment does not fit into a signed 64-bit integer. Nothing was changed."""
 
 
+class IdempotencyKeyReusedError(RequestError):
+    """The same token has used this idempotency key for another request. Nothing was changed."""
+
+
 class RejectedError(RequestError):
     """The store refuses the write, and always will."""
 
@@ -203,9 +209,9 @@ class LockLostError(KvcoreError):
 class UnavailableError(KvcoreError):
     """A backend did not reply or cannot serve now. Send the request again after `retry_after_s` seconds.
 
-    `outcome` is "not-applied" if nothing was changed. With "unknown", the write may have happened, or may still happen. A
-    plain write can be sent again in both cases. Send a conditional write again with the same idempotency key, or read the
-    key first.
+    `outcome` is "not-applied" if nothing was changed. With "unknown", the write may have happened, or may still happen.
+    An unconditional write can be sent again in both cases. Send a conditional write again with the same idempotency key,
+    or read the key first.
     """
 
     default_outcome: ClassVar[FailureOutcome] = "unknown"

@@ -9,6 +9,7 @@ first case. So there are these rules:
 
 * An empty slot is never filled. A reader or writer leaves a lease there before it looks at the store.
 * A lease allows one fill, with its id. If a worker applies a newer version meanwhile, it drops the lease.
+* A holder that cannot fill its lease releases it, so that no reader waits for it.
 * A refresh compares with the version in the *store*, not with that of the message, since messages may be reordered.
 * A worker acknowledges a message after the refresh, so a crash repeats both.
 * The invalidator repeats the refresh for every write in the change log, in case its writer could not.
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 import msgspec
 
-from kvcore.model import Entry, Version
+from kvcore.model import ZERO, Entry, Version
 
 __all__ = ("Lease", "Reservation", "Slot", "has_at_least", "install", "is_stale", "read", "refresh", "reserve")
 
@@ -87,6 +88,8 @@ def refresh(slot: Slot, stored: Version, entry: Entry | None = None, lease_id: s
 
     `entry` is the entry of that version, if the caller has it. `lease_id` is that of the writer of this version, and
     turns its lease into the entry. Other leases are dropped, since their holders may have read an older value.
+
+    Nothing is older than `ZERO`. So a refresh with `ZERO` and without an entry only *releases* the caller's own lease.
     """
     if isinstance(slot, Entry):
         if slot.version > stored:
@@ -96,4 +99,4 @@ def refresh(slot: Slot, stored: Version, entry: Entry | None = None, lease_id: s
         return entry
     if isinstance(slot, Lease) and slot.id == lease_id:
         return entry
-    return None
+    return slot if stored == ZERO else None

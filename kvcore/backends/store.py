@@ -121,7 +121,7 @@ class Store(Protocol):
         """Return the versions of all keys. None: the store has no entry for the key."""
         versions: list[Version | None] = []
         while len(versions) < len(keys):
-            versions += [entry and entry.version for entry in await self.get(keys[len(versions) :])]
+            versions += [entry.version if entry else None for entry in await self.get(keys[len(versions) :])]
         return versions
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:

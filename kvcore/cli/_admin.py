@@ -274,7 +274,6 @@ def _format_dead_letter(letter: DeadLetter) -> str:
         ("op", letter.op),
         ("version", letter.version),
         ("reason", _one_line(letter.reason)),
-        ("condition", letter.condition or "none"),
         ("expires", letter.expires_at.isoformat() if letter.expires_at else "never"),
     ]
     if letter.value is None:

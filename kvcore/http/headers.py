@@ -10,7 +10,8 @@ from wsgiref.handlers import format_date_time
 
 import msgspec
 
-from kvcore.model import JSON, PRESENT, ZERO, Version, is_version
+from kvcore.model import JSON, ZERO, Version, is_version
+from kvcore.node.service import ABSENT, PRESENT, Condition
 from kvcore.validation.errors import InvalidRequestError
 
 __all__ = (
@@ -120,15 +121,15 @@ _IDEMPOTENCY_KEY: Final = re.compile(r"[!#-~]{1,255}")
 
 
 class WriteHeaders(msgspec.Struct, frozen=True, gc=False):
-    """The headers of a write. `expected` is the condition, as in a mutation."""
+    """The headers of a write."""
 
-    expected: Version | None
+    condition: Condition | None
     idempotency_key: bytes
     content_type: bytes
 
     def refuse_condition(self, subject: str) -> None:
         """Raise InvalidRequestError if a request for many keys has a condition or an Idempotency-Key."""
-        if self.expected is not None or self.idempotency_key:
+        if self.condition is not None or self.idempotency_key:
             raise InvalidRequestError(f"{subject} cannot have a condition or an Idempotency-Key")
 
 
@@ -154,7 +155,7 @@ def parse_write_headers(headers: RawHeaders) -> WriteHeaders:
     return WriteHeaders(_parse_condition(values), _parse_idempotency_key(values), values.get(b"content-type", b""))
 
 
-def _parse_condition(values: Mapping[bytes, bytes]) -> Version | None:
+def _parse_condition(values: Mapping[bytes, bytes]) -> Condition | None:
     match, none_match = values.get(b"if-match"), values.get(b"if-none-match")
     if b"if-modified-since" in values or b"if-unmodified-since" in values:
         raise InvalidRequestError("a write cannot have a condition on a time: use If-Match with an ETag")
@@ -163,7 +164,7 @@ def _parse_condition(values: Mapping[bytes, bytes]) -> Version | None:
     if none_match is not None:
         if none_match != b"*":
             raise InvalidRequestError("If-None-Match of a write must be *: create the key, do not replace it")
-        return ZERO
+        return ABSENT
     if match is None:
         return None
     text = match.decode("latin-1")
@@ -177,7 +178,7 @@ def _parse_condition(values: Mapping[bytes, bytes]) -> Version | None:
     version = text[1:-1]
     if text != f'"{version}"' or not is_version(version) or version == ZERO:
         raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")
-    return Version(version)
+    return Condition(Version(version))
 
 
 def _parse_idempotency_key(values: Mapping[bytes, bytes]) -> bytes:

@@ -10,8 +10,8 @@ from kvcore.access import Grant
 from kvcore.errors import KvcoreError
 from kvcore.http.problems import problem_response
 from kvcore.http.responses import Response, json_response
-from kvcore.model import JSON, Ack, Entry, Version, to_datetime
-from kvcore.node.service import Patch
+from kvcore.model import JSON, Ack, Entry, to_datetime
+from kvcore.node.service import Condition, Patch
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.batch import PatchOperation
 from kvcore.wire.kv import (
@@ -44,7 +44,7 @@ def require_stored(ack: Ack | None) -> None:
         raise InvalidRequestError("patches and transactions are always stored: remove ack=accepted")
 
 
-def build_patch(data: PatchData | PatchOperation, expected: Version | None, idempotency_key: bytes) -> Patch:
+def build_patch(data: PatchData | PatchOperation, condition: Condition | None, idempotency_key: bytes) -> Patch:
     """Convert the body of a patch to a `Patch`.
 
     Raises:
@@ -56,7 +56,7 @@ def build_patch(data: PatchData | PatchOperation, expected: Version | None, idem
         raise InvalidRequestError("a patch can have either increment or merge: keep a counter in a separate key")
     if increment is None and merge is None and data.ttl is UNSET:
         raise InvalidRequestError("a patch needs increment, merge or ttl")
-    return Patch(data.key, increment, merge, data.ttl, expected, idempotency_key)
+    return Patch(data.key, increment, merge, data.ttl, condition, idempotency_key)
 
 
 def build_patch_response(key: str, result: Entry | KvcoreError) -> Response:

@@ -7,23 +7,36 @@ Physical Clocks and Consistent Snapshots in Globally Distributed Databases" (201
 
 from __future__ import annotations
 
+import logging
+import operator
 import secrets
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
+from kvcore.config.settings import Settings
 from kvcore.errors import ClockSkewError
 from kvcore.model import Version, version_at, version_base, version_stamp
 
-__all__ = ("HybridClock",)
+__all__ = ("HybridClock", "purge_horizon")
+
+logger = logging.getLogger(__name__)
 
 _COUNTER_BITS = 16
-_FORK_TAGS = 16**7
-_SKEW_REPORT_WINDOW_MS = 60_000
+_FORK_TAGS = 16**8
+_SKEW_WINDOW_MS = 60_000
+_get_stamp = operator.itemgetter(slice(-24, None))  # `version_stamp` for the hot path
 
 
 def now_ms() -> int:
     """Return the wall clock in Unix milliseconds."""
     return time.time_ns() // 1_000_000
+
+
+def purge_horizon(settings: Settings, now_ms: int) -> Version:
+    """Return a version above all that any node has purged, and below all that can still be queued."""
+    retention_s = settings.store.tombstone_retention_s
+    margin_s = min(2 * settings.clock.max_ahead_s, retention_s / 2)
+    return version_at(now_ms - int((retention_s - margin_s) * 1000))
 
 
 class HybridClock:
@@ -74,20 +87,29 @@ class HybridClock:
             self._check_skew(timestamp >> _COUNTER_BITS, self._now_ms())
             self._last = timestamp
 
+    def observe_all(self, versions: Iterable[Version]) -> None:
+        """Observe versions that were read, except those that are too far in the future. These must not fail a read."""
+        for version in sorted(versions, key=_get_stamp, reverse=True):
+            try:
+                self.observe(version)
+            except ClockSkewError as error:
+                logger.debug("read a version from the future: %s", error)
+            else:
+                return
+
     def fork(self) -> HybridClock:
         """Return a clock for another thread, which starts where this one is. Pass it to `absorb` afterwards.
 
-        Both may stamp the same time, so each fork has its own tag. That ends in 0, as `kvcore.model.Version` requires
-        of a write that depends on what it replaces.
+        Both may stamp the same time, so each fork has its own tag.
         """
         self._fork_count = self._fork_count % (_FORK_TAGS - 1) + 1
-        tag = f"{(int(self.tag[:-1], 16) + self._fork_count) % _FORK_TAGS:07x}0"
+        tag = f"{(int(self.tag, 16) + self._fork_count) % _FORK_TAGS:08x}"
         fork = HybridClock(max_ahead_ms=self._max_ahead_ms, now_ms=self._now_ms, tag=tag)
         fork._last = self._last
         return fork
 
     def absorb(self, fork: HybridClock) -> None:
-        """Stamp higher versions than a fork from now on, and report the skew that it has seen."""
+        """Stamp higher versions than a fork from now on, and remember the skew that it has seen."""
         self._last = max(self._last, fork._last)
         if fork._refused_at_ms:
             self._refused_ms, self._refused_at_ms = fork._refused_ms, fork._refused_at_ms
@@ -111,7 +133,7 @@ class HybridClock:
     def ahead_ms(self) -> int:
         """Return how far the newest version is ahead of the wall clock, including versions refused in the last minute."""
         now = self._now_ms()
-        refused_ms = self._refused_ms if now - self._refused_at_ms < _SKEW_REPORT_WINDOW_MS else 0
+        refused_ms = self._refused_ms if now - self._refused_at_ms < _SKEW_WINDOW_MS else 0
         return max(0, (self._last >> _COUNTER_BITS) - now, refused_ms - now)
 
     def _check_skew(self, ms: int, now: int) -> None:

@@ -23,6 +23,7 @@ from kvcore.model import Mutation
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
 from kvcore.node.background import BackgroundTasks
+from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.no_cache import NoCache
 from kvcore.node.changes.feed import Feed
@@ -62,8 +63,7 @@ class Components(NamedTuple):
     tasks: BackgroundTasks
     invalidator: Invalidator
     migration: Migration
-    cache: Tier[Cache]
-    """The cache in `tiers`, or else a `NoCache`."""
+    cache: CacheCoordinator
 
 
 class Instance:
@@ -231,8 +231,9 @@ async def open_node(
         components = await _open_components(stack, resolved, plugins, clock.tag)
         tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
         cache, queue, store = components.cache, tiers.get("queue"), tiers["store"]
-        feed = Feed(settings, store, metrics) if Capability.CHANGES in store.backend.capabilities else None
-        if feed is not None:
+        feed = None
+        if Capability.CHANGES in store.backend.capabilities:
+            feed = Feed(settings, store, metrics, clock.now_ms)
             await stack.enter_async_context(run_task("change feed", feed.poll))
             await stack.enter_async_context(run_task("change log", feed.trim))
         on_applied = _build_on_applied(resolved, plugins, feed)
@@ -242,7 +243,6 @@ async def open_node(
             cache=cache,
             queue=queue,
             store=store,
-            invalidator=components.invalidator,
             metrics=metrics,
             on_applied=on_applied,
         )
@@ -252,7 +252,7 @@ async def open_node(
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
         administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
-        if administration.cache_statistics and Capability.READ_COUNTS in cache.backend.capabilities:
+        if administration.cache_statistics and Capability.READ_COUNTS in tiers["cache"].backend.capabilities:
             stack.push_async_callback(administration.cache_statistics.send)
             await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
         purge = partial(_purge_periodically, administration, settings.store.purge_interval_s)
@@ -345,7 +345,9 @@ async def _open_components(
     with suppress(TimeoutError):
         async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
             await invalidator.started.wait()  # so that the first requests can use the cache
-    return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, cache)
+    coordinator = CacheCoordinator(settings.cache, cache, invalidator=invalidator, metrics=metrics, tag=tag)
+    stack.push_async_callback(coordinator.aclose)
+    return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, coordinator)
 
 
 def _build_on_applied(

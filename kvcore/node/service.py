@@ -3,40 +3,54 @@
 Every operation takes many keys and returns a result or an error for each. A request for one key is a call with one key.
 Concurrent calls are joined into bulk calls to each backend (see `kvcore.node.tiers.batcher`).
 
-A read asks the cache, then the store, and fills the cache under a lease. A write reserves the key's slot in the cache,
-gets a version, and goes to the queue ("accepted") or to the store ("stored"). Conditional writes never use the queue,
-where they could succeed after they were refused. `kvcore.backends.slots` explains why the steps have this order.
+A read asks the cache, then the store, and fills the cache under a lease. There are two ways to write:
+
+* An unconditional write gets a version, and goes to the queue ("accepted") or the store ("stored"). The newest wins.
+* Everything that depends on what a key has is a transaction: atomic batches, patches and conditional writes. These
+  never use the queue, where they could succeed after they were refused.
 """
 
 from __future__ import annotations
 
-import itertools
+import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import cast
+from typing import TypeVar, cast
 
-from kvcore.backends import Cache, Capability, KeyRange, Queue, ScanPage, Store
+from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Mutation, Version
-from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
 from kvcore.node.clock import HybridClock
 from kvcore.node.listing.folders import FolderPage, FolderRequest
 from kvcore.node.listing.prefixes import PrefixOperations
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.reads.path import EntryCallback, ReadPath, ReadResult
+from kvcore.node.reads.path import ReadPath, ReadResult
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.transactions.path import TransactionPath
-from kvcore.node.writes.apply import TtlPolicy, WriteReporter
+from kvcore.node.transactions.path import ResultCallback, TransactionPath
+from kvcore.node.writes.apply import WriteObserver
+from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.path import WritePath
 from kvcore.node.writes.queued import QueuedWriter
-from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult
+from kvcore.node.writes.requests import (
+    ABSENT,
+    PRESENT,
+    Condition,
+    EarlyResultCallback,
+    RestoreStatus,
+    Write,
+    WriteResult,
+)
 from kvcore.validation.entries import EntryValidator
 
 __all__ = (
+    "ABSENT",
+    "PRESENT",
     "Check",
+    "Condition",
     "Get",
     "KeyValueService",
     "Operation",
@@ -47,6 +61,8 @@ __all__ = (
     "Write",
     "WriteResult",
 )
+
+T = TypeVar("T")
 
 
 class KeyValueService:
@@ -61,10 +77,9 @@ class KeyValueService:
         settings: Settings,
         *,
         clock: HybridClock,
-        cache: Tier[Cache],
+        cache: CacheCoordinator,
         queue: Tier[Queue] | None,
         store: Tier[Store],
-        invalidator: Invalidator,
         metrics: Metrics,
         on_applied: Callable[[Sequence[Mutation]], None] = lambda mutations: None,
     ) -> None:
@@ -78,73 +93,45 @@ class KeyValueService:
         )
         has_durable_queue = queue is not None and Capability.DURABLE in queue.backend.capabilities
         self.default_ack: Ack = settings.queue.default_ack if has_durable_queue else "stored"
-        ttl_policy = TtlPolicy(settings.cache)
-        new_token = map(f"{clock.tag}%x".__mod__, itertools.count()).__next__
+        self.cache_is_in_process = cache.is_in_process
+        validator = self.validator
+        observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)
         self._read_path = ReadPath(
-            settings,
-            clock=clock,
-            cache=cache,
-            store=store,
-            validator=self.validator,
-            invalidator=invalidator,
-            ttl_policy=ttl_policy,
-            new_token=new_token,
-            metrics=metrics,
+            settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics
         )
-        self.cache_is_in_process = self._read_path.cache_is_in_process
-        direct_writer = DirectWriter(
-            cache,
-            store,
-            read_path=self._read_path,
-            invalidator=invalidator,
-            ttl_policy=ttl_policy,
-            metrics=metrics,
-            report=WriteReporter(metrics.writes, on_applied, log_mutations=settings.log.requests),
-        )
+        direct_writer = DirectWriter(cache, store, metrics=metrics, observer=observer)
         queued_writer = None
         if queue is not None and self.can_queue_writes:
-            queued_writer = QueuedWriter(
-                cache,
-                queue,
-                direct_writer=direct_writer,
-                invalidator=invalidator,
-                ttl_policy=ttl_policy,
-                metrics=metrics,
-            )
+            queued_writer = QueuedWriter(cache, queue, direct_writer=direct_writer, metrics=metrics)
         self._write_path = WritePath(
             settings,
             clock=clock,
             cache=cache,
-            store=store,
-            validator=self.validator,
-            read_path=self._read_path,
+            validator=validator,
             direct_writer=direct_writer,
             queued_writer=queued_writer,
-            ttl_policy=ttl_policy,
-            new_token=new_token,
             metrics=metrics,
+        )
+        backlog = Backlog(
+            settings,
+            clock=clock,
+            cache=cache,
+            read_path=self._read_path,
+            direct_writer=direct_writer,
+            has_queue=self.can_queue_writes,
         )
         self._transactions = TransactionPath(
             settings,
             clock=clock,
+            cache=cache,
             store=store,
-            validator=self.validator,
-            read_path=self._read_path,
-            write_path=self._write_path,
-            direct_writer=direct_writer,
-            ttl_policy=ttl_policy,
-            new_token=new_token,
+            validator=validator,
+            backlog=backlog,
             metrics=metrics,
+            observer=observer,
         )
         self._prefixes = PrefixOperations(
-            cache,
-            store,
-            clock=clock,
-            validator=self.validator,
-            read_path=self._read_path,
-            write_path=self._write_path,
-            direct_writer=direct_writer,
-            can_queue_writes=self.can_queue_writes,
+            cache, store, clock=clock, validator=validator, write_path=self._write_path, backlog=backlog
         )
 
     async def aclose(self) -> None:
@@ -225,7 +212,7 @@ class KeyValueService:
 
     async def write(
         self,
-        writes: Iterable[Write],
+        writes: Sequence[Write],
         *,
         ack: Ack | None = None,
         caller: str = "",
@@ -233,47 +220,85 @@ class KeyValueService:
     ) -> list[WriteResult | KvcoreError]:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
-        `ack` is the least that a result may mean; None: `default_ack`. A conditional write is always stored. `caller`
-        separates the idempotency keys of different callers. If some writes must be sent again, `on_early_result` first gets the position
-        and the result of each write that has succeeded.
+        `ack` is the least that a result may mean; None: `default_ack`. A conditional write is a transaction, and so is
+        always stored. `caller` owns the idempotency keys. If some writes must wait or be sent again, `on_early_result`
+        may first get the results of others.
 
-        Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was changed),
-        `UnavailableError` (`outcome` says whether the write may have happened).
+        Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
+        changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
-        return await self._write_path.write(
-            writes, ack=ack or self.default_ack, caller=caller, on_early_result=on_early_result
-        )
+        ack = ack or self.default_ack
+        conditional = [position for position, write in enumerate(writes) if write.condition is not None]
+        if not conditional:
+            return await self._write_path.write(writes, ack=ack, on_early_result=on_early_result)
+        if len(conditional) == len(writes):
+            return await self._transact_each(writes, caller, _to_write_result, on_early_result)
+        results: dict[int, WriteResult | KvcoreError] = {}
+
+        async def write_part(positions: Sequence[int]) -> None:
+            part = await self.write([writes[position] for position in positions], ack=ack, caller=caller)
+            results.update(zip(positions, part, strict=True))
+
+        others = [position for position, write in enumerate(writes) if write.condition is None]
+        await asyncio.gather(write_part(conditional), write_part(others))
+        return [results[position] for position in range(len(writes))]
 
     async def transact(
         self, operations: Sequence[Operation], *, idempotency_key: bytes = b"", caller: str = ""
     ) -> list[Entry | None]:
         """Run operations in order on one snapshot, and store all their writes or none.
 
-        Returns the entry after each operation, or None for a `Get` or `Check` of a missing key. The entry of a `Write` or
-        `Check` has only a version. With an `idempotency_key`, the same request of the same `caller` gets its first result.
+        Returns the entry after each operation, or None for a `Get` or `Check` of a missing key. The entry of a `Write`
+        or `Check` has only a version. See `TransactionRequest` for `idempotency_key` and `caller`.
 
         Raises:
             ConditionFailedError: `operations` has the conditions that failed.
-            RequestError: an operation is not valid or not possible, or the store has no transactions (`UnsupportedError`).
+            RequestError: an operation is not valid or not possible, or another request has used the idempotency key.
             UnavailableError: `outcome` says whether the transaction may have been committed.
         """
         (result,) = await self.transact_many([TransactionRequest(operations, idempotency_key, caller)])
         return unwrap(result)
 
-    async def transact_many(self, requests: Sequence[TransactionRequest]) -> list[TransactionResult]:
-        """Run independent transactions. Return for each what `transact` would return or raise."""
-        return await self._transactions.run(requests, is_batch=True)
+    async def transact_many(
+        self, requests: Sequence[TransactionRequest], *, on_early_result: ResultCallback | None = None
+    ) -> list[TransactionResult]:
+        """Run independent transactions. Return for each what `transact` would return or raise.
+
+        If some must wait for accepted writes, `on_early_result` first gets the position and the result of the others.
+        """
+        return await self._transactions.run(requests, is_batch=True, on_early_result=on_early_result)
 
     async def patch(
-        self, patches: Iterable[Patch], *, caller: str = "", max_bytes: int | None = None
+        self,
+        patches: Iterable[Patch],
+        *,
+        caller: str = "",
+        max_bytes: int | None = None,
+        on_early_result: Callable[[int, Entry | KvcoreError], None] | None = None,
     ) -> list[Entry | KvcoreError]:
         """Update keys, each in its own transaction. Return the new entry of each, or an error of `transact`.
 
-        Once the new values exceed `max_bytes` together, no further commit starts. The other patches get `OverloadedError`.
+        Once the new values exceed `max_bytes` together, no further commit starts. The other patches get
+        `OverloadedError`. `on_early_result` is as in `transact_many`.
         """
-        requests = [TransactionRequest((patch,), patch.idempotency_key, caller) for patch in patches]
-        results = await self._transactions.run(requests, is_batch=False, max_bytes=max_bytes)
-        return [cast("Entry", result[0]) if isinstance(result, list) else result for result in results]
+        return await self._transact_each(patches, caller, _to_entry, on_early_result, max_bytes)
+
+    async def _transact_each(
+        self,
+        operations: Iterable[Write | Patch],
+        caller: str,
+        convert: Callable[[TransactionResult], T],
+        on_early_result: Callable[[int, T], None] | None,
+        max_bytes: int | None = None,
+    ) -> list[T]:
+        """Run each operation as a transaction of its own."""
+        results = await self._transactions.run(
+            [TransactionRequest((operation,), operation.idempotency_key, caller) for operation in operations],
+            is_batch=False,
+            max_bytes=max_bytes,
+            on_early_result=on_early_result and (lambda position, result: on_early_result(position, convert(result))),
+        )
+        return list(map(convert, results))
 
     async def delete_prefix(
         self, prefix: str, *, after: str | None = None, limit: int, ack: Ack | None = None
@@ -298,3 +323,12 @@ class KeyValueService:
         it may have been restored).
         """
         return await self._write_path.restore(entries)
+
+
+def _to_entry(result: TransactionResult) -> Entry | KvcoreError:
+    return cast("Entry", result[0]) if isinstance(result, list) else result
+
+
+def _to_write_result(result: TransactionResult) -> WriteResult | KvcoreError:
+    entry = _to_entry(result)
+    return WriteResult(entry.version, stored=True) if isinstance(entry, Entry) else entry

@@ -14,24 +14,17 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
-from kvcore.backends import Cache, Channel, Delivery, Queue, RefreshRequest, Store
+from kvcore.backends import Channel, Delivery, Queue, Store
 from kvcore.backoff import exponential_delays
-from kvcore.config.settings import NO_CACHE, Settings
+from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
-from kvcore.node.cache.invalidator import follows_log
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
+from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
-from kvcore.node.tiers.poison import PROBE_KEY, isolated_apply, isolated_refresh
+from kvcore.node.tiers.poison import PROBE, isolated_apply
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.writes.apply import (
-    TtlPolicy,
-    WriteReporter,
-    apply_all,
-    build_refreshes,
-    build_trace_context,
-    mutation_log_fields,
-)
+from kvcore.node.writes.apply import WriteObserver, apply_all, build_trace_context, mutation_log_fields
 from kvcore.tracing import REQUEST_CONTEXT, should_sample, start_span
 
 __all__ = ("Worker",)
@@ -39,8 +32,6 @@ __all__ = ("Worker",)
 logger = logging.getLogger(__name__)
 
 _STATS_INTERVAL_S: Final = 5.0
-_CACHE_TIMEOUT_S: Final = 1.0
-"""Short, because other processes may be able to reach the cache."""
 
 T = TypeVar("T")
 DeliveryHandler = Callable[[Delivery], Awaitable[None]]
@@ -82,7 +73,7 @@ class Worker:
         self,
         settings: Settings,
         *,
-        cache: Tier[Cache],
+        cache: CacheCoordinator,
         queue: Tier[Queue],
         store: Tier[Store],
         metrics: Metrics,
@@ -92,23 +83,17 @@ class Worker:
         self._settings = settings.worker
         self._now_ms = now_ms
         self._queue = queue.backend
-        self._ttl_policy = TtlPolicy(settings.cache)
+        self._cache = cache
         self._metrics = metrics.worker
-        self._report = WriteReporter(metrics.writes, on_applied, log_mutations=settings.log.requests)
+        self._observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)
         deadline_s = settings.worker.deadline_s
-        self._stats = queue.guarded("stats", lambda _: queue.backend.stats())
+        self._stats = queue.guarded("stats", queue.backend.stats)
         self._publish_refresh = queue.guarded(
             "publish", partial(queue.backend.publish, "refreshes"), deadline_s=deadline_s
         )
         self._publish_write = queue.guarded("publish", partial(queue.backend.publish, "writes"), deadline_s=deadline_s)
         self._apply = isolated_apply(store, deadline_s=deadline_s, defer=self._defer)
         self._last_deferred_key = ""
-        cache_timeout_s = max(_CACHE_TIMEOUT_S, settings.cache.deadline_s)
-        self._refresh = isolated_refresh(cache, deadline_s=cache_timeout_s)
-        self._refresh_deferred = isolated_refresh(cache, deadline_s=cache_timeout_s, bypass_breaker=True)
-        self._fence = cache.guarded("fence", cache.backend.fence, deadline_s=cache_timeout_s)
-        self._has_cache = cache.settings.backend != NO_CACHE
-        self._follows_log = follows_log(cache.backend, store.backend)
         self._force_stop = asyncio.Event()
         self._tracer = queue.tracer
 
@@ -120,7 +105,7 @@ class Worker:
         """Consume both channels."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._consume("writes", self._handle_writes))
-            if self._has_cache:
+            if self._cache.exists:
                 group.create_task(self.consume_refreshes())
             group.create_task(self._poll_queue_stats())
 
@@ -132,7 +117,7 @@ class Worker:
         """Update the metrics of the queue."""
         while True:
             try:
-                self._metrics.set_queue_stats(await self._stats(None))
+                self._metrics.set_queue_stats(await self._stats())
             except UnavailableError:
                 self._metrics.set_queue_stats(None)
             await asyncio.sleep(_STATS_INTERVAL_S)  # each update is a request to the queue's server
@@ -201,7 +186,7 @@ class Worker:
     async def _handle_writes(self, delivery: Delivery) -> None:
         messages = delivery.messages
         mutations = [message.mutation for message in messages]
-        versions = [mutation.version for mutation in mutations if not mutation.restored]
+        versions = [mutation.version for mutation in mutations if not (mutation.restored or mutation.is_probe)]
         self._metrics.set_oldest_unacked(min(versions, default=None))
         apply = partial(apply_all, self._apply, mutations)
         try:
@@ -216,7 +201,7 @@ class Worker:
         for mutation, result in zip(mutations, results, strict=True):
             if result.status is ApplyStatus.REJECTED:
                 logger.error("the store refused a write: %s", result.reason, extra=mutation_log_fields(mutation))
-        self._report.add(mutations, results)
+        self._observer.add(mutations, results)
         await self._settle(delivery, results)
 
     async def _defer(self, mutation: Mutation) -> None:
@@ -229,40 +214,26 @@ class Worker:
         await self._publish_write([mutation])
 
     async def _refresh_or_defer(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
-        """Refresh the cache or, if it is down, publish the refreshes. Each try starts with the cache, since the queue may be full."""
-        if not self._has_cache:
-            return
-        requests = build_refreshes(mutations, results, self._ttl_policy)
-        pairs = list(zip(mutations, results, strict=True))
-        try:
-            if rejected := [mutation.version for mutation, result in pairs if result.status is ApplyStatus.REJECTED]:
-                await self._fence(successor(max(rejected), ZERO))  # their nodes may not have installed them yet
-            await self._refresh(requests)
-        except UnavailableError as error:
-            if self._follows_log:
-                # The cache may show a superseded or rejected write, and the change log has no record of these.
-                unlogged = {mutation.key for mutation, result in pairs if result.status is not ApplyStatus.APPLIED}
-                requests = [refresh for refresh in requests if refresh.key in unlogged]
-            if not requests:
-                return
-            await self._publish_refresh([Mutation(refresh.key, Entry(refresh.version)) for refresh in requests])
-            self._metrics.deferred_refreshes.inc(len(requests))
-            logger.warning("the cache is down and will get %d refreshes later: %s", len(requests), error)
+        """Refresh the cache or, if it is down, publish the refreshes.
+
+        Each attempt starts with the cache, since the queue may be full.
+        """
+        if missed := await self._cache.refresh_queued(mutations, results):
+            await self._publish_refresh([Mutation(key, Entry(version)) for key, version in missed.items()])
+            self._metrics.deferred_refreshes.inc(len(missed))
+            logger.warning("the cache is down and will get %d refreshes later", len(missed))
 
     # --- refreshes ----------------------------------------------------------------------------------------------------
 
     async def _handle_refreshes(self, delivery: Delivery) -> None:
         """Drop entries from the cache that are older than the given versions. The next reader fills them again."""
-        requests = [
-            RefreshRequest(message.mutation.key, message.mutation.version, None, self._ttl_policy.lease_ms)
-            for message in delivery.messages
-        ]
-        await self._refresh_deferred(requests)  # if this fails, the queue gives them to another consumer
-        await self._settle(delivery, [ApplyResult(ApplyStatus.APPLIED, refresh.version) for refresh in requests])
+        stored = [(message.mutation.key, message.mutation.version) for message in delivery.messages]
+        await self._cache.invalidate(stored)  # if this fails, the queue gives them to another consumer
+        await self._settle(delivery, [ApplyResult(ApplyStatus.APPLIED, version) for _, version in stored])
 
     async def _wait_for_cache(self) -> None:
         """Wait without holding refreshes, which another process may be able to deliver."""
-        probe = partial(self._refresh_deferred, [RefreshRequest(PROBE_KEY, ZERO, None, 1)])
+        probe = partial(self._cache.invalidate, [(PROBE.key, PROBE.version)])
         await self._retry_until_available(probe, "refreshing the cache", "late-refresh")
 
     async def _settle(self, delivery: Delivery, results: Sequence[ApplyResult]) -> None:

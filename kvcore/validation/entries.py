@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Raw
 
 from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError
-from kvcore.model import JSON, MAX_TTL_S, NEVER, Entry, Limits, is_version, version_base, version_ms
+from kvcore.model import JSON, MAX_TTL_S, ZERO, Entry, Limits, is_version, version_base, version_ms
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import EmbeddedValue
@@ -110,7 +110,7 @@ class EntryValidator:
         """
         if not is_version(entry.version):
             raise RequestError(f"{entry.version!r} is not a version")
-        if entry.value is None or entry.version <= NEVER:
+        if entry.value is None or entry.version <= ZERO:
             raise RequestError("a restored entry must have a value and a version")
         self.check_value(entry.value)
         if max(version_ms(entry.version), version_ms(version_base(entry.version))) > now_ms:

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType, field
 
-from kvcore.model import JSON, NEVER, VERSION_PATTERN, ZERO
+from kvcore.model import JSON, VERSION_PATTERN, ZERO
 from kvcore.wire.batch import BatchKey
 from kvcore.wire.kv import (
     EXAMPLE_VERSION,
@@ -164,8 +164,8 @@ class DeadLetterPath(msgspec.Struct, frozen=True):
 class DeadLetter(EmbeddedValue, frozen=True):
     """A write or delete that the store rejected, and why.
 
-    `version` is the version that the key would have. `condition` is the header that the write depended on. Only a put has
-    a media type, and its value is only in the response for a single dead letter.
+    `version` is the version that the key would have. `condition` is null, since conditional writes are never queued.
+    Only a put has a media type, and its value is only in the response for a single dead letter.
     """
 
     id: str
@@ -213,7 +213,7 @@ class RestoreEntry(EmbeddedValue, frozen=True, forbid_unknown_fields=True):
         str,
         Meta(
             description="The version that the key had.",
-            pattern=rf"^(?!{ZERO}|{NEVER}){VERSION_PATTERN}\Z",
+            pattern=rf"^(?!{ZERO}){VERSION_PATTERN}\Z",
             extra_json_schema={"pattern": f"^{ISSUED_VERSION_PATTERN}$"},
             examples=[EXAMPLE_VERSION],
         ),

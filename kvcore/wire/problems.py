@@ -15,6 +15,7 @@ from kvcore.errors import (
     FailedCondition,
     FailureOutcome,
     ForbiddenError,
+    IdempotencyKeyReusedError,
     InvalidKeyError,
     KeyNotFoundError,
     KeyTooLongError,
@@ -128,6 +129,14 @@ _TYPES: Final = (
         "Counter overflow",
         "The result of an increment does not fit into a signed 64-bit integer. Nothing was changed.",
         CounterOverflowError,
+    ),
+    ProblemType(
+        "idempotency-key-reused",
+        422,
+        "Idempotency key reused",
+        "This token has used the `Idempotency-Key` for another request. Nothing was changed. Use a new key for each new"
+        " request, and send a retry exactly as before.",
+        IdempotencyKeyReusedError,
     ),
     ProblemType(
         "cursor-expired",

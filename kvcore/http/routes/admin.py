@@ -23,7 +23,7 @@ from kvcore.http.headers import check_json_headers, parse_read_headers
 from kvcore.http.large_bodies import BodyParser
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import AnyRequest
-from kvcore.model import JSON, PRESENT, ZERO, Entry, Version, to_datetime, to_unix_ms
+from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
 from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService, RestoreStatus
@@ -244,7 +244,6 @@ def _dead_letter(letter: DeadLetter, *, with_value: bool) -> wire.DeadLetter:
         size_bytes=len(entry.value or b""),
         media_type=entry.media_type if is_put else None,
         expires_at=to_datetime(entry.expires_at_ms),
-        condition=_format_condition(mutation.expected),
         **value,
     )
 
@@ -258,15 +257,6 @@ def _is_valid_json(entry: Entry) -> bool:
     except InvalidRequestError:
         return False
     return True
-
-
-def _format_condition(expected: Version | None) -> str | None:
-    """Return the condition of a mutation as a header."""
-    if expected is None:
-        return None
-    if expected == ZERO:
-        return "If-None-Match: *"
-    return "If-Match: *" if expected == PRESENT else f'If-Match: "{expected}"'
 
 
 def _parse_entry(entry: wire.RestoreEntry) -> Entry:

@@ -24,10 +24,13 @@ from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.routes.kv import write_status
-from kvcore.model import JSON, PRESENT, ZERO, Ack, Entry, Version, is_version
+from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import (
+    ABSENT,
+    PRESENT,
     Check,
+    Condition,
     Get,
     KeyValueService,
     Operation,
@@ -117,7 +120,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
             ForbiddenError: the token can neither read nor write.
         """
         parsed = parse_write_headers(headers)
-        if parsed.expected is not None:
+        if parsed.condition is not None:
             raise InvalidRequestError("a batch cannot have a condition as a header: add it to an operation")
         check_json_type(parsed.content_type)
         if "write" not in self.grant.scopes:
@@ -253,27 +256,27 @@ def parse_batch(body: bytes, limits: LimitSettings, idempotency_key: bytes = b""
 def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
     if isinstance(operation, GetOperation):
         return Get(operation.key)
-    expected = _parse_condition(operation)
+    condition = _parse_condition(operation)
     if isinstance(operation, CheckOperation):
         if not is_atomic:
             raise InvalidRequestError('a check needs "atomic": true')
-        return _parse_check(operation, expected)
+        return _parse_check(operation, condition)
     idempotency_key = _parse_idempotency_key(operation.idempotency_key, is_atomic=is_atomic)
     if isinstance(operation, PatchOperation):
-        return build_patch(operation, expected, idempotency_key)
-    if idempotency_key and expected is None:
+        return build_patch(operation, condition, idempotency_key)
+    if idempotency_key and condition is None:
         raise InvalidRequestError("an idempotency_key needs a condition: other writes are safe to repeat without it")
     if isinstance(operation, DeleteOperation):
-        return Write(operation.key, expected=expected, idempotency_key=idempotency_key)
+        return Write(operation.key, condition=condition, idempotency_key=idempotency_key)
     value, media_type = parse_embedded_value(operation, operation.media_type)
-    return Write(operation.key, value, media_type, operation.ttl, expected, idempotency_key)
+    return Write(operation.key, value, media_type, operation.ttl, condition, idempotency_key)
 
 
-def _parse_check(operation: CheckOperation, expected: Version | None) -> Check:
+def _parse_check(operation: CheckOperation, condition: Condition | None) -> Check:
     has_value = operation.json_value is not UNSET or operation.binary_value is not UNSET
-    if has_value == (expected is not None):
+    if has_value == (condition is not None):
         raise InvalidRequestError("a check needs exactly one of if_match, if_none_match, value and value_base64")
-    return Check(operation.key, expected, parse_embedded_value(operation, None)[0] if has_value else None)
+    return Check(operation.key, condition, parse_embedded_value(operation, None)[0] if has_value else None)
 
 
 def _parse_idempotency_key(text: str | None, *, is_atomic: bool) -> bytes:
@@ -286,15 +289,14 @@ def _parse_idempotency_key(text: str | None, *, is_atomic: bool) -> bytes:
     return text.encode()
 
 
-def _parse_condition(operation: PutOperation | DeleteOperation | PatchOperation | CheckOperation) -> Version | None:
-    """Return the condition of an operation as the `expected` of a mutation."""
+def _parse_condition(operation: PutOperation | DeleteOperation | PatchOperation | CheckOperation) -> Condition | None:
     match = operation.if_match
     if not isinstance(operation, DeleteOperation) and operation.if_none_match is not None:
         if match is not None:
             raise InvalidRequestError("an operation can have either if_match or if_none_match")
-        return ZERO
+        return ABSENT
     if match is None or match == "*":
         return None if match is None else PRESENT
     if not is_version(match) or match == ZERO:
         raise InvalidRequestError("if_match must be a version of this service, or *")
-    return Version(match)
+    return Condition(Version(match))

@@ -257,7 +257,7 @@ class _WatchResponse(LongLivedResponse):
         return _Page(changes, cursor, more=True)
 
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
-        if entry.value is None or not entry.is_live(self._node.clock.now_ms()):
+        if entry.value is None:
             change = Change(key, entry.version, True, None, None, None, cursor)
         else:
             value = embed_value(entry.value, as_json=entry.media_type == JSON) if self._query.values else {}

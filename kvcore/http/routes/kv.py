@@ -41,7 +41,7 @@ from kvcore.http.requests import (
 )
 from kvcore.http.responses import NO_CACHE, Response, make_response
 from kvcore.model import JSON, ZERO, Ack, Version, to_datetime, version_ms
-from kvcore.node.service import KeyValueService, Patch, ReadResult, Write, WriteResult
+from kvcore.node.service import ABSENT, KeyValueService, Patch, ReadResult, Write, WriteResult
 from kvcore.validation.entries import parse_media_type
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import (
@@ -182,7 +182,7 @@ class JsonValueController(Controller):
         headers = parse_write_headers(request.scope["headers"])
         data = await parser(parse_patch, await body.read(body_limit(service.validator.limits)))
         authorize_key(request.scope, "write", data.key)
-        patch = build_patch(data, headers.expected, headers.idempotency_key)
+        patch = build_patch(data, headers.condition, headers.idempotency_key)
         (result,) = await service.patch([patch], caller=grant.name)
         return build_patch_response(data.key, result)
 
@@ -290,7 +290,7 @@ class RawValueController(Controller):
             return problem("unsupported-media-type", detail, b"accept-patch: %s\r\n" % MERGE_PATCH.encode())
         merge = await body.read(service.validator.limits.max_value_bytes, too_large="value-too-large")
         await parser(check_json, merge)
-        patch = Patch(path.key, merge=merge, expected=headers.expected, idempotency_key=headers.idempotency_key)
+        patch = Patch(path.key, merge=merge, condition=headers.condition, idempotency_key=headers.idempotency_key)
         (result,) = await service.patch([patch], caller=grant.name)
         return build_patch_response(path.key, result)
 
@@ -451,7 +451,7 @@ async def _put_raw(
 async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Response:
     headers = parse_write_headers(scope["headers"])
     grant = authorize_key(scope, "write", key)
-    write = Write(key, expected=headers.expected, idempotency_key=headers.idempotency_key)
+    write = Write(key, condition=headers.condition, idempotency_key=headers.idempotency_key)
     return await _write(service, write, ack, grant.name)
 
 
@@ -463,14 +463,14 @@ async def _write(service: KeyValueService, write: Write, ack: Ack | None, caller
 
 def build_json_write(data: PutData, headers: WriteHeaders, traceparent: str = "") -> Write:
     """Return the write that a `PUT /kv` requests."""
-    return Write(data.key, bytes(data.value), JSON, data.ttl, headers.expected, headers.idempotency_key, traceparent)
+    return Write(data.key, bytes(data.value), JSON, data.ttl, headers.condition, headers.idempotency_key, traceparent)
 
 
 def build_raw_write(
     key: str, value: bytes, media_type: str, query: RawPutQuery, headers: WriteHeaders, traceparent: str = ""
 ) -> Write:
     """Return the write that a `PUT /kv/{key}` requests."""
-    return Write(key, value, media_type, query.ttl, headers.expected, headers.idempotency_key, traceparent)
+    return Write(key, value, media_type, query.ttl, headers.condition, headers.idempotency_key, traceparent)
 
 
 def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:
@@ -488,6 +488,6 @@ def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Res
 
 def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:
     """Return the status of a write. 201: its condition was that the key does not exist."""
-    if write.value is not None and write.expected == ZERO:
+    if write.value is not None and write.condition == ABSENT:
         return 201
     return 200 if result.stored else 202

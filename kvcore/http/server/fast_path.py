@@ -94,7 +94,7 @@ _OPERATIONS: Final = {
 _RAW_FORMS: Final = frozenset((b"/kv/", b"/raw?key="))
 _MIN_VERSION: Final = re.compile(rb"((?:[^&]*+&)*?min_version=)(%s)(&.*|)" % VERSION_PATTERN.encode()).fullmatch
 _ZERO: Final = ZERO.encode()
-_NO_CONDITION: Final = WriteHeaders(expected=None, idempotency_key=b"", content_type=b"")
+_NO_CONDITION: Final = WriteHeaders(condition=None, idempotency_key=b"", content_type=b"")
 
 
 class ResponseWriter(Protocol):
@@ -395,7 +395,7 @@ class _RequestGroup:
         writes, ack = self._raw_writes(requests, grant) if self._is_raw else self._json_writes(requests, grant)
         requests = _filter_pending(requests)
 
-        def on_early_result(position: int, result: WriteResult) -> None:
+        def on_early_result(position: int, result: WriteResult | KvcoreError) -> None:
             self._send([(requests[position], build_write_response(writes[position], result))])
 
         results = await self._fast_path.service.write(
@@ -446,7 +446,7 @@ class _RequestGroup:
                 data = parse_patch(request.body)
                 request.key = data.key
                 grant.check("write", request.key)
-                patches.append(build_patch(data, headers.expected, headers.idempotency_key))
+                patches.append(build_patch(data, headers.condition, headers.idempotency_key))
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         results = await self._fast_path.service.patch(patches, caller=grant.name)

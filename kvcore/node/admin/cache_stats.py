@@ -33,13 +33,13 @@ class CacheStatistics:
         self._metrics = metrics
         self._sent_counts = (0, 0)
         self._send_lock = asyncio.Lock()
-        self._stats = cache.guarded_slow("stats", _TIMEOUT_S, lambda _: cache.backend.stats())
+        self._stats = cache.guarded_slow("stats", _TIMEOUT_S, cache.backend.stats)
         self._send_counts = cache.without_breaker().guarded("stats", self._count_reads)
 
     async def read(self) -> CacheStats:
         """Return the statistics. Raises `UnavailableError` if the cache does not respond."""
         await self.send()
-        stats = await self._stats(None)
+        stats = await self._stats()
         if Capability.SHARED in self._cache.capabilities:
             return stats
         hits, misses = get_read_counts(self._metrics)

@@ -26,12 +26,12 @@ from kvcore.backends import (
 )
 from kvcore.config.settings import Settings
 from kvcore.errors import UnavailableError, UnsupportedError, read_only_call
-from kvcore.model import NEVER, Entry, Mutation, version_at
+from kvcore.model import version_at
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
-from kvcore.node.tiers.poison import PROBE_KEY
+from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
@@ -94,7 +94,7 @@ class Administration:
         """
         if (cache := self._cache) is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
-        await cache.guarded_slow("clear", _SLOW_OPERATION_TIMEOUT_S, lambda _: cache.backend.clear())(None)
+        await cache.guarded_slow("clear", _SLOW_OPERATION_TIMEOUT_S, cache.backend.clear)()
 
     async def purge(self) -> PurgeResult:
         """Free some expired values, and remove some old tombstones from the store (`store.tombstone_retention_s`).
@@ -117,16 +117,16 @@ class Administration:
         """
         queue = self._require_queue()
         with read_only_call():
-            return await queue.guarded("stats", lambda _: queue.backend.stats())(None)
+            return await queue.guarded("stats", queue.backend.stats)()
 
     async def lag_s(self) -> float:
         """Measure how many seconds a write takes through the queue and a worker to the store, and back.
 
         Raises:
-            UnsupportedError: there is no queue.
+            UnsupportedError: there is no queue, or it does not support probes.
             UnavailableError: the queue does not respond, or no worker replies within five seconds.
         """
-        self._require_queue()
+        require(self._require_queue().backend, Capability.PROBES)
         with read_only_call():
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
@@ -137,12 +137,11 @@ class Administration:
                 ) from None
 
     async def _probe(self, requests: Sequence[None]) -> Sequence[float]:
-        """Send a mutation whose condition never holds, so it changes nothing."""
         queue = self._require_queue()
-        send = queue.guarded("probe", queue.backend.probe, deadline_s=_PROBE_TIMEOUT_S, slow_is_failure=False)
-        probe = Mutation(PROBE_KEY, Entry(self._clock.stamp()), NEVER)
+        probes = require(queue.backend, Capability.PROBES)
+        send = queue.guarded("probe", probes.probe, deadline_s=_PROBE_TIMEOUT_S, slow_is_failure=False)
         started_at = time.perf_counter()
-        await send(probe)
+        await send(PROBE)
         return [time.perf_counter() - started_at] * len(requests)
 
     # --- dead letters -------------------------------------------------------------------------------------------------

@@ -12,19 +12,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-from kvcore.backends import Cache, Capability, HighWatermarks, RefreshRequest, Store
+from kvcore.backends import Cache, Capability, Checkpoint, HighWatermarks, RefreshRequest, Store, require
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
 from kvcore.node.changes.log import ChangeLogReader, Position
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.poison import PROBE_KEY, isolated_refresh
+from kvcore.node.tiers.poison import PROBE, isolated_refresh
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("Invalidator", "follows_log")
+__all__ = ("Invalidator",)
 
 logger = logging.getLogger(__name__)
 
@@ -35,9 +34,22 @@ _MAX_CATCH_UP_S: Final = 10.0
 """If it takes longer to read the log, clearing the cache is cheaper."""
 
 
-def follows_log(cache: Cache, store: Store) -> bool:
-    """Return True if invalidators always follow the log for this cache."""
-    return Capability.SHARED in cache.capabilities and Capability.CHANGES in store.capabilities
+class _OwnCheckpoint:
+    """The checkpoint of a cache that cannot keep one. It covers only the work of this process."""
+
+    def __init__(self, cache: Cache) -> None:
+        self._cache = cache
+        self._checkpoint = ""
+
+    async def checkpoint(self) -> str:
+        """Return the checkpoint. Raise `UnavailableError` if the cache is down, since writers may then miss it too."""
+        await self._cache.ping()
+        return self._checkpoint
+
+    async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
+        """Replace the checkpoint."""
+        self._checkpoint = checkpoint
+        return True
 
 
 class Invalidator:
@@ -47,6 +59,7 @@ class Invalidator:
     called, and stays awake afterwards. It also sleeps if the store has no change log, and clears the cache after each `distrust_cache`.
 
     Attributes:
+        follows_log: It never sleeps, and neither do those of other processes.
         started: Set when the first round has ended, or none is needed.
         store_is_down: The store did not respond in the last round.
     """
@@ -56,7 +69,9 @@ class Invalidator:
         self._interval_s = min(_INTERVAL_S, settings.max_staleness_s / 5)
         self._metrics = metrics.invalidation
         self._now_s = asyncio.get_running_loop().time
-        self._is_always_on = follows_log(cache.backend, store.backend)
+        self.follows_log = (
+            Capability.SHARED in cache.backend.capabilities and Capability.CHANGES in store.backend.capabilities
+        )
         # Background calls must neither open nor close the circuit breakers of requests.
         cache = cache.with_own_breaker("the invalidator's cache")
         store = store.with_own_breaker("the invalidator's store")
@@ -66,15 +81,12 @@ class Invalidator:
         self._probe_store = store.guarded("versions", store.backend.versions, bypass_breaker=True)
         backend, timeout_s = cache.backend, max(_CALL_TIMEOUT_S, settings.deadline_s)
         self._refresh = isolated_refresh(cache, deadline_s=timeout_s)
-        self._checkpoint = cache.guarded(
-            "checkpoint", lambda _: backend.checkpoint(), deadline_s=timeout_s, bypass_breaker=True
-        )
-        self._save_checkpoint: Callable[[tuple[str, str]], Awaitable[bool]] = cache.guarded(
-            "save_checkpoint", lambda pair: backend.save_checkpoint(*pair), deadline_s=timeout_s
-        )
-        self._clear = cache.guarded(
-            "clear", lambda _: backend.clear(), deadline_s=_CLEAR_TIMEOUT_S, bypass_breaker=True
-        )
+        keeper: Checkpoint = _OwnCheckpoint(backend)
+        if Capability.CHECKPOINT in backend.capabilities:
+            keeper = require(backend, Capability.CHECKPOINT)
+        self._checkpoint = cache.guarded("checkpoint", keeper.checkpoint, deadline_s=timeout_s, bypass_breaker=True)
+        self._save_checkpoint = cache.guarded("save_checkpoint", keeper.save_checkpoint, deadline_s=timeout_s)
+        self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S, bypass_breaker=True)
         self._verified: tuple[str, HighWatermarks] | None = None
         self._error = ""
         self._distrust_count = 0
@@ -83,7 +95,7 @@ class Invalidator:
         self._active = asyncio.Event()
         self.started = asyncio.Event()
         self.store_is_down = False
-        if self._is_always_on:
+        if self.follows_log:
             self.distrust_cache()
         else:
             self.started.set()
@@ -103,7 +115,7 @@ class Invalidator:
 
     def expect_late_write(self) -> None:
         """Prepare for a write that the store may apply without a response, so that nothing refreshes the cache."""
-        if not self._is_always_on:
+        if not self.follows_log:
             self.distrust_cache()
 
     def lag_s(self) -> float:
@@ -165,7 +177,7 @@ class Invalidator:
 
     async def _check_store(self) -> None:
         try:
-            await self._probe_store([PROBE_KEY])
+            await self._probe_store([PROBE.key])
         except UnavailableError as error:
             self.store_is_down = not isinstance(error, OverloadedError)
             raise
@@ -183,7 +195,7 @@ class Invalidator:
                 position = await log.position(watermarks)
                 await self._clear_cache("its checkpoint is too old" if checkpoint else "it has no checkpoint")
                 deadline_at = self._now_s() + _MAX_CATCH_UP_S
-            if str(position) == checkpoint or await self._save_checkpoint((checkpoint, str(position))):
+            if str(position) == checkpoint or await self._save_checkpoint(checkpoint, str(position)):
                 checkpoint = str(position)
                 if position.covers(watermarks):
                     self._verified = checkpoint, watermarks
@@ -193,7 +205,7 @@ class Invalidator:
 
     async def _read_checkpoint(self) -> str:
         try:
-            return await self._checkpoint(None)
+            return await self._checkpoint()
         except UnavailableError:
             self.distrust_cache()  # other writers may not reach the cache either
             raise
@@ -212,6 +224,6 @@ class Invalidator:
         return position
 
     async def _clear_cache(self, reason: str) -> None:
-        await self._clear(None)
+        await self._clear()
         self._metrics.clears.inc()
         logger.info("cleared the cache, because %s", reason)

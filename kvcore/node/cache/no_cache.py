@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import ClassVar
 
-from kvcore.backends import CachePage, Capability, InstallRequest, RefreshRequest, ReserveRequest
+from kvcore.backends import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.backends.slots import TAKEN, Reservation
-from kvcore.model import Entry, Version
+from kvcore.model import Entry
 
 __all__ = ("NoCache",)
 
 
-class NoCache:
-    """A cache that keeps nothing. Reads and stored writes skip it; with it, the rarer paths need no special case."""
-
-    capabilities: ClassVar[frozenset[Capability]] = frozenset()
+class NoCache(Cache):
+    """A cache that keeps nothing. Reads and writes skip it. With it, the rarer paths need no special case."""
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         """Find nothing."""
@@ -26,16 +23,20 @@ class NoCache:
         return [TAKEN] * len(requests)
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
-        """Take no entry, so that the node stores an accepted write before it responds."""
+        """Take no entry."""
         return [False] * len(installs)
 
     async def refresh(self, refreshes: Sequence[RefreshRequest]) -> Sequence[bool]:
         """Find nothing stale."""
         return [False] * len(refreshes)
 
-    async def fence(self, version: Version) -> None:
+    async def clear(self) -> None:
         """Do nothing."""
 
-    async def scan(self, prefix: str, cursor: str | None) -> CachePage:
-        """Return an empty page."""
-        return CachePage({}, None)
+    async def stats(self) -> CacheStats:
+        """Count nothing."""
+        return CacheStats(keys_count=0, memory_used_bytes=0, hits=0, misses=0, evictions=0)
+
+    async def ping(self) -> str:
+        """Name no server."""
+        return ""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Final
@@ -76,7 +76,8 @@ class _Watcher(msgspec.Struct, eq=False):
 class Feed:
     """The changes of a store with the capability CHANGES. `poll` and `trim` must run in the background."""
 
-    def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics) -> None:
+    def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
         store = store.with_own_breaker("the change log")  # polls that work must not hide writes that fail
         self._log = ChangeLogReader(store)
         self._get = store.guarded_slow("get", DEADLINE_S, check_result_count(store.backend.get, may_end_early=True))
@@ -126,11 +127,15 @@ class Feed:
     async def entries(self, keys: Sequence[str]) -> list[Entry | None]:
         """Return the current entries of the keys, or of the first ones if they are too large for a page.
 
+        An entry that had expired before the store was asked is a tombstone. A later time could hide a renewal.
+
         Raises:
             UnavailableError: the store does not respond.
         """
+        now_ms = self._now_ms()
         with read_only_call():
-            entries = list(await self._get(keys)) if keys else []
+            stored = await self._get(keys) if keys else ()
+        entries = [entry if entry is None or entry.is_live(now_ms) else Entry(entry.version) for entry in stored]
         size_bytes = 0
         for count, (key, entry) in enumerate(zip(keys, entries, strict=False)):
             size_bytes += len(key) + (len(entry.value or b"") if entry else 0)

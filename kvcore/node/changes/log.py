@@ -71,14 +71,14 @@ class ChangeLogReader:
 
     def __init__(self, store: Tier[Store], deadline_s: float = DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
-        self._watermarks = store.guarded_slow("log_watermarks", deadline_s, lambda _: log.log_watermarks())
+        self._watermarks = store.guarded_slow("log_watermarks", deadline_s, log.log_watermarks)
         self._headers = store.guarded_slow("log_headers", deadline_s, check_result_count(log.log_headers))
         self._records = store.guarded_slow("log_records", deadline_s, check_result_count(log.log_records))
         self._trim = store.guarded_slow("trim_log", deadline_s, log.trim_log)
 
     async def watermarks(self) -> HighWatermarks:
         """Return the current high watermarks."""
-        return await self._watermarks(None)
+        return await self._watermarks()
 
     async def position(self, watermarks: HighWatermarks) -> Position:
         """Return the position at the high watermarks."""

@@ -9,7 +9,6 @@ import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
 import msgspec
@@ -49,7 +48,7 @@ def background_call(
 
     It raises `UnavailableError` if the backend fails, or takes longer than both `timeout_s` and the tier's deadline.
     """
-    return partial(tier.without_breaker().guarded_slow(operation, timeout_s, lambda _: call()), None)
+    return tier.without_breaker().guarded_slow(operation, timeout_s, call)
 
 
 class Reporter:

@@ -57,7 +57,7 @@ class ClusterView:
         self._servers: dict[Kind, SharedCall[Sequence[ServerState]]] = {
             kind: SharedCall(background_call(tier, "servers", tier.backend.servers, _SERVERS_TIMEOUT_S))
             for kind, tier in tiers.items()
-            if Capability.SERVERS in tier.backend.capabilities
+            if Capability.STATUS in tier.backend.capabilities
         }
         self._queue_stats: SharedCall[QueueStats] | None = None
         if (queue := tiers.get("queue")) is not None:

@@ -17,13 +17,12 @@ from prometheus_client.platform_collector import PlatformCollector
 from prometheus_client.process_collector import ProcessCollector
 
 from kvcore import __version__
-from kvcore.backends import Capability, Channel, Kind, Pooled, QueueStats, require
+from kvcore.backends import Capability, Channel, Kind, QueueStats, Status, require
 from kvcore.errors import ConditionFailedError, RequestError
 from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
 from kvcore.node.metrics.types import Counter, MetricFamilies, MetricInfo
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
-from kvcore.node.transactions.operations import TransactionResult
 
 __all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 
@@ -207,23 +206,23 @@ class WriteMetrics:
         ).labels()
         self.retries = families.counter(
             "kvcore_write_retries_total",
-            "Writes that were sent again with a higher version, because clocks differ or the store was behind.",
+            "Writes that were sent again with a higher version, because the store had a newer one.",
         ).labels()
         self._mutations = families.counter(
             "kvcore_mutations_total",
-            "Writes that this process applied to the store, by result. superseded: the store had a newer version; conflict: the"
-            " condition failed; rejected: the store refused it (a dead letter, if it came from the queue).",
+            "Writes that this process applied to the store, by result. superseded: the store had a newer version;"
+            " rejected: the store refused it (a dead letter, if it came from the queue).",
             apply_status=tuple(ApplyStatus),
         ).initialize_labels()
         self._transactions = families.counter(
             "kvcore_transactions_total",
-            "Transactions and patches, by result. conflict: a condition failed; refused: another error of the request, such as a"
-            " wrong type; unavailable: status 503. A retry counts again.",
+            "Transactions, patches and conditional writes, by result. conflict: a condition failed; refused:"
+            " another error of the request, such as a wrong type; unavailable: status 503. A retry counts again.",
             result=("committed", "conflict", "refused", "unavailable"),
         ).initialize_labels()
 
-    def count_transactions(self, results: Sequence[TransactionResult]) -> None:
-        """Count the results of transactions and patches."""
+    def count_transactions(self, results: Sequence[object]) -> None:
+        """Count the results of transactions, each a list of entries or an error."""
         errors = [result for result in results if not isinstance(result, list)]
         self._transactions.labels("committed").inc(len(results) - len(errors))
         for error in errors:
@@ -314,7 +313,7 @@ class TierMetrics:
             "Statements and connection attempts that the backend repeated by itself.",
             tier=kinds,
         )
-        self._pools: dict[Kind, tuple[Pooled, Counter]] = {}
+        self._pools: dict[Kind, tuple[Status, Counter]] = {}
         families.on_collect(self._update_pools)
 
     def batch_observer(self, tier: Kind, operation: str) -> Callable[[int], None]:
@@ -347,8 +346,8 @@ class TierMetrics:
         for state in BreakerState:
             self._transitions.labels(tier.kind, state.value)
         self._breakers.labels(tier.kind).set_function(lambda: tier.breaker.state is not BreakerState.CLOSED)
-        if Capability.POOL in tier.backend.capabilities:
-            self._pools[tier.kind] = require(tier.backend, Capability.POOL), self._retries.labels(tier.kind)
+        if Capability.STATUS in tier.backend.capabilities:
+            self._pools[tier.kind] = require(tier.backend, Capability.STATUS), self._retries.labels(tier.kind)
 
     def has_disconnected_backend(self) -> bool:
         """Return True if a backend that reports its connections has none."""
@@ -358,11 +357,13 @@ class TierMetrics:
     def _update_pools(self) -> None:
         self._connections.clear()
         self._connections_limit.clear()
-        for tier, (pooled, retries) in self._pools.items():
+        for tier, (status, retries) in self._pools.items():
             try:
-                stats = pooled.pool()
+                stats = status.pool()
             except Exception:  # a bug in a backend must not hide the other metrics
                 logger.exception("the %s failed to return the state of its connections", tier)
+                continue
+            if stats is None:
                 continue
             self._connections.labels(tier, "open").set(stats.open)
             self._connections.labels(tier, "in-use").set(stats.in_use)

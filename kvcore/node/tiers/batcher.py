@@ -11,7 +11,6 @@ import contextvars
 import copy
 import itertools
 import math
-from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence, Sized
 from typing import Any, Final, Generic, TypeVar
 
@@ -26,8 +25,6 @@ _MAX_LINGER_ITERATIONS: Final = 16
 """How many iterations of the event loop a batch waits for more items."""
 _WAKE_BATCH_SIZE: Final = 100
 """How many callers to wake before other tasks run. Each of them needs some microseconds."""
-_MAX_FAILED_CALLS: Final = 24
-"""Failed calls after which the backend counts as broken. Enough to find two items among a thousand."""
 _PENDING: Final[Any] = object()
 
 Item = TypeVar("Item")  # hashable if equal items are coalesced
@@ -99,7 +96,8 @@ class _QueuedItem(msgspec.Struct, gc=False):
 class Batcher(Generic[Item, Result]):
     """Passes the items of many concurrent callers to `call` together.
 
-    * `call` returns results in the order of its items. It may return those of the first items only: the rest is queued again.
+    * `call` returns results or errors in the order of its items. It may return those of the first items only: the rest
+      is queued again.
     * With `coalesce`, equal waiting items are sent once. An item never joins a running call, whose result may be too old.
     * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
     * Items keep their order. `item_size` returns the bytes of an item; a call takes at most `batch_bytes`, or one item.
@@ -108,7 +106,7 @@ class Batcher(Generic[Item, Result]):
 
     def __init__(
         self,
-        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]],
+        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result | KvcoreError]]],
         *,
         name: str,
         in_flight: int,
@@ -241,45 +239,18 @@ class Batcher(Generic[Item, Result]):
         return len(self._waiting)
 
     async def _run(self) -> None:
-        """Make a bulk call. If one or two items trigger a bug in the backend, find them and serve the others."""
+        """Make a bulk call with the items that wait."""
         # A caller with several items has collected them already.
         if self._waiting_bytes <= self._max_batch_bytes and not self._waiting[-1].position:
             await linger(self._waiting, self._max_batch)
         batch = self._pop_batch()
         self._is_collecting = False
         self._schedule()
-        calls = deque([batch] if batch else [])
-        failures, error = 0, None
-        while calls:
-            chunk = calls.popleft()
-            if failures < _MAX_FAILED_CALLS:
-                error = await self._try_call(chunk, is_retry=failures > 0)
-            if error is None:
-                continue
-            failures += 1
-            first, second = self._split(chunk)
-            if first and failures < _MAX_FAILED_CALLS:
-                calls += (first, second)
-            else:
-                _fail(chunk, error)
-
-    def _split(self, batch: list[_QueuedItem]) -> tuple[list[_QueuedItem], list[_QueuedItem]]:
-        """Split a call in two. Coalesced items stay together. The first half of a single item is empty."""
-        if not self._coalesce:
-            return batch[: len(batch) // 2], batch[len(batch) // 2 :]
-        items = self._call_items(batch)
-        first = set(items[: len(items) // 2])
-        return [queued for queued in batch if queued.item in first], [
-            queued for queued in batch if queued.item not in first
-        ]
-
-    def _call_items(self, batch: list[_QueuedItem]) -> list[Item]:
+        if not batch:
+            return
         items = [queued.item for queued in batch]
-        return list(dict.fromkeys(items)) if self._coalesce else items
-
-    async def _try_call(self, batch: list[_QueuedItem], *, is_retry: bool) -> BackendError | None:
-        """Make a bulk call and set the results. Return a `BackendError` instead of passing it on."""
-        items = self._call_items(batch)
+        if self._coalesce:
+            items = list(dict.fromkeys(items))
         if self._observe is not None:
             self._observe(len(items))
         if self._traced:
@@ -288,21 +259,18 @@ class Batcher(Generic[Item, Result]):
             results = await self._call(items)
             if not 0 < len(results) <= len(items):
                 raise BackendError(f"{self._name} returned {len(results)} results for {len(items)} items")
-        except BackendError as error:
-            return error
         except BaseException as error:  # the callers get it
-            _fail(batch, error.after(may_have_applied=is_retry) if isinstance(error, UnavailableError) else error)
+            _fail(batch, error)
             if not isinstance(error, Exception):
                 raise
-            return None
+            return
         if len(results) < len(batch):
             batch, results = self._requeue_unfinished(batch, items, results)
         await _wake(_set_results(batch, results))
-        return None
 
     def _requeue_unfinished(
-        self, batch: list[_QueuedItem], items: list[Item], results: Sequence[Result]
-    ) -> tuple[list[_QueuedItem], Sequence[Result]]:
+        self, batch: list[_QueuedItem], items: list[Item], results: Sequence[Result | KvcoreError]
+    ) -> tuple[list[_QueuedItem], Sequence[Result | KvcoreError]]:
         """Return what has a result, and the result of each. The rest waits again, in front."""
         if self._coalesce:
             by_item = dict(zip(items, results, strict=False))

@@ -1,8 +1,8 @@
-"""Finds the one item that makes a backend fail, so that the others of a bulk call succeed.
+"""Finds the one item that makes a bulk call fail, so that the others succeed.
 
-A backend may have a bug that one rare value triggers. The core then makes the call for each half, and so on, until it has
-found the item. First it makes the call with a harmless item: if that fails too, the whole backend is broken, and the
-caller tries again later.
+A backend may refuse one item, or have a bug that one rare value triggers. `bisect` then makes the call for each half,
+and so on, until it has found the item. Before a write is blamed for a bug, the call is made with a *probe*, which is a
+harmless item. If that fails too, the whole backend is broken, and the caller tries again later.
 """
 
 from __future__ import annotations
@@ -11,23 +11,66 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Final, TypeVar
 
-from kvcore.backends import Cache, RefreshRequest, Store
-from kvcore.errors import BackendError, UnavailableError
-from kvcore.logs import log_fields
-from kvcore.model import NEVER, ZERO, ApplyResult, ApplyStatus, Entry, Mutation
-from kvcore.node.tiers.tier import Tier, check_result_count
-from kvcore.node.writes.apply import result_for_writer
+from msgspec.structs import replace
 
-__all__ = ("PROBE_KEY", "isolated_apply", "isolated_refresh")
+from kvcore.backends import Cache, RefreshRequest, Store
+from kvcore.errors import BackendError, KvcoreError, RejectedError, UnavailableError, copy_error
+from kvcore.logs import log_fields
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
+from kvcore.node.tiers.tier import Tier, check_result_count
+
+__all__ = ("PROBE", "BulkCall", "bisect", "isolated", "isolated_apply", "isolated_refresh", "result_of_repeat")
 
 logger = logging.getLogger(__name__)
 
-PROBE_KEY: Final = "kvcore.probe"
-"""The key of harmless items. They leave nothing in a store or cache."""
+PROBE: Final = Mutation("kvcore.probe", Entry(ZERO))
+"""The mutation that tests a tier. It leaves nothing in a store or cache."""
+_MAX_FAILED_CALLS: Final = 24
+"""Failed calls after which the backend counts as broken. Enough to find two items among a thousand."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 BulkCall = Callable[[Sequence[Item]], Awaitable[Sequence[Result]]]
+
+
+async def bisect(
+    call: BulkCall[Item, Result],
+    items: Sequence[Item],
+    recover: Callable[[Sequence[Item], KvcoreError], Awaitable[Sequence[Result] | None]],
+) -> Sequence[Result]:
+    """Return the results of a bulk call. Like the call, this may return those of the first items only.
+
+    After an error, `recover` gets the items of the failed call. It returns their results, or raises, or returns None to
+    have the call repeated for each half. For a single item, it must not return None.
+    """
+    try:
+        return await call(items)
+    except KvcoreError as error:
+        if (results := await recover(items, error)) is not None:
+            return results
+    middle = len(items) // 2
+    first = await bisect(call, items[:middle], recover)
+    return first if len(first) < middle else [*first, *await bisect(call, items[middle:], recover)]
+
+
+def isolated(call: BulkCall[Item, Result]) -> BulkCall[Item, Result | KvcoreError]:
+    """Return a guarded bulk call in which an item that triggers a bug gets `BackendError`, and the others succeed."""
+
+    def run(items: Sequence[Item]) -> Awaitable[Sequence[Result | KvcoreError]]:
+        failures = 0
+
+        async def recover(part: Sequence[Item], error: KvcoreError) -> Sequence[Result | KvcoreError] | None:
+            nonlocal failures
+            failures += 1
+            if isinstance(error, BackendError) and len(part) > 1 and failures < _MAX_FAILED_CALLS:
+                return None
+            if isinstance(error, UnavailableError):
+                error = error.after(may_have_applied=failures > 1)
+            return [copy_error(error) for _ in part]
+
+        return bisect(call, items, recover)
+
+    return run
 
 
 def isolated_apply(
@@ -36,36 +79,60 @@ def isolated_apply(
     deadline_s: float | None = None,
     defer: Callable[[Mutation], Awaitable[None]] | None = None,
 ) -> BulkCall[Mutation, ApplyResult]:
-    """Return the store's `apply`, guarded. A mutation that triggers a bug in the store is REJECTED.
+    """Return the store's `apply`, guarded. A mutation that the store refuses, or that triggers a bug, is REJECTED.
 
-    A store may be unavailable for a single key, as CockroachDB is if a range has lost its majority. With `defer`, such a
-    mutation is passed to that function, and its status is UNKNOWN.
+    A store may be unavailable for a single key, as CockroachDB is if a range has lost its majority. With `defer`, such
+    a mutation is passed to that function, and its status is UNKNOWN.
     """
-    apply = store.guarded("apply", check_result_count(store.backend.apply), deadline_s=deadline_s)
-
-    async def probe(mutations: Sequence[Mutation]) -> None:
-        await _probe(apply, Mutation(PROBE_KEY, Entry(mutations[0].version), NEVER))
-
-    async def apply_one(mutation: Mutation) -> ApplyResult:
-        await probe([mutation])
-        try:
-            (result,) = await apply([mutation])
-        except BackendError as error:
-            return ApplyResult(ApplyStatus.REJECTED, reason=str(error))
-        except UnavailableError:
-            if defer is None:
-                raise
-            await probe([mutation])
-            await defer(mutation)
-            return ApplyResult(ApplyStatus.UNKNOWN)
-        return result
-
-    def adjust_retried(mutation: Mutation, result: ApplyResult) -> ApplyResult:
-        return result_for_writer(mutation, result, repeated=True)
-
-    return _bisect_on_error(
-        apply, apply_one, adjust_retried=adjust_retried, check_available=None if defer is None else probe
+    apply = store.guarded(
+        "apply", check_result_count(store.backend.apply), deadline_s=deadline_s, refusals=(RejectedError,)
     )
+
+    async def run(mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        may_have_applied = False
+
+        async def recover(part: Sequence[Mutation], error: KvcoreError) -> Sequence[ApplyResult] | None:
+            nonlocal may_have_applied
+            if not isinstance(error, (BackendError, RejectedError)):
+                if defer is None:
+                    raise error
+                await _probe(apply, PROBE)
+            may_have_applied = True
+            return None if len(part) > 1 else [await _apply_alone(apply, part[0], defer)]
+
+        try:
+            results = await bisect(apply, mutations, recover)
+        except UnavailableError as error:
+            raise error.after(may_have_applied=may_have_applied) from error.__cause__
+        return list(map(result_of_repeat, results)) if may_have_applied else results
+
+    return run
+
+
+async def _apply_alone(
+    apply: BulkCall[Mutation, ApplyResult], mutation: Mutation, defer: Callable[[Mutation], Awaitable[None]] | None
+) -> ApplyResult:
+    """Apply a mutation that has failed, right after a probe has shown that the store works."""
+    await _probe(apply, PROBE)
+    try:
+        (result,) = await apply([mutation])
+    except (BackendError, RejectedError) as error:
+        return ApplyResult(ApplyStatus.REJECTED, reason=str(error))
+    except UnavailableError:
+        if defer is None:
+            raise
+        await _probe(apply, PROBE)
+        await defer(mutation)
+        return ApplyResult(ApplyStatus.UNKNOWN)
+    return result
+
+
+def result_of_repeat(result: ApplyResult) -> ApplyResult:
+    """Return the result of a mutation that was sent before. It may have been applied then, and overwritten since.
+
+    So it must not count as superseded: its writer would send it a third time, with a higher version.
+    """
+    return replace(result, status=ApplyStatus.UNKNOWN) if result.status is ApplyStatus.SUPERSEDED else result
 
 
 def isolated_refresh(
@@ -76,57 +143,27 @@ def isolated_refresh(
         "refresh", check_result_count(cache.backend.refresh), deadline_s=deadline_s, bypass_breaker=bypass_breaker
     )
 
-    async def refresh_one(request: RefreshRequest) -> bool:
-        await _probe(refresh, RefreshRequest(PROBE_KEY, ZERO, None, 1))
+    async def recover(part: Sequence[RefreshRequest], error: KvcoreError) -> Sequence[bool] | None:
+        if not isinstance(error, BackendError):
+            raise error
+        if len(part) > 1:
+            return None
+        await _probe(refresh, RefreshRequest(PROBE.key, ZERO, None, 1))
         try:
-            (was_stale,) = await refresh([RefreshRequest(request.key, request.version, None, request.ttl_ms)])
-        except BackendError as error:
+            return await refresh([replace(part[0], entry=None)])
+        except BackendError as second_error:
             logger.error(  # noqa: TRY400 - the tier has logged the traceback
-                "a key may be stale in the cache until it expires there: %s", error, extra=log_fields(key=request.key)
+                "a key may be stale in the cache until it expires there: %s",
+                second_error,
+                extra=log_fields(key=part[0].key),
             )
-            return False
-        return was_stale
+            return [False]
 
-    return _bisect_on_error(refresh, refresh_one, adjust_retried=lambda _, result: result)
+    return lambda requests: bisect(refresh, requests, recover)
 
 
-async def _probe(call: BulkCall[Item, Any], probe_item: Item) -> None:
+async def _probe(call: BulkCall[Item, Any], probe: Item) -> None:
     try:
-        await call([probe_item])
-    except BackendError as error:
+        await call([probe])
+    except (BackendError, RejectedError) as error:
         raise UnavailableError(str(error)) from error
-
-
-def _bisect_on_error(
-    call: BulkCall[Item, Result],
-    call_one: Callable[[Item], Awaitable[Result]],
-    *,
-    adjust_retried: Callable[[Item, Result], Result],
-    check_available: Callable[[Sequence[Item]], Awaitable[None]] | None = None,
-) -> BulkCall[Item, Result]:
-    """Return a function that makes `call` and, after a `BackendError`, repeats it for each half, down to `call_one`.
-
-    It does the same after any `UnavailableError` if `check_available` finds that the backend works. `adjust_retried` corrects the
-    results of items that an earlier call may have done already.
-    """
-
-    async def bisect(items: Sequence[Item]) -> Sequence[Result]:
-        try:
-            return await call(items)
-        except UnavailableError as error:
-            if not isinstance(error, BackendError):
-                if check_available is None:
-                    raise
-                await check_available(items)
-            is_retry = error.outcome == "unknown"
-        try:
-            if len(items) == 1:
-                results = [await call_one(items[0])]
-            else:
-                middle = len(items) // 2
-                results = [*await bisect(items[:middle]), *await bisect(items[middle:])]
-            return list(map(adjust_retried, items, results)) if is_retry else results
-        except UnavailableError as error:
-            raise error.after(may_have_applied=True) from error.__cause__  # an earlier call may have done a part
-
-    return bisect

@@ -13,17 +13,18 @@ import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
-from kvcore.backends import Capability, Kind
+from kvcore.backends import Capability, Kind, require
 from kvcore.config.settings import TierSettings
 from kvcore.errors import (
     BackendError,
     CircuitOpenError,
     DiskFullError,
+    KvcoreError,
     OverloadedError,
     ReadOnlyError,
+    RequestError,
     UnavailableError,
 )
 from kvcore.node.tiers.batcher import Batcher
@@ -36,6 +37,7 @@ __all__ = ("CallOutcome", "Tier", "check_result_count", "ping", "with_none_resul
 logger = logging.getLogger(__name__)
 
 B = TypeVar("B")
+P = ParamSpec("P")
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 
@@ -96,15 +98,16 @@ class Tier(Generic[B]):
     def guarded(
         self,
         operation: str,
-        call: Callable[[Item], Awaitable[Result]],
+        call: Callable[P, Awaitable[Result]],
         *,
         deadline_s: float | None = None,
         slow_is_failure: bool = True,
         bypass_breaker: bool = False,
-    ) -> Callable[[Item], Awaitable[Result]]:
+        refusals: tuple[type[RequestError], ...] = (),
+    ) -> Callable[P, Awaitable[Result]]:
         """Return `call`, an operation of the backend, behind the circuit breaker and with a deadline.
 
-        The returned function only raises `UnavailableError`.
+        The returned function only raises `UnavailableError` and `refusals`.
 
         Args:
             operation: The name for metrics and traces.
@@ -112,17 +115,19 @@ class Tier(Generic[B]):
             deadline_s: Default: the tier's deadline. `math.inf` saves the timer.
             slow_is_failure: Count a call that exceeds the deadline as a failure of the tier.
             bypass_breaker: Make the call even if the circuit breaker is open. If it succeeds, the breaker closes.
+            refusals: The errors by which the contract lets the backend refuse this operation.
         """
         timeout_s = self.settings.deadline_s if deadline_s is None else deadline_s
-        timed_call = call if timeout_s == math.inf else partial(_call_within, timeout_s, call)
+        timed_call = call if timeout_s == math.inf else _with_timeout(call, timeout_s)
         on_call_end = self._call_observer(operation)
+        responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, *refusals)
 
-        async def wrapper(argument: Item) -> Result:
+        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
             self._acquire(bypass_breaker=bypass_breaker)
             outcome: CallOutcome = "cancelled"
             started_at = time.perf_counter()
             try:
-                result = await timed_call(argument)
+                result = await timed_call(*args, **kwargs)
             except TimeoutError:
                 outcome = "timeout"
                 if slow_is_failure:
@@ -130,8 +135,8 @@ class Tier(Generic[B]):
                 else:
                     self.breaker.record_cancellation()
                 raise UnavailableError(f"{self.name} did not respond within {timeout_s:g} s") from None
-            except (OverloadedError, ReadOnlyError) as error:
-                outcome = "overloaded" if isinstance(error, OverloadedError) else "unavailable"
+            except responses as error:
+                outcome = _classify_response(error)
                 self.breaker.record_success()  # it responded, and an open breaker would refuse reads too
                 raise
             except UnavailableError:
@@ -174,8 +179,8 @@ class Tier(Generic[B]):
         return tier
 
     def guarded_slow(
-        self, operation: str, deadline_s: float, call: Callable[[Item], Awaitable[Result]]
-    ) -> Callable[[Item], Awaitable[Result]]:
+        self, operation: str, deadline_s: float, call: Callable[P, Awaitable[Result]]
+    ) -> Callable[P, Awaitable[Result]]:
         """Return `guarded` for an operation that may be slow. Missing the deadline does not open the circuit breaker."""
         deadline_s = max(deadline_s, self.settings.deadline_s)
         return self.guarded(operation, call, deadline_s=deadline_s, slow_is_failure=False)
@@ -190,23 +195,23 @@ class Tier(Generic[B]):
             raise
 
     def _with_span(
-        self, tracer: Tracer, operation: str, call: Callable[[Item], Awaitable[Result]]
-    ) -> Callable[[Item], Awaitable[Result]]:
+        self, tracer: Tracer, operation: str, call: Callable[P, Awaitable[Result]]
+    ) -> Callable[P, Awaitable[Result]]:
         name = f"{self.kind}.{operation}"
         attributes: dict[str, str | int] = {"kvcore.tier": self.kind, "kvcore.backend": self.settings.backend}
 
-        async def wrapper(argument: Item) -> Result:
+        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
             context = REQUEST_CONTEXT.get()
             if not is_sampled(context.traceparent):  # or background work of the node, which belongs to no trace
-                return await call(argument)
+                return await call(*args, **kwargs)
             with start_span(tracer, name, "client", context, attributes):
-                return await call(argument)
+                return await call(*args, **kwargs)
 
         return wrapper
 
     def batcher(
         self,
-        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]],
+        call: Callable[[Sequence[Item]], Awaitable[Sequence[Result | KvcoreError]]],
         *,
         item_size: Callable[[Item], int],
         coalesce: bool = False,
@@ -228,9 +233,18 @@ class Tier(Generic[B]):
         )
 
 
-async def _call_within(timeout_s: float, call: Callable[[Item], Awaitable[Result]], argument: Item) -> Result:
-    async with asyncio.timeout(timeout_s):
-        return await call(argument)
+def _with_timeout(call: Callable[P, Awaitable[Result]], timeout_s: float) -> Callable[P, Awaitable[Result]]:
+    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
+        async with asyncio.timeout(timeout_s):
+            return await call(*args, **kwargs)
+
+    return wrapper
+
+
+def _classify_response(error: KvcoreError) -> CallOutcome:
+    if isinstance(error, RequestError):
+        return "ok"
+    return "overloaded" if isinstance(error, OverloadedError) else "unavailable"
 
 
 async def ping(tier: Tier[Any]) -> ComponentHealth:
@@ -250,7 +264,8 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
     except Exception as error:  # a bug in the backend
         logger.exception("%s raised an unexpected error", tier.name)
         detail = type(error).__name__
-    warnings = tier.backend.warnings() if Capability.WARNINGS in tier.backend.capabilities else ()
+    has_status = Capability.STATUS in tier.backend.capabilities
+    warnings = require(tier.backend, Capability.STATUS).warnings() if has_status else ()
     return ComponentHealth(
         status="down" if detail and not is_full else "up",
         backend=tier.settings.backend,

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+import msgspec
 from msgspec import UNSET
 
 from kvcore.backends import Snapshot
@@ -21,17 +22,36 @@ from kvcore.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from kvcore.model import JSON, PRESENT, ZERO, Entry, Mutation, Version, successor, version_stamp
+from kvcore.model import JSON, ZERO, Entry, Mutation, Version, successor, version_stamp
 from kvcore.node.clock import HybridClock
 from kvcore.node.transactions.json_values import increment_counter, is_same_json, merge_patch
 from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.transactions.saved_results import decode_result, encode_result, transaction_digest
-from kvcore.node.writes.requests import Write, condition_failed_error
+from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
+from kvcore.node.writes.requests import Write
 from kvcore.validation.entries import EntryValidator
 
-__all__ = ("Decision", "PendingTransaction", "ResponseBudget", "operation_error", "response_too_large_error")
+__all__ = (
+    "Deferral",
+    "Evaluation",
+    "PendingTransaction",
+    "ResponseBudget",
+    "operation_error",
+    "response_too_large_error",
+)
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
+
+
+class Deferral(msgspec.Struct, frozen=True):
+    """A request has not run, because the store lacks accepted writes that it must see.
+
+    Attributes:
+        cached: The versions that the cache has of them.
+        expected: The versions that its conditions name. They may be in the queue, even if the cache has lost them.
+    """
+
+    cached: Mapping[str, Version]
+    expected: Mapping[str, Version]
 
 
 class ResponseBudget:
@@ -40,7 +60,7 @@ class ResponseBudget:
     def __init__(self, max_bytes: int) -> None:
         self.remaining_bytes = max_bytes
 
-    def charge(self, result: TransactionResult) -> None:
+    def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
         if isinstance(result, list):
             self.remaining_bytes -= sum(map(_size_bytes, result))
@@ -52,6 +72,8 @@ class PendingTransaction:
     Attributes:
         deadline_at: The event loop time after which it must not start.
         is_batch: Whether error messages include the index of the operation.
+        may_defer: It may still wait for accepted writes. Afterwards it sees all that were acknowledged before it began.
+        write_keys: The keys that it may write.
         read_keys: The keys on whose state it depends. Writes to other keys are blind.
         value_keys: The keys whose values it needs.
         refusal: An error to return instead of running it. A saved result takes precedence.
@@ -67,22 +89,26 @@ class PendingTransaction:
         is_batch: bool,
     ) -> None:
         self.operations = request.operations
-        self.digest = transaction_digest(request)
+        self.digest = key_digest(request)
+        self.fingerprint = request_fingerprint(request, is_batch=is_batch) if self.digest else b""
         self.budget = budget
         self.deadline_at = deadline_at
         self.traceparent = traceparent
         self.is_batch = is_batch
         self.refusal: RequestError | None = None
+        self.may_defer = True
+        self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
         self.value_keys: set[str] = set()
-        self.has_writes = False
         self.size_bytes = 0
         for operation in self.operations:
             key, content = operation.key, None
             if isinstance(operation, Write):
-                self.has_writes, content = True, operation.value
+                content, self.traceparent = operation.value, operation.traceparent or traceparent
+                self.write_keys.add(key)
             elif isinstance(operation, Patch):
-                self.has_writes, content = True, operation.merge
+                content = operation.merge
+                self.write_keys.add(key)
                 self.value_keys.add(key)
             elif isinstance(operation, Get) or (content := operation.value) is not None:
                 self.value_keys.add(key)
@@ -93,12 +119,7 @@ class PendingTransaction:
 
 def is_blind(operation: Operation) -> bool:
     """Return True if an operation does not depend on the state of its key."""
-    return isinstance(operation, Write) and operation.expected is None
-
-
-def version_matches(expected: Version, current: Entry | None) -> bool:
-    """Return True if a condition holds. `current` is None if the key does not exist."""
-    return expected == ZERO if current is None else expected in (PRESENT, current.version)
+    return isinstance(operation, Write) and operation.condition is None
 
 
 def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int) -> Entry:
@@ -133,20 +154,22 @@ def response_too_large_error(max_bytes: int) -> ResponseTooLargeError:
 
 def _conditions_error(failures: Sequence[FailedCondition], *, is_batch: bool) -> ConditionFailedError:
     first = failures[0]
-    error = condition_failed_error(first.version)
-    if not is_batch:
-        return error
-    message = f"operation {first.index}: {error}"
-    return ConditionFailedError(message, operations=tuple(failures))
+    state = f"the key has version {first.version}" if first.version else "Key not found"
+    message = f"the condition does not hold: {state}"
+    if is_batch:
+        return ConditionFailedError(f"operation {first.index}: {message}", operations=tuple(failures))
+    return ConditionFailedError(message, version=first.version)
 
 
-class Decision:
+class Evaluation:
     """The results and writes of a group of transactions, computed from one snapshot.
 
     Args:
         cached: The versions that the cache had before the snapshot.
         clock: A fork of the node's clock.
-        horizon: See `ReadPath.purge_horizon`.
+        now_ms: The time before the store was asked. It decides expiry, so that a slow reply expires no key.
+        horizon: See `kvcore.node.clock.purge_horizon`.
+        has_queue: A version that the store lacks may be that of a queued write.
         max_bytes: The max size of the values that one request reads and updates. A group ends when it reaches this size.
 
     Attributes:
@@ -161,18 +184,21 @@ class Decision:
         cached: Mapping[str, Version],
         *,
         clock: HybridClock,
+        now_ms: int,
         horizon: Version,
+        has_queue: bool,
         validator: EntryValidator,
         max_bytes: int,
     ) -> None:
-        self.results: list[TransactionResult] = []
+        self.results: list[TransactionResult | Deferral] = []
         self.writes: dict[str, Mutation] = {}
         self.saved_results: dict[bytes, bytes] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
         self._cached = cached
         self._clock = clock
-        self._now_ms = clock.now_ms()
+        self._now_ms = now_ms
+        self._has_queue = has_queue
         self._horizon = horizon
         self._validator = validator
         self._max_bytes = max_bytes
@@ -181,15 +207,6 @@ class Decision:
     def version(self, key: str) -> Version:
         """Return the version of a key after the requests so far."""
         return self._entries.get(key, _NEVER_WRITTEN).version
-
-    def unstored_versions(self, group: Sequence[PendingTransaction]) -> dict[str, Version]:
-        """Return the accepted writes that the group must see, and that the snapshot does not have."""
-        return {
-            key: version
-            for pending in group
-            for key in sorted(pending.read_keys)
-            if (version := self._cached.get(key, ZERO)) > self.version(key) and version_stamp(version) > self._horizon
-        }
 
     def run(self, group: Sequence[PendingTransaction], loop_time: float) -> None:
         """Run requests in order, until the group has done enough work for one commit."""
@@ -207,18 +224,33 @@ class Decision:
     def _saved_result(self, digest: bytes) -> bytes | None:
         return self._snapshot.results.get(digest) or self.saved_results.get(digest)
 
-    def _run_once(self, pending: PendingTransaction) -> TransactionResult:
+    def _run_once(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Return the saved result of a request, or run it and save its result."""
         if pending.digest and (saved := self._saved_result(pending.digest)):
             self._request_bytes = len(saved)
-            return decode_result(saved)
+            return decode_result(saved, pending.fingerprint)
+        if pending.may_defer and (deferral := self._find_deferral(pending)):
+            return deferral
         try:
             result = pending.refusal or self._run_request(pending)
         except ClockSkewError as error:
             return error  # not final: another node may succeed
         if pending.digest:
-            self.saved_results[pending.digest] = encode_result(result)
+            self.saved_results[pending.digest] = encode_result(result, pending.fingerprint)
         return result
+
+    def _find_deferral(self, pending: PendingTransaction) -> Deferral | None:
+        cached = {key: self._cached[key] for key in pending.read_keys if self._is_unstored(key, self._cached.get(key))}
+        expected: dict[str, Version] = {}
+        for operation in pending.operations if self._has_queue else ():
+            version = None if isinstance(operation, Get) or not operation.condition else operation.condition.version
+            if version and self._is_unstored(operation.key, version):
+                expected[operation.key] = version
+        return Deferral(cached, expected) if cached or expected else None
+
+    def _is_unstored(self, key: str, version: Version | None) -> bool:
+        """Return True if a version is newer than the stored one, and too young to have been stored and purged."""
+        return version is not None and version > self.version(key) and version_stamp(version) > self._horizon
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult:
         """Run the operations of a request. Keep its writes only if all succeed."""
@@ -255,7 +287,7 @@ class Decision:
             return True
         if isinstance(operation, Check) and operation.value is not None:
             return current is not None and self._has_value(current, operation.value)
-        return operation.expected is None or version_matches(operation.expected, current)
+        return operation.condition is None or operation.condition.holds(current)
 
     def _has_value(self, entry: Entry, value: bytes) -> bool:
         if entry.value == value:
@@ -287,13 +319,18 @@ class Decision:
         return entry
 
     def _new_version(self, key: str, *, was_read: bool) -> Version:
-        """Return the version of a write. After a read, it is the successor of the version read, so queued writes win."""
+        """Return the version of a write.
+
+        Suppose that a request reads version 4 while a delete with version 5 is still queued. With version 6, its write
+        would undo a delete that it has never seen. So after a read, the version is the successor of what was read, and
+        the delete wins. A missing key may have been purged, so its base is above all that was purged or fenced off.
+        """
         entry = self._entries.get(key, _NEVER_WRITTEN)
         fence = self._snapshot.fences.get(key, ZERO)
         for version in (entry.version, fence, self._cached.get(key, ZERO)):
             if version != ZERO:
                 self._clock.observe(version)
-        stamp = self._clock.stamp(self._now_ms)
+        stamp = self._clock.stamp()
         if not was_read:
             return stamp
         replaced = entry.version if entry.is_live(self._now_ms) else max(entry.version, self._horizon, fence)

@@ -8,8 +8,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from kvcore.errors import KvcoreError
-from kvcore.model import Entry, Version
-from kvcore.node.writes.requests import Write
+from kvcore.model import Entry
+from kvcore.node.writes.requests import Condition, Write
 
 __all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult")
 
@@ -21,13 +21,13 @@ class Get(msgspec.Struct, frozen=True, gc=False):
 
 
 class Check(msgspec.Struct, frozen=True, gc=False):
-    """A condition on a key: either `expected` (see `Mutation`), or the `value` that the key must have.
+    """A test of a key: either a `condition`, or the `value` that the key must have.
 
     If the key has a JSON value, whitespace and the order of members do not matter.
     """
 
     key: str
-    expected: Version | None = None
+    condition: Condition | None = None
     value: bytes | None = None
 
 
@@ -35,14 +35,14 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
     """An update of a key: add `increment` to a counter, apply the JSON merge patch `merge`, or only set the TTL.
 
     `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the patch
-    creates the key. `expected` and `idempotency_key` are as in `Write`, but the key needs no condition.
+    creates the key. `condition` and `idempotency_key` are as in `Write`, but the key needs no condition.
     """
 
     key: str
     increment: int | None = None
     merge: bytes | None = None
     ttl_s: int | UnsetType | None = UNSET
-    expected: Version | None = None
+    condition: Condition | None = None
     idempotency_key: bytes = b""
 
 
@@ -50,7 +50,11 @@ Operation = Get | Check | Write | Patch
 
 
 class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
-    """Operations that succeed or fail together. `caller` separates the idempotency keys of different callers."""
+    """Operations that succeed or fail together.
+
+    An `idempotency_key` belongs to its `caller` and its first request. That request gets its first result again, from
+    any node. Another one gets `IdempotencyKeyReusedError`.
+    """
 
     operations: Sequence[Operation]
     idempotency_key: bytes = b""

@@ -1,19 +1,19 @@
-"""Transactions and patches. Concurrent requests form a group, which is one transaction of the store.
+"""Transactions, patches and conditional writes. Concurrent requests form a group, which is one commit of the store.
 
-`kvcore.node.transactions.evaluation` decides what a group writes. This module does the I/O before and after.
+`evaluation` decides what a group writes. This module does the I/O before and after.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from kvcore.backends import Capability, Commit, RefreshRequest, Snapshot, Store, Transaction, Transactions, require
+from kvcore.backends import Commit, Snapshot, Store, Transaction
 from kvcore.config.settings import Settings
 from kvcore.errors import (
     BackendError,
@@ -26,13 +26,16 @@ from kvcore.errors import (
     UnavailableError,
     copy_error,
 )
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
-from kvcore.node.clock import HybridClock
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Version
+from kvcore.node.cache.coordinator import CacheCoordinator, Leases
+from kvcore.node.clock import HybridClock, purge_horizon
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.reads.path import ReadPath
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.poison import bisect
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
-    Decision,
+    Deferral,
+    Evaluation,
     PendingTransaction,
     ResponseBudget,
     operation_error,
@@ -40,62 +43,64 @@ from kvcore.node.transactions.evaluation import (
 )
 from kvcore.node.transactions.json_values import COUNTER_RANGE
 from kvcore.node.transactions.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.writes.apply import TtlPolicy
-from kvcore.node.writes.direct import DirectWriter
-from kvcore.node.writes.path import WritePath
-from kvcore.node.writes.requests import Write, check_ttl
+from kvcore.node.writes.apply import WriteObserver
+from kvcore.node.writes.backlog import Backlog
+from kvcore.node.writes.requests import Write, check_ttl, check_write
 from kvcore.tracing import REQUEST_CONTEXT
 from kvcore.validation.entries import EntryValidator
 from kvcore.validation.strict_json import check_json
 
-__all__ = ("TransactionPath",)
+__all__ = ("ResultCallback", "TransactionPath")
+
+ResultCallback = Callable[[int, TransactionResult], None]
+"""Called with the position and the result of a request, while others of the same call wait for accepted writes."""
 
 _Group = Sequence[PendingTransaction]
+_GroupResults = Sequence[TransactionResult | Deferral]
 
 _UNLIMITED_BYTES: Final = 1 << 62
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
 class TransactionPath:
-    """Checks requests, and commits them in groups. `new_token` returns a token that no lease has had."""
+    """Checks requests, and commits them in groups. `observer` gets their writes."""
 
     def __init__(
         self,
         settings: Settings,
         *,
         clock: HybridClock,
+        cache: CacheCoordinator,
         store: Tier[Store],
         validator: EntryValidator,
-        read_path: ReadPath,
-        write_path: WritePath,
-        direct_writer: DirectWriter,
-        ttl_policy: TtlPolicy,
-        new_token: Callable[[], str],
+        backlog: Backlog,
         metrics: Metrics,
+        observer: WriteObserver,
     ) -> None:
+        self._settings = settings
         self._limits = settings.limits
         self._max_bytes = max(settings.limits.page_bytes, settings.limits.max_value_bytes)
         self._clock = clock
-        self._store = store.backend
+        self._cache = cache
         self._validator = validator
-        self._read_path = read_path
-        self._write_path = write_path
-        self._direct_writer = direct_writer
-        self._ttl_policy = ttl_policy
-        self._new_token = new_token
+        self._backlog = backlog
         self._metrics = metrics.writes
-        self._transact = store.guarded("transact", self._call_store)
+        self._observer = observer
+        self._transact = store.guarded(
+            "transact", store.backend.transact, refusals=(ResponseTooLargeError, RejectedError)
+        )
         # With this min size, the limit on the bytes of a group also keeps it within `store.batch` operations.
         operation_bytes = max(1, store.settings.batch_bytes // store.settings.batch)
-        # Readers have their own groups, so they never wait for a lock.
-        self._readers, self._writers = (
-            store.batcher(
+
+        def build_batcher() -> Batcher[PendingTransaction, TransactionResult | Deferral]:
+            return store.batcher(
                 self._run_group,
                 item_size=lambda pending: max(pending.size_bytes, operation_bytes * len(pending.operations)),
                 observe=metrics.tiers.batch_observer("store", "transact"),
             )
-            for _ in range(2)
-        )
+
+        # Readers have their own groups, so they never wait for a lock.
+        self._readers, self._writers = build_batcher(), build_batcher()
 
     async def aclose(self) -> None:
         """Wait for running calls."""
@@ -103,18 +108,22 @@ class TransactionPath:
         await self._writers.aclose()
 
     async def run(
-        self, requests: Sequence[TransactionRequest], *, is_batch: bool, max_bytes: int | None = None
+        self,
+        requests: Sequence[TransactionRequest],
+        *,
+        is_batch: bool,
+        max_bytes: int | None = None,
+        on_early_result: ResultCallback | None = None,
     ) -> list[TransactionResult]:
-        """Return the result of each request. See `KeyValueService.transact`, and `KeyValueService.patch` for `max_bytes`.
+        """Return the result of each request. See `KeyValueService.transact`, and `patch` there for `max_bytes`.
 
-        Without `is_batch`, each request is a single patch.
+        Without `is_batch`, each request is a single patch or conditional write.
         """
         budget = ResponseBudget(_UNLIMITED_BYTES if max_bytes is None else max_bytes)
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
-        results: list[TransactionResult] = [[] for _ in requests]
-        readers: dict[int, PendingTransaction] = {}
-        writers: dict[int, PendingTransaction] = {}
+        results: dict[int, TransactionResult] = {}
+        waiting: dict[int, PendingTransaction] = {}
         for position, request in enumerate(requests):
             try:
                 self._check_request(request, is_batch=is_batch)
@@ -122,24 +131,59 @@ class TransactionPath:
                 results[position] = error
                 continue
             if request.operations:
-                pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
-                (readers if is_read_only(pending) else writers)[position] = pending
+                waiting[position] = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
+            else:
+                results[position] = []
+        if deferrals := await self._submit(waiting, results, deadline_at):
+            if on_early_result is not None:
+                for position, result in results.items():
+                    on_early_result(position, result)
+            deferred = {position: waiting[position] for position in deferrals}
+            await self._run_deferred(deferred, list(deferrals.values()), results, deadline_at)
+        ordered = [results[position] for position in range(len(requests))]
+        self._metrics.count_transactions(ordered)
+        return ordered
 
-        async def submit(by_position: Mapping[int, PendingTransaction]) -> None:
-            batcher = self._readers if by_position is readers else self._writers
-            outcomes = await batcher.many(list(by_position.values()), deadline_at)
-            for (position, pending), result in zip(by_position.items(), outcomes, strict=True):
-                results[position] = _with_advice(pending, result) if isinstance(result, UnavailableError) else result
+    async def _submit(
+        self, waiting: Mapping[int, PendingTransaction], results: dict[int, TransactionResult], deadline_at: float
+    ) -> dict[int, Deferral]:
+        """Run requests in their groups, and add their results by position. Return the deferrals of the others."""
+        readers = {position: pending for position, pending in waiting.items() if is_read_only(pending)}
+        if 0 < len(readers) < len(waiting):
+            writers = {position: pending for position, pending in waiting.items() if position not in readers}
+            first, second = await asyncio.gather(
+                *(self._submit(part, results, deadline_at) for part in (readers, writers))
+            )
+            return first | second
+        outcomes = await (self._readers if readers else self._writers).many(list(waiting.values()), deadline_at)
+        deferrals: dict[int, Deferral] = {}
+        for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
+            if isinstance(outcome, Deferral):
+                deferrals[position] = outcome
+            else:
+                results[position] = _with_advice(pending, outcome) if isinstance(outcome, UnavailableError) else outcome
+        return deferrals
 
-        if readers and writers:
-            await asyncio.gather(submit(readers), submit(writers))
-        else:
-            await submit(readers or writers)
-        self._metrics.count_transactions(results)
-        return results
+    async def _run_deferred(
+        self,
+        waiting: Mapping[int, PendingTransaction],
+        deferrals: Sequence[Deferral],
+        results: dict[int, TransactionResult],
+        deadline_at: float,
+    ) -> None:
+        """Bring the store up to date, and run requests again. They wait outside their groups, which hold locks."""
+        cached = _newest(deferral.cached for deferral in deferrals)
+        expected = _newest(deferral.expected for deferral in deferrals)
+        try:
+            await self._backlog.catch_up(cached, expected, deadline_at)
+        except UnavailableError as error:
+            results |= {position: copy_error(error) for position in waiting}
+            return
+        for pending in waiting.values():
+            pending.may_defer = False
+        await self._submit(waiting, results, deadline_at)
 
     def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
-        require(self._store, Capability.TRANSACTIONS)
         if len(request.operations) > self._limits.batch_operations:
             raise RequestError(f"a transaction may have at most {self._limits.batch_operations} operations")
         for index, operation in enumerate(request.operations):
@@ -152,13 +196,13 @@ class TransactionPath:
         if is_batch and isinstance(operation, (Write, Patch)) and operation.idempotency_key:
             raise RequestError("a transaction has one idempotency key for all operations: send Idempotency-Key")
         if isinstance(operation, Write):
-            self._write_path.check_write(operation)
+            check_write(operation, self._validator)
             return
         self._validator.check_key(operation.key)
         if isinstance(operation, Patch):
             self._check_patch(operation)
         elif isinstance(operation, Check):
-            if (operation.expected is None) == (operation.value is None):
+            if (operation.condition is None) == (operation.value is None):
                 raise RequestError("a check needs exactly one condition")
             self._validator.check_value(operation.value or b"")
 
@@ -175,120 +219,107 @@ class TransactionPath:
         elif patch.increment is not None and patch.increment not in COUNTER_RANGE:
             raise RequestError("increment must be a signed 64-bit integer")
 
-    async def _run_group(self, group: _Group) -> list[TransactionResult]:
-        """Return the results of the first requests, or of all.
+    async def _run_group(self, group: _Group) -> _GroupResults:
+        """Return the results of the first requests, or of all."""
+        return await bisect(self._commit, group, self._recover)
 
-        Errors are returned, never raised: after a `BackendError`, the batcher would run the requests a second time.
-        """
+    async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
+        """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
+        if len(group) > 1 and is_refusal(error):
+            return None
+        if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
+            # An earlier copy of the request may have succeeded, so look for its result without the values.
+            group[0].refusal, group[0].value_keys = response_too_large_error(self._max_bytes), set()
+            return await self._run_group(group)
+        return [copy_error(error) for _ in group]
+
+    async def _commit(self, group: _Group) -> _GroupResults:
+        """Look at the keys in the cache, run the group in the store, and refresh the cache."""
         if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
             # Not a RequestError: that is final, but an earlier copy of the request may have been applied.
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
         group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
-        try:
-            return await self._commit(group)
-        except KvcoreError as error:
-            if len(group) > 1 and is_refusal(error):
-                middle = len(group) // 2
-                results = await self._run_group(group[:middle])
-                return results if len(results) < middle else results + await self._run_group(group[middle:])
-            if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
-                # An earlier copy of the request may have succeeded, so look for its result without the values.
-                group[0].refusal, group[0].value_keys = response_too_large_error(self._max_bytes), set()
-                return await self._run_group(group)
-            return [copy_error(error) for _ in group]
-
-    async def _commit(self, group: _Group) -> list[TransactionResult]:
-        """Reserve the keys in the cache, run the group in the store, and refresh the cache."""
-        keys = sorted({operation.key for pending in group for operation in pending.operations})
         transaction = Transaction(
-            keys=keys,
+            keys=sorted({operation.key for pending in group for operation in pending.operations}),
             value_keys=frozenset(key for pending in group for key in pending.value_keys),
-            # A refused request runs alone and reads only its saved result, which may be a little larger than its values.
+            # A refused request runs alone, and reads only its saved result. That may be a little larger than its values.
             max_bytes=_UNLIMITED_BYTES if group[0].refusal else self._max_bytes,
-            digests=list(dict.fromkeys(pending.digest for pending in group if pending.digest)),
+            digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),
         )
-        token = self._new_token()
-        reservations = list(zip(keys, await self._write_path.reserve(keys, [token] * len(keys)), strict=True))
-        cached = {key: reservation.version for key, reservation in reservations if reservation.version}
-        leases = {key: token for key, reservation in reservations if reservation.granted}
-        try:
-            decision = await self._attempt(group, transaction, cached, may_defer=self._write_path.cache_may_be_ahead)
-            if not decision.results:
-                deadline_at = max(pending.deadline_at for pending in group)
-                await self._direct_writer.store_accepted(decision.unstored_versions(group), deadline_at)
-                decision = await self._attempt(group, transaction, cached, may_defer=False)
-        except KvcoreError as error:
-            if leases and is_refusal(error):
-                await self._direct_writer.refresh_and_report([], [], self._refreshes(dict.fromkeys(leases, ZERO)))
-            raise
-        for pending, result in zip(group, decision.results, strict=False):
-            pending.budget.charge(result)
-        await self._finish(decision, keys, cached, leases)
-        return decision.results
+        write_keys = {key for pending in group for key in pending.write_keys}
+        with await self._cache.reserve(sorted(write_keys)) as leases:
+            # A lease on a key that is only read would cancel another reader's fill.
+            cached = leases.versions | await self._peek([key for key in transaction.keys if key not in write_keys])
+            evaluation = await self._evaluate(group, transaction, cached)
+            for pending, result in zip(group, evaluation.results, strict=False):
+                pending.budget.charge(result)
+            await self._finish(evaluation, transaction.keys, cached, leases)
+        return evaluation.results
 
-    async def _attempt(
-        self, group: _Group, transaction: Transaction, cached: Mapping[str, Version], *, may_defer: bool
-    ) -> Decision:
-        """Call the store once. With `may_defer`, no request runs if the snapshot lacks an accepted write."""
-        clock, loop_time = self._clock.fork(), asyncio.get_running_loop().time
+    async def _peek(self, keys: Sequence[str]) -> dict[str, Version]:
+        """Return the cached versions of keys, if they can be newer than the stored ones."""
+        if not (keys and self._backlog.may_be_cached):
+            return {}
+        chunks = self._cache.peek(keys)
+        return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
+
+    async def _evaluate(self, group: _Group, transaction: Transaction, cached: Mapping[str, Version]) -> Evaluation:
+        """Call the store, which runs the group on its snapshot and commits the result."""
+        clock, loop_time, now_ms = self._clock.fork(), asyncio.get_running_loop().time, self._clock.now_ms()
         validator = EntryValidator(self._validator.limits)
-        decision: Decision | None = None
+        evaluation: Evaluation | None = None
 
         def decide(snapshot: Snapshot) -> Commit:
-            nonlocal decision
-            horizon = self._read_path.purge_horizon()
-            decision = Decision(
-                snapshot, cached, clock=clock, horizon=horizon, validator=validator, max_bytes=self._max_bytes
+            nonlocal evaluation
+            evaluation = Evaluation(
+                snapshot,
+                cached,
+                clock=clock,
+                now_ms=now_ms,
+                horizon=purge_horizon(self._settings, clock.now_ms()),
+                has_queue=self._backlog.has_queue,
+                validator=validator,
+                max_bytes=self._max_bytes,
             )
-            if not (may_defer and decision.unstored_versions(group)):
-                decision.run(group, loop_time())
-            return Commit(list(decision.writes.values()), decision.saved_results)
+            evaluation.run(group, loop_time())
+            return Commit(list(evaluation.writes.values()), evaluation.saved_results)
 
         try:
-            refusal = await self._transact((transaction, decide))
+            await self._transact(transaction, decide)
         except UnavailableError as error:
             if not transaction.read_only:
-                self._direct_writer.record_failure(error)
+                self._cache.record_failed_write(error)
             raise
         finally:
             self._clock.absorb(clock)
-        if refusal is not None:
-            raise refusal
-        if decision is None:
+        if evaluation is None:
             raise BackendError("the store did not run the transaction")
-        return decision
-
-    async def _call_store(self, arguments: tuple[Transaction, Callable[[Snapshot], Commit]]) -> RequestError | None:
-        """Return the store's refusal, if any. If it were raised, the tier would take it for a bug."""
-        store: Transactions = require(self._store, Capability.TRANSACTIONS)
-        try:
-            await store.transact(*arguments)
-        except (ResponseTooLargeError, RejectedError) as error:
-            return error
-        return None
+        return evaluation
 
     async def _finish(
-        self, decision: Decision, keys: Sequence[str], cached: Mapping[str, Version], leases: Mapping[str, str]
+        self, evaluation: Evaluation, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
     ) -> None:
-        """Refresh all keys. For unwritten keys, this drops the leases and repairs what a lost response has left stale."""
-        writes = [replace(write, token=leases.get(key, "")) for key, write in decision.writes.items()]
-        results = [
-            ApplyResult(ApplyStatus.APPLIED, write.entry.version, write.entry.value is not None) for write in writes
-        ]
-        unwritten = {key: decision.version(key) for key in keys if key not in decision.writes}
-        self._read_path.observe_versions(unwritten.values())
-        outdated = {key: version for key, version in unwritten.items() if cached.get(key) != version}
-        if writes or outdated:
-            await self._direct_writer.refresh_and_report(writes, results, self._refreshes(outdated))
-
-    def _refreshes(self, versions: Mapping[str, Version]) -> list[RefreshRequest]:
-        return [RefreshRequest(key, version, None, self._ttl_policy.lease_ms) for key, version in versions.items()]
+        """Refresh the written keys, and the others if they may be stale, as after a commit whose reply was lost."""
+        writes = [replace(write, lease_id=leases.id_of(key)) for key, write in evaluation.writes.items()]
+        results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
+        unwritten = {key: evaluation.version(key) for key in keys if key not in evaluation.writes}
+        self._clock.observe_all(unwritten.values())
+        outdated = {
+            key: version
+            for key, version in unwritten.items()
+            if cached.get(key, ZERO if key in leases.open else version) < version
+        }
+        if (writes or outdated) and await self._cache.refresh(writes, results, outdated):
+            leases.open.difference_update(evaluation.writes, outdated)
+        if writes:
+            self._metrics.by_destination["store"].inc(len(writes))
+            self._observer.add(writes, results)
 
 
 def is_read_only(pending: PendingTransaction) -> bool:
     """Return True if a request commits nothing, not even its result."""
-    return not (pending.has_writes or pending.digest)
+    return not (pending.write_keys or pending.digest)
 
 
 def is_refusal(error: KvcoreError) -> bool:
@@ -296,10 +327,17 @@ def is_refusal(error: KvcoreError) -> bool:
     return isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied")
 
 
+def _newest(mappings: Iterable[Mapping[str, Version]]) -> dict[str, Version]:
+    """Return the highest version of each key, in the order of the keys."""
+    return dict(sorted(item for versions in mappings for item in versions.items()))
+
+
 def _with_advice(pending: PendingTransaction, error: UnavailableError) -> UnavailableError:
     """Return the error of a request, with advice if it may have been committed."""
-    if not pending.has_writes or error.outcome == "not-applied":
+    if not pending.write_keys or error.outcome == "not-applied":
         return error.with_outcome("not-applied")
     if pending.digest:
         return error.with_message(f"{error}; sending it again with the same Idempotency-Key is safe")
+    if not pending.is_batch and isinstance(pending.operations[0], Write):  # it could fail because of itself
+        return error.with_message(f"{error}; read the key before sending it again")
     return error.with_message(f"{error}; without an Idempotency-Key, sending it again may apply it twice")

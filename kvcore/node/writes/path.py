@@ -1,136 +1,98 @@
-"""The write path: reserve the slots in the cache, give each write a version, send it, and retry if necessary.
+"""Unconditional writes: reserve the slots in the cache, give each write a version, send it, and retry if necessary.
 
-`queued_writes` sends to the queue, and `direct_writes` to the store. `kvcore.backends.slots` explains the order of the steps.
+`queued` sends to the queue, and `direct` to the store. `kvcore.backends.slots` explains the order of the steps.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from typing import Final
 
-from kvcore.backends import Cache, Capability, ReserveRequest, Store
-from kvcore.backends.slots import TAKEN, Reservation
-from kvcore.config.settings import NO_CACHE, Settings
-from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError, UnsupportedError
-from kvcore.model import (
-    FENCED,
-    NEVER,
-    PRESENT,
-    ZERO,
-    Ack,
-    ApplyResult,
-    ApplyStatus,
-    Entry,
-    Mutation,
-    Version,
-    is_final,
-    successor,
-    version_base,
-)
+import msgspec
+
+from kvcore.backoff import exponential_delays
+from kvcore.config.settings import Settings
+from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError
+from kvcore.model import FENCED, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
+from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.reads.path import ReadPath
-from kvcore.node.tiers.tier import Tier, check_result_count
-from kvcore.node.writes.apply import TtlPolicy
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter
-from kvcore.node.writes.requests import (
-    EarlyResultCallback,
-    PendingWrite,
-    RestoreStatus,
-    Write,
-    WriteResult,
-    build_final_result,
-    build_write_error,
-    check_ttl,
-    idempotency_digest,
-)
+from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult, check_write
 from kvcore.tracing import REQUEST_CONTEXT
 from kvcore.validation.entries import EntryValidator
 
 __all__ = ("WritePath",)
 
-_RETRY_DELAY_STEP_S: Final = 0.002
+_MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
-_BLIND_WRITE_SUFFIX: Final = "1"
-"""The last digit of the version of a conditional write that would have replaced any value. Others have 0."""
+
+
+class _PendingWrite(msgspec.Struct, gc=False):
+    """A write that is in progress. `superseded_by` is the version that has stopped its last attempt."""
+
+    write: Write
+    position: int
+    result: WriteResult | KvcoreError | None = None
+    superseded_by: Version = ZERO
 
 
 class WritePath:
-    """Turns writes into mutations, and sends them until each has a result.
-
-    Args:
-        queued_writer: None if this node does not queue writes.
-        new_token: Returns a unique lease token.
-    """
+    """Turns writes into mutations, and sends them until each has a result. Without a queue, `queued_writer` is None."""
 
     def __init__(
         self,
         settings: Settings,
         *,
         clock: HybridClock,
-        cache: Tier[Cache],
-        store: Tier[Store],
+        cache: CacheCoordinator,
         validator: EntryValidator,
-        read_path: ReadPath,
         direct_writer: DirectWriter,
         queued_writer: QueuedWriter | None,
-        ttl_policy: TtlPolicy,
-        new_token: Callable[[], str],
         metrics: Metrics,
     ) -> None:
         self._settings = settings
         self._clock = clock
+        self._cache = cache
         self._validator = validator
-        self._read_path = read_path
         self._direct_writer = direct_writer
         self._queued_writer = queued_writer
-        self._ttl_policy = ttl_policy
-        self._new_token = new_token
-        self._has_cache = cache.settings.backend != NO_CACHE
-        self._store = store.backend
         self._metrics = metrics.writes
-        self.cache_may_be_ahead = queued_writer is not None or Capability.SHARED in cache.backend.capabilities
-        # Other nodes still read the cache while this node's circuit breaker is open.
-        self._reserve = cache.batcher(
-            cache.guarded("reserve", check_result_count(cache.backend.reserve), bypass_breaker=True),
-            item_size=lambda request: len(request.key),
-            observe=metrics.tiers.batch_observer("cache", "reserve"),
-        )
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        await self._reserve.aclose()
         if self._queued_writer is not None:
             await self._queued_writer.aclose()
         await self._direct_writer.aclose()
 
     async def write(
-        self, writes: Iterable[Write], *, ack: Ack, caller: str = "", on_early_result: EarlyResultCallback | None = None
+        self, writes: Iterable[Write], *, ack: Ack, on_early_result: EarlyResultCallback | None = None
     ) -> list[WriteResult | KvcoreError]:
-        """Return a result or an error for each write. See `KeyValueService.write`."""
-        pending_writes = list(map(PendingWrite, writes, itertools.count()))
-        use_queue = self._queued_writer is not None and ack == "accepted"
-        to_queue: list[PendingWrite] = []
-        to_store: list[PendingWrite] = []
+        """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
+        pending_writes = list(map(_PendingWrite, writes, itertools.count()))
         for pending in pending_writes:
             try:
-                self.check_write(pending.write)
+                check_write(pending.write, self._validator)
             except RequestError as error:
                 pending.result = error
-            else:
-                (to_queue if use_queue and pending.write.expected is None else to_store).append(pending)
-        if to_queue and to_store:
-            await asyncio.gather(
-                self._write(to_queue, caller, on_early_result, accept=True),
-                self._write(to_store, caller, on_early_result, accept=False),
-            )
-        else:
-            await self._write(to_queue or to_store, caller, on_early_result, accept=bool(to_queue))
+        loop = asyncio.get_running_loop()
+        deadline_at, started_ms = loop.time() + self._settings.limits.write_deadline_s, self._clock.now_ms()
+        delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+        remaining = _without_result(pending_writes)
+        while remaining and loop.time() < deadline_at:
+            await self._attempt(remaining, ack, started_ms, deadline_at)
+            attempted, remaining = remaining, _without_result(remaining)
+            if remaining:
+                for pending in attempted:
+                    if on_early_result is not None and isinstance(pending.result, WriteResult):
+                        on_early_result(pending.position, pending.result)
+                self._metrics.retries.inc(len(remaining))
+                await asyncio.sleep(next(delays))  # other writers need time to finish
         return [
-            pending.result if isinstance(pending.result, WriteResult) else build_write_error(pending)
+            pending.result if isinstance(pending.result, WriteResult) else _build_error(pending.result)
             for pending in pending_writes
         ]
 
@@ -163,175 +125,70 @@ class WritePath:
                 )
         return [results[key] for key in entries]
 
-    async def reserve(self, keys: Sequence[str], tokens: Sequence[str]) -> list[Reservation]:
-        """Announce writes to the cache, with a token for each. If the cache does not respond, no lease is granted."""
-        if not self._has_cache:
-            return [TAKEN] * len(keys)
-        lease_ms = self._ttl_policy.lease_ms
-        requests = [
-            ReserveRequest(key, token, reader=False, ttl_ms=lease_ms) for key, token in zip(keys, tokens, strict=True)
-        ]
-        return [
-            reservation if isinstance(reservation, Reservation) else TAKEN
-            for reservation in await self._reserve.many(requests)
-        ]
-
-    def check_write(self, write: Write) -> None:
-        """Raise `RequestError` if a write can never succeed."""
-        self._validator.check_key(write.key)
-        if write.value is not None:
-            self._validator.check_value(write.value)
-        check_ttl(write.ttl_s)
-        if write.idempotency_key:
-            if write.expected is None:
-                raise RequestError("Idempotency-Key needs a condition: a plain write can be sent again without it")
-            if Capability.IDEMPOTENCY not in self._store.capabilities:
-                raise UnsupportedError(
-                    f"{type(self._store).__name__} does not support idempotency keys: omit Idempotency-Key"
-                )
-
-    async def _write(
-        self, remaining: list[PendingWrite], caller: str, on_early_result: EarlyResultCallback | None, *, accept: bool
-    ) -> None:
-        """Send writes until each has a result or the deadline has passed."""
-        loop = asyncio.get_running_loop()
-        deadline_at, delay_s = loop.time() + self._settings.limits.write_deadline_s, _RETRY_DELAY_STEP_S
-        send = self._queued_writer.accept if accept and self._queued_writer else self._direct_writer.store
-        started_ms = self._clock.now_ms()
-        while remaining and loop.time() < deadline_at:
-            mutations = await self._build_mutations(remaining, caller, started_ms, deadline_at)
-            remaining = [pending for pending in remaining if pending.result is None]
-            results = await send(mutations, deadline_at)
-            for pending, mutation, result in zip(remaining, mutations, results, strict=True):
-                if isinstance(result, ApplyResult):
+    async def _attempt(self, writes: list[_PendingWrite], ack: Ack, started_ms: int, deadline_at: float) -> None:
+        """Send writes once, and set the results of those that need no other attempt."""
+        queued_writer = self._queued_writer
+        send = queued_writer.accept if queued_writer and ack == "accepted" else self._direct_writer.store
+        with await self._cache.reserve([pending.write.key for pending in writes]) as leases:
+            mutations = self._build_mutations(writes, leases, started_ms)
+            if len(mutations) < len(writes):
+                writes = _without_result(writes)
+            for pending, mutation, result in zip(writes, mutations, await send(mutations, deadline_at), strict=True):
+                if result is None:
+                    pending.result = WriteResult(mutation.entry.version, stored=False)
+                elif isinstance(result, ApplyResult):
                     pending.result = self._handle_result(pending, mutation, result)
                 else:
-                    pending.result = result or WriteResult(mutation.entry.version, stored=False)
-            attempted, remaining = remaining, [pending for pending in remaining if pending.result is None]
-            if remaining:
-                for pending in attempted:
-                    if on_early_result is not None and isinstance(pending.result, WriteResult):
-                        on_early_result(pending.position, pending.result)
-                self._metrics.retries.inc(len(remaining))
-                await asyncio.sleep(delay_s)  # other writers need time to finish
-                delay_s = min(delay_s + _RETRY_DELAY_STEP_S, _MAX_RETRY_DELAY_S)
+                    pending.result = result
+                    continue
+                leases.open.discard(mutation.key)  # the writer has installed or refreshed it
 
-    async def _build_mutations(
-        self, writes: list[PendingWrite], caller: str, started_ms: int, deadline_at: float
-    ) -> list[Mutation]:
-        """Reserve the keys in the cache, and return the mutations to send. Writes that cannot be sent get an error."""
-        tokens = [self._new_token() for _ in writes]
-        reservations = await self.reserve([pending.write.key for pending in writes], tokens)
-        for pending, reservation in zip(writes, reservations, strict=True):
-            pending.cached_version = reservation.version or ZERO
-        if conditional := [
-            pending for pending in writes if pending.write.expected is not None and not pending.condition_failed
-        ]:
-            await self._prepare_conditions(conditional, deadline_at)
+    def _build_mutations(self, writes: list[_PendingWrite], leases: Leases, started_ms: int) -> list[Mutation]:
+        """Give each write a version above all that are known of its key. Writes that cannot have one get an error."""
         traceparent, now_ms = REQUEST_CONTEXT.get().traceparent, self._clock.now_ms()
         mutations: list[Mutation] = []
-        for pending, token, reservation in zip(writes, tokens, reservations, strict=True):
-            if pending.result is not None:
-                continue
+        for pending in writes:
+            write = pending.write
             try:
-                version = self._new_version(pending, now_ms)
+                if (newest := max(leases.versions.get(write.key, ZERO), pending.superseded_by)) != ZERO:
+                    self._clock.observe(newest)
+                version = self._clock.stamp(now_ms)
             except ClockSkewError as error:
                 pending.result = error
                 continue
-            write = pending.write
             expires_at_ms = None if write.ttl_s is None else started_ms + 1000 * write.ttl_s
             entry = Entry(version, write.value, write.media_type, expires_at_ms)
-            condition = NEVER if pending.condition_failed else write.expected
-            # A request that timed out may create its lease much later, when the entry is out of date.
-            lease = token if reservation.granted else ""
             trace = write.traceparent or traceparent
-            mutations.append(
-                Mutation(write.key, entry, condition, idempotency_digest(write, caller), trace, token=lease)
-            )
+            mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
         return mutations
 
-    def _new_version(self, pending: PendingWrite, now_ms: int) -> Version:
-        """Return the version for the next attempt. If its base is too low, the store responds with SUPERSEDED."""
-        if (newest := max(pending.cached_version, pending.stored_version)) != ZERO:
-            self._clock.observe(newest)
-        stamp, expected = self._clock.stamp(now_ms), pending.write.expected
-        if expected is None:
-            return stamp
-        stamp = Version(stamp[:-1] + (_BLIND_WRITE_SUFFIX if expected == PRESENT else "0"))
-        return successor(
-            max(pending.stored_version, self._read_path.purge_horizon()) if expected in (ZERO, PRESENT) else expected,
-            stamp,
-        )
-
-    async def _prepare_conditions(self, writes: list[PendingWrite], deadline_at: float) -> None:
-        """Bring the store up to date, so that conditions see accepted writes. If that fails, the writes get an error."""
-        if not self.cache_may_be_ahead:
-            for pending in writes:
-                pending.stored_version = max(pending.stored_version, pending.cached_version)
-            return
-        # If the cache shows the expected version, the store usually has it too. The first attempt finds out.
-        writes = [
-            pending
-            for pending in writes
-            if pending.store_was_behind
-            or pending.write.expected == PRESENT  # it needs the base of the stored version
-            or (pending.cached_version > pending.stored_version and pending.cached_version != pending.write.expected)
-        ]
-        if not writes:
-            return
-        # The expected version may be an accepted write that the cache has lost.
-        maybe_queued = {
-            pending.write.key: expected
-            for pending in writes
-            if self._queued_writer is not None
-            and pending.store_was_behind
-            and (expected := pending.write.expected or ZERO) > pending.cached_version
-        }
-        try:
-            stored_versions = await self._direct_writer.store_accepted(
-                {pending.write.key: pending.cached_version for pending in writes}, deadline_at
-            )
-            await self._read_path.wait_for_versions(maybe_queued, self._settings.limits.write_deadline_s / 4)
-        except UnavailableError as error:
-            for pending in writes:
-                pending.result = error
-        else:
-            for pending in writes:
-                pending.stored_version = max(pending.stored_version, stored_versions[pending.write.key])
-
     def _handle_result(
-        self, pending: PendingWrite, mutation: Mutation, result: ApplyResult
+        self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult
     ) -> WriteResult | KvcoreError | None:
         """Return the result of a write from the store's result. None: it must be sent again."""
         if result.status is ApplyStatus.APPLIED:
-            return WriteResult(result.version if mutation.idempotency_digest else mutation.entry.version, stored=True)
-        pending.stored_version = result.version
-        if result.status is ApplyStatus.SUPERSEDED:
-            must_retry = result.reason == FENCED or not self._is_overwritten(pending, result.version)
-            pending.was_superseded = True
-        elif result.status is ApplyStatus.REJECTED or is_final(mutation, result):
-            must_retry = False
-        else:
-            # Until the store remembers a response for the idempotency key, a delayed copy of the request can still succeed.
-            pending.in_doubt = bool(mutation.idempotency_digest)
-            may_arrive = (
-                result.status is ApplyStatus.CONFLICT and self.cache_may_be_ahead and not pending.store_was_behind
-            )
-            if result.status is ApplyStatus.CONFLICT:
-                pending.store_was_behind, pending.condition_failed = True, not may_arrive
-            must_retry = pending.in_doubt or may_arrive
-        return None if must_retry else build_final_result(mutation, result, pending.write.expected)
+            return WriteResult(mutation.entry.version, stored=True)
+        if result.status is ApplyStatus.REJECTED:
+            return RejectedError(f"the store refuses this write: {result.reason}")
+        if result.status is ApplyStatus.UNKNOWN:
+            return UnavailableError("the write was sent twice, and may have been applied and overwritten since")
+        # The write was superseded. If the winner is concurrent, the write counts as applied just before it, and nobody
+        # can tell. But the winner may be an earlier write from a node whose clock is ahead, and must then be replaced.
+        # It is concurrent if this node stamped it, or if this attempt already had a version above the one that the
+        # store had during the request. Without this rule, writes to a hot key would be sent again until they time out.
+        is_concurrent = pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
+        pending.superseded_by = result.version
+        return WriteResult(mutation.version, stored=True) if is_concurrent and result.reason != FENCED else None
 
-    def _is_overwritten(self, pending: PendingWrite, winner: Version) -> bool:
-        """Return True if a superseded write can count as applied just before a concurrent write that ignored its value.
 
-        At the first attempt, the winner may be an earlier write from a clock that is ahead. The second attempt has a higher
-        version, so it only loses to a concurrent write. Without this rule, writes to a hot key would starve.
-        """
-        write = pending.write
-        if write.expected is None:
-            return pending.was_superseded or self._clock.is_own_version(winner)
-        # A blind winner proves that the key existed just before it. The store could not remember such a result.
-        is_blind = winner != version_base(winner) and winner.endswith(_BLIND_WRITE_SUFFIX)
-        may_be_overwritten = write.expected == PRESENT and write.value is not None and not write.idempotency_key
-        return pending.was_superseded and is_blind and may_be_overwritten
+def _without_result(writes: list[_PendingWrite]) -> list[_PendingWrite]:
+    return [pending for pending in writes if pending.result is None]
+
+
+def _build_error(error: KvcoreError | None) -> KvcoreError:
+    """Return the error of a write, with advice if it may have happened. None: its deadline passed between attempts."""
+    if error is None:
+        return UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
+    if isinstance(error, UnavailableError) and error.outcome == "unknown":
+        return error.with_message(f"{error}; sending it again is safe")
+    return error

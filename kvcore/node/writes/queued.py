@@ -11,13 +11,14 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
-from kvcore.backends import Cache, InstallRequest, Queue
+from kvcore.backends import Queue
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import FENCED, ApplyResult, Mutation, Version
-from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.tier import Tier, check_result_count, with_none_results
-from kvcore.node.writes.apply import TtlPolicy, result_for_writer
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.poison import isolated, result_of_repeat
+from kvcore.node.tiers.tier import Tier, with_none_results
 from kvcore.node.writes.direct import DirectWriter
 
 __all__ = ("QueuedWriter",)
@@ -29,37 +30,24 @@ class QueuedWriter:
     """Publishes mutations, and makes them visible. It uses `direct_writer` if the queue or the cache fails."""
 
     def __init__(
-        self,
-        cache: Tier[Cache],
-        queue: Tier[Queue],
-        *,
-        direct_writer: DirectWriter,
-        invalidator: Invalidator,
-        ttl_policy: TtlPolicy,
-        metrics: Metrics,
+        self, cache: CacheCoordinator, queue: Tier[Queue], *, direct_writer: DirectWriter, metrics: Metrics
     ) -> None:
+        self._cache = cache
         self._direct_writer = direct_writer
-        self._invalidator = invalidator
-        self._ttl_policy = ttl_policy
         self._metrics = metrics.writes
-        batch_observer = metrics.tiers.batch_observer
-        self._install = cache.batcher(
-            cache.guarded("install", check_result_count(cache.backend.install)),
-            item_size=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
-            observe=batch_observer("cache", "install"),
-        )
         publish = queue.guarded("publish", partial(queue.backend.publish, "writes"))
-        self._publish = queue.batcher(
-            with_none_results(publish), item_size=attrgetter("size_bytes"), observe=batch_observer("queue", "publish")
+        self._publish: Batcher[Mutation, None] = queue.batcher(
+            isolated(with_none_results(publish)),
+            item_size=attrgetter("size_bytes"),
+            observe=metrics.tiers.batch_observer("queue", "publish"),
         )
 
     async def aclose(self) -> None:
         """Wait for running calls."""
-        await self._install.aclose()
         await self._publish.aclose()
 
     async def accept(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError | None]:
-        """Put plain mutations on the queue or, if it is down, store them. None: the queue has accepted the mutation."""
+        """Put mutations on the queue or, if it is down, store them. None: the queue has accepted the mutation."""
         errors = await self._publish.many(writes, deadline_at)
         results: list[ApplyResult | KvcoreError | None] = list(errors)
         queued = [write for write, error in zip(writes, errors, strict=True) if error is None]
@@ -78,7 +66,7 @@ class QueuedWriter:
             may_be_queued = error.outcome == "unknown"
             if isinstance(result, ApplyResult):
                 self._metrics.queue_fallbacks.inc()
-                results[position] = result_for_writer(writes[position], result, repeated=may_be_queued)
+                results[position] = result_of_repeat(result) if may_be_queued else result
             elif isinstance(result, UnavailableError):
                 results[position] = result.after(may_have_applied=may_be_queued)
             else:
@@ -92,13 +80,10 @@ class QueuedWriter:
 
         Return the results of those that must not get 202, by version: a fence has stopped them, or the store is overloaded.
         """
-        ttl_ms = self._ttl_policy.pending_ms
-        installed = await self._install.many(
-            [InstallRequest(write.key, write.entry, write.token, ttl_ms(), accepted=True) for write in writes]
-        )
+        installed = await self._cache.install_accepted(writes)
         # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the write.
         now_s = asyncio.get_running_loop().time()
-        cache_suffices = self._invalidator.trusts_cache() and now_s < deadline_at
+        cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
         remaining = [
             (write, is_cached)
             for write, is_cached in zip(writes, installed, strict=True)

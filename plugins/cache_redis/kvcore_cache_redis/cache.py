@@ -34,7 +34,7 @@ from kvcore.backends import (
     Status,
 )
 from kvcore.backends.slots import Reservation
-from kvcore.model import Entry, Version
+from kvcore.model import ZERO, Entry, Version
 from kvcore_cache_redis import CAPABILITIES
 from kvcore_cache_redis.errors import translate_errors
 from kvcore_cache_redis.failover import MasterMonitor
@@ -121,7 +121,7 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
         stale: list[bool] = []
         for chunk in _chunks(refreshes, lambda request: _size_bytes(request.key, request.entry)):
             arguments: list[Argument] = []
-            if all(request.entry is None for request in chunk):
+            if all(request.entry is None and request.version != ZERO for request in chunk):
                 script = _INVALIDATE
                 arguments += [request.version for request in chunk]
             else:
@@ -130,7 +130,7 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
                     entry = b"" if request.entry is None else _encode(request.entry)
                     arguments += (request.version, entry, request.lease_id, request.ttl_ms)
             stale += map(bool, await self._monitor.master().run(script, [request.key for request in chunk], arguments))
-        self.limit.record_added(sum(1 for request in refreshes if request.lease_id))
+        self.limit.record_added(sum(1 for request in refreshes if request.lease_id and request.entry))
         return stale
 
     async def raise_floor(self, version: Version) -> None:

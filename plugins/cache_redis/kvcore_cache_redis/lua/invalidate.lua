@@ -1,4 +1,5 @@
--- Like refresh.lua without entries. It needs fewer arguments, and the invalidator runs it for every written key.
+-- Like refresh.lua without entries and without the version ZERO. It needs fewer arguments, and the invalidator runs it
+-- for every written key.
 --
 -- KEYS: the slots. ARGV: for each slot the version in the store.
 

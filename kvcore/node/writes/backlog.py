@@ -1,0 +1,75 @@
+"""Accepted writes that the workers have not stored yet. Transactions and deletions by prefix must see them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from kvcore.config.settings import Settings
+from kvcore.errors import read_only_call, unwrap
+from kvcore.model import ZERO, Mutation, Version, version_stamp
+from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.clock import HybridClock, purge_horizon
+from kvcore.node.reads.path import ReadPath
+from kvcore.node.writes.direct import DirectWriter
+
+__all__ = ("Backlog",)
+
+
+class Backlog:
+    """Brings the store up to date for some keys.
+
+    Attributes:
+        has_queue: This node queues writes.
+        may_be_cached: The cache can be ahead of the store, since this node or another one may queue writes.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        clock: HybridClock,
+        cache: CacheCoordinator,
+        read_path: ReadPath,
+        direct_writer: DirectWriter,
+        has_queue: bool,
+    ) -> None:
+        self.has_queue = has_queue
+        self.may_be_cached = cache.shows_accepted_writes and (has_queue or cache.is_shared)
+        self._settings = settings
+        self._clock = clock
+        self._cache = cache
+        self._read_path = read_path
+        self._direct_writer = direct_writer
+
+    async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
+        """Store the cached entries that are newer than the stored ones, given their versions. Return the stored versions.
+
+        This does not depend on the workers. `deadline_at` is a time of the event loop.
+
+        Raises:
+            UnavailableError: the cache or the store does not respond.
+        """
+        with read_only_call():  # these writes belong to other requests
+            stored = await self._read_path.versions(list(cached), deadline_at)
+            horizon = purge_horizon(self._settings, self._clock.now_ms())
+            keys = [
+                key for key, version in cached.items() if version > stored[key] and version_stamp(version) > horizon
+            ]
+            async for chunk in self._cache.peek(keys):
+                entries = [(key, unwrap(entry)) for key, entry in chunk if entry is not None]
+                writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
+                for write, result in zip(writes, await self._direct_writer.store(writes, deadline_at), strict=True):
+                    stored[write.key] = unwrap(result).version
+        return stored
+
+    async def catch_up(
+        self, cached: Mapping[str, Version], expected: Mapping[str, Version], deadline_at: float
+    ) -> None:
+        """Store the cached entries. Then give the workers a moment for `expected` versions that the cache has lost.
+
+        Raises:
+            UnavailableError: the cache or the store does not respond, or too many requests wait for a version.
+        """
+        stored = await self.store(cached, deadline_at)
+        lost = {key: version for key, version in expected.items() if version > stored.get(key, ZERO)}
+        await self._read_path.wait_for_versions(lost, self._settings.limits.write_deadline_s / 4)
