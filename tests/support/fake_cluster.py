@@ -10,6 +10,7 @@ from typing import Any, TypeVar
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Ack, Entry
+from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
@@ -93,15 +94,19 @@ class FakeCluster:
         if not self.with_queue:
             tiers["queue"] = None
         metrics = metrics or Metrics()
-        invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
-        self.invalidators.append(asyncio.create_task(invalidator.run()))
-        return SingleKeyService(
-            KeyValueService(self.settings, clock=clock, invalidator=invalidator, metrics=metrics, **tiers)
-        )
+        cache = tiers["cache"] = self._coordinator(tiers, metrics, clock.tag)
+        self.invalidators.append(asyncio.create_task(cache.invalidator.run()))
+        return SingleKeyService(KeyValueService(self.settings, clock=clock, metrics=metrics, **tiers))
 
     def worker(self, **overrides: Any) -> Worker:
         """Return a worker that is not running."""
-        return Worker(self.settings, **({"metrics": Metrics()} | self._tiers() | overrides))
+        arguments = {"metrics": Metrics()} | self._tiers() | overrides
+        arguments["cache"] = self._coordinator(arguments, arguments["metrics"], "worker")
+        return Worker(self.settings, **arguments)
+
+    def _coordinator(self, tiers: dict[str, Any], metrics: Metrics, tag: str) -> CacheCoordinator:
+        invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
+        return CacheCoordinator(self.settings.cache, tiers["cache"], invalidator=invalidator, metrics=metrics, tag=tag)
 
     def _tiers(self, **backends: Any) -> dict[str, Any]:
         by_kind = {"cache": self.cache, "queue": self.queue, "store": self.store} | backends

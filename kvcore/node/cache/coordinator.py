@@ -26,7 +26,7 @@ from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated, isolated_refresh
 from kvcore.node.tiers.tier import Tier, check_result_count
 
-__all__ = ("CacheCoordinator", "EntryCallback", "Leases")
+__all__ = ("CacheCoordinator", "EntryCallback", "Leases", "build_refreshes")
 
 logger = logging.getLogger(__name__)
 
@@ -241,7 +241,7 @@ class CacheCoordinator:
         """
         if not self.exists:
             return True
-        requests = self._build_refreshes(mutations, results)
+        requests = build_refreshes(mutations, results, self._ttl_policy)
         if stored:
             requests += self._build_invalidations(stored.items())
         try:
@@ -280,7 +280,7 @@ class CacheCoordinator:
         """Tell the cache the results of queued writes. If it is down, return the versions to `invalidate` later."""
         if not self.exists:
             return {}
-        requests = self._build_refreshes(mutations, results)
+        requests = build_refreshes(mutations, results, self._ttl_policy)
         pairs = list(zip(mutations, results, strict=True))
         rejected = [mutation.version for mutation, result in pairs if result.status is ApplyStatus.REJECTED]
         try:
@@ -317,31 +317,6 @@ class CacheCoordinator:
     def _build_invalidations(self, stored: Iterable[tuple[str, Version]]) -> list[RefreshRequest]:
         return [RefreshRequest(key, version, None, self._ttl_policy.lease_ms) for key, version in stored]
 
-    def _build_refreshes(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> list[RefreshRequest]:
-        """Return for each key the highest version that the store is known to have.
-
-        The cache may have a rejected mutation, since it was accepted. A refresh with a version just above drops it, and
-        keeps newer ones.
-        """
-        by_key: dict[str, RefreshRequest] = {}
-        for mutation, result in zip(mutations, results, strict=True):
-            stored_version, entry = result.version, None
-            if result.status is ApplyStatus.REJECTED:
-                stored_version = max(stored_version, successor(mutation.version, ZERO))
-            elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
-                # The store may have had the version of a restored entry before, with another value.
-                entry = mutation.entry
-            existing = by_key.get(mutation.key)
-            if (
-                existing is None
-                or existing.version < stored_version
-                or (existing.version == stored_version and existing.entry is None)
-            ):
-                by_key[mutation.key] = RefreshRequest(
-                    mutation.key, stored_version, entry, self._ttl_policy.entry_ms(entry), mutation.lease_id
-                )
-        return list(by_key.values())
-
     def _release(self, leases: Iterable[tuple[str, str]]) -> None:
         """Release leases, given as keys and ids. This happens in a task, since the holder may be cancelled or late."""
         ttl_ms = self._ttl_policy.lease_ms
@@ -359,3 +334,31 @@ class CacheCoordinator:
                     logger.debug("could not release leases, which will expire: %s", error)
         finally:
             self._release_task = None
+
+
+def build_refreshes(
+    mutations: Sequence[Mutation], results: Sequence[ApplyResult], ttl_policy: TtlPolicy
+) -> list[RefreshRequest]:
+    """Return for each key the highest version that the store is known to have.
+
+    The cache may have a rejected mutation, since it was accepted. A refresh with a version just above drops it, and
+    keeps newer ones.
+    """
+    by_key: dict[str, RefreshRequest] = {}
+    for mutation, result in zip(mutations, results, strict=True):
+        stored_version, entry = result.version, None
+        if result.status is ApplyStatus.REJECTED:
+            stored_version = max(stored_version, successor(mutation.version, ZERO))
+        elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
+            # The store may have had the version of a restored entry before, with another value.
+            entry = mutation.entry
+        existing = by_key.get(mutation.key)
+        if (
+            existing is None
+            or existing.version < stored_version
+            or (existing.version == stored_version and existing.entry is None)
+        ):
+            by_key[mutation.key] = RefreshRequest(
+                mutation.key, stored_version, entry, ttl_policy.entry_ms(entry), mutation.lease_id
+            )
+    return list(by_key.values())

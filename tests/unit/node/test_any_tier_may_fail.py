@@ -9,6 +9,7 @@ import pytest
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import RejectedError, UnavailableError
 from kvcore.model import PRESENT
+from kvcore.node.service import PRESENT
 from tests.support.fake_cluster import FakeCluster, make_settings, write_status
 from tests.support.fakes import Fault
 
@@ -39,7 +40,7 @@ async def test_a_write_while_tiers_are_down(down: str, accepted: str, stored: st
         statuses = [
             await write_status(cluster.service.put("key", b"1", ack="accepted")),
             await write_status(cluster.service.put("key", b"2", ack="stored")),
-            await write_status(cluster.service.put("key", b"3", expected=PRESENT)),
+            await write_status(cluster.service.put("key", b"3", condition=PRESENT)),
         ]
         assert asyncio.get_running_loop().time() - started_at <= 6.0  # of virtual time
         for status, expected in zip(statuses, (accepted, stored, stored), strict=True):

@@ -9,16 +9,18 @@ import pytest
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.writes.apply import TtlPolicy, apply_all, build_refreshes, result_for_writer
+from kvcore.node.cache.coordinator import build_refreshes
+from kvcore.node.cache.ttl_policy import TtlPolicy
+from kvcore.node.tiers.poison import PROBE, result_of_repeat
+from kvcore.node.writes.apply import apply_all
 from tests.support.fakes import FakeStore
 
 TTL_POLICY = TtlPolicy(
     CacheSettings(backend="fake", ttl_s=10, missing_ttl_s=2, pending_ttl_s=100, lease_ttl_s=1), rng=lambda: 1.0
 )
-APPLIED, SUPERSEDED, CONFLICT, REJECTED = (
+APPLIED, SUPERSEDED, REJECTED = (
     ApplyStatus.APPLIED,
     ApplyStatus.SUPERSEDED,
-    ApplyStatus.CONFLICT,
     ApplyStatus.REJECTED,
 )
 
@@ -28,9 +30,9 @@ def make_version(number: int) -> Version:
     return Version(f"{number:024x}")
 
 
-def make_mutation(key: str, number: int, *, expected: Version | None = None, value: bytes = b"value") -> Mutation:
+def make_mutation(key: str, number: int, *, restored: bool = False, value: bytes = b"value") -> Mutation:
     """Return a mutation."""
-    return Mutation(key, Entry(make_version(number), value), expected)
+    return Mutation(key, Entry(make_version(number), value), restored=restored)
 
 
 class RecordingStore(FakeStore):
@@ -54,21 +56,21 @@ CASES: dict[str, tuple[list[Mutation], list[list[int]], list[ApplyStatus]]] = {
         [[3, 4]],
         [SUPERSEDED, APPLIED, SUPERSEDED, APPLIED],
     ),
-    "a condition ends a run": (
-        [make_mutation("a", 1), make_mutation("a", 2, expected=make_version(1)), make_mutation("a", 3)],
+    "a restored entry ends a run": (
+        [make_mutation("a", 1), make_mutation("a", 2, restored=True), make_mutation("a", 3)],
         [[1], [2], [3]],
         [APPLIED] * 3,
     ),
     "other keys do not wait": (
         [
-            make_mutation("a", 1, expected=ZERO),
+            make_mutation("a", 1, restored=True),
             make_mutation("a", 2),
             make_mutation("b", 3),
             make_mutation("b", 4),
-            make_mutation("c", 5, expected=make_version(9)),
+            make_mutation("c", 5, restored=True),
         ],
         [[1, 4, 5], [2]],
-        [APPLIED, APPLIED, SUPERSEDED, APPLIED, CONFLICT],
+        [APPLIED, APPLIED, SUPERSEDED, APPLIED, APPLIED],
     ),
     "the same mutation twice is sent once": ([make_mutation("a", 1), make_mutation("a", 1)], [[1]], [APPLIED] * 2),
     "the next older is applied where the newest is rejected": (
@@ -81,7 +83,7 @@ CASES: dict[str, tuple[list[Mutation], list[list[int]], list[ApplyStatus]]] = {
 
 @pytest.mark.parametrize("name", CASES)
 async def test_mutations_are_sent_in_as_few_calls_as_possible(name: str) -> None:
-    """A key appears once in a call, conditions keep their order, and each mutation gets its own result."""
+    """A key appears once in a call, restored entries keep their order, and each mutation gets its own result."""
     mutations, calls, statuses = CASES[name]
     store = RecordingStore()
     results = await apply_all(store, mutations)
@@ -96,7 +98,7 @@ async def test_an_error_after_a_part_was_applied_says_unknown(healthy_calls: int
     store.faults.planned.extend([None] * healthy_calls)
     store.faults.always = "before"
     with pytest.raises(UnavailableError) as exc_info:
-        await apply_all(store, [make_mutation("a", 1, expected=ZERO), make_mutation("a", 2, expected=make_version(1))])
+        await apply_all(store, [make_mutation("a", 1, restored=True), make_mutation("a", 2, restored=True)])
     assert exc_info.value.outcome == outcome
 
 
@@ -111,7 +113,7 @@ APPLIED_V2, APPLIED_V3 = (
     [
         ([APPLIED_V2], make_version(2), APPLIED_V2[0].entry),
         ([(make_mutation("a", 2), ApplyResult(SUPERSEDED, make_version(5)))], make_version(5), None),
-        ([(make_mutation("a", 2), ApplyResult(CONFLICT, ZERO))], ZERO, None),
+        ([(Mutation("a", PROBE.entry), ApplyResult(SUPERSEDED, ZERO))], ZERO, None),
         ([(make_mutation("a", 2), ApplyResult(REJECTED))], make_version(2) + ZERO, None),
         ([(make_mutation("a", 2), ApplyResult(REJECTED, make_version(7)))], make_version(7), None),
         ([APPLIED_V2, APPLIED_V3], make_version(3), APPLIED_V3[0].entry),
@@ -119,7 +121,7 @@ APPLIED_V2, APPLIED_V3 = (
         ([(make_mutation("a", 2), ApplyResult(SUPERSEDED, make_version(3))), APPLIED_V3], make_version(3), APPLIED_V3[0].entry),
         ([APPLIED_V2, (make_mutation("a", 3), ApplyResult(REJECTED))], make_version(3) + ZERO, None),
     ],
-    ids=["applied", "superseded", "conflict", "rejected", "rejected below newer", "two applied", "newest first",
+    ids=["applied", "superseded", "probe", "rejected", "rejected below newer", "two applied", "newest first",
          "newest last", "rejected above applied"],
 )  # fmt: skip
 def test_the_cache_learns_the_highest_version_that_the_store_holds(
@@ -141,9 +143,7 @@ def test_ttls_depend_on_what_is_cached() -> None:
     assert TTL_POLICY.lease_ms == 1_000
 
 
-@pytest.mark.parametrize("status", [ApplyStatus.CONFLICT, ApplyStatus.SUPERSEDED])
-def test_a_repeated_write_that_loses_is_unknown(status: ApplyStatus) -> None:
+def test_a_repeated_write_that_loses_is_unknown() -> None:
     """Its first attempt may have been applied, and overwritten since."""
-    mutation, result = Mutation("key", Entry(ZERO)), ApplyResult(status)
-    assert result_for_writer(mutation, result, repeated=False).status is status
-    assert result_for_writer(mutation, result, repeated=True).status is ApplyStatus.UNKNOWN
+    assert result_of_repeat(ApplyResult(SUPERSEDED)).status is ApplyStatus.UNKNOWN
+    assert result_of_repeat(ApplyResult(APPLIED)).status is APPLIED

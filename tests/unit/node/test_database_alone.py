@@ -12,7 +12,7 @@ import pytest
 from kvcore.backends import Capability
 from kvcore.config import resolve
 from kvcore.errors import PluginError, UnavailableError, UnsupportedError
-from kvcore.node import migrations
+from kvcore.node.admin import migrations
 from kvcore.node.runtime import open_node
 from kvcore.node.service import ReadResult, Write, WriteResult
 from kvcore.plugins import load_plugins

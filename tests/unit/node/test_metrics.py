@@ -15,10 +15,11 @@ from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveR
 from kvcore.config import resolve
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, version_at
+from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Node, open_node
+from kvcore.node.service import PRESENT
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fake_plugins import fake_plugins
@@ -165,7 +166,7 @@ async def test_mutations_are_counted_by_apply_status() -> None:
         store.rejected_values.add(b"poison")
         await SingleKeyService(node.service).put("key", b"value")
         for write in (
-            SingleKeyService(node.service).put("missing", b"value", expected=PRESENT),
+            SingleKeyService(node.service).put("missing", b"value", condition=PRESENT),
             SingleKeyService(node.service).put("other", b"poison"),
         ):
             with pytest.raises(KvcoreError):

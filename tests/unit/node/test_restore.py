@@ -8,9 +8,9 @@ import pytest
 
 from kvcore.backends.slots import Lease, Slot
 from kvcore.errors import RequestError, UnavailableError, ValueTooLargeError
-from kvcore.model import MAX_TTL_S, NEVER, ZERO, Entry, Version, version_at
+from kvcore.model import MAX_TTL_S, ZERO, Entry, Version, version_at
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.service import RestoreStatus
+from kvcore.node.service import ABSENT, RestoreStatus
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import EPOCH_MS, Fault, loop_ms
 
@@ -55,7 +55,6 @@ async def test_newer_and_expired_entries_are_not_restored(with_queue: bool) -> N
     [
         Entry(OLD),
         Entry(ZERO, b"value"),
-        Entry(NEVER, b"value"),
         Entry(version_at(EPOCH_MS + 30_000), b"value"),
         Entry(OLD, b"value", expires_at_ms=EPOCH_MS + 1000 * MAX_TTL_S + 60_000),
     ],
@@ -151,7 +150,7 @@ async def test_an_old_version_is_not_counted_as_lag() -> None:
 async def test_restoring_keeps_a_later_conditional_write() -> None:
     """Its version has an old base, and sorts below that of the restored entry."""
     cluster = FakeCluster()
-    created = await cluster.service.put("key", b"created", expected=ZERO)
+    created = await cluster.service.put("key", b"created", condition=ABSENT)
     assert created.version < OLD
     assert (await cluster.service.restore("key", Entry(OLD, b"restored"))).status == "newer"
     assert cluster.store.entries["key"].value == b"created"

@@ -24,8 +24,8 @@ from kvcore.errors import (
     ValueTooLargeError,
     VersionNotReachedError,
 )
-from kvcore.model import PRESENT, ZERO, Ack, ApplyResult, Entry, Mutation, Version
-from kvcore.node.service import ReadResult
+from kvcore.model import ZERO, Ack, ApplyResult, Entry, Mutation, Version
+from kvcore.node.service import ABSENT, PRESENT, Condition, ReadResult
 from tests.support.fake_cluster import FakeCluster, SingleKeyService, make_settings, write_status
 from tests.support.fake_plugins import VolatileQueue, VolatileStore
 from tests.support.fakes import FakeStore, Fault
@@ -101,8 +101,8 @@ async def test_a_missing_key_is_cached_for_a_short_time() -> None:
     assert (await cluster.service.get("missing")).cache == "miss"
 
 
-@pytest.mark.parametrize("expected", [None, PRESENT], ids=["plain", "if present"])
-async def test_no_write_to_a_hot_key_waits_long(expected: Version | None) -> None:
+@pytest.mark.parametrize("condition", [None, PRESENT], ids=["unconditional", "if present"])
+async def test_no_write_to_a_hot_key_waits_long(condition: Condition | None) -> None:
     """A write that loses to other nodes' writes is sent again at most once, whatever their clocks say."""
     cluster, rng, max_latency_s = FakeCluster(with_queue=False), random.Random(1), 0.0
     await cluster.service.put("hot", b"0")
@@ -118,7 +118,7 @@ async def test_no_write_to_a_hot_key_waits_long(expected: Version | None) -> Non
         nonlocal max_latency_s
         for _ in range(20):
             started_at = asyncio.get_running_loop().time()
-            await node.put("hot", b"1", expected=expected, ack="stored")
+            await node.put("hot", b"1", condition=condition, ack="stored")
             max_latency_s = max(max_latency_s, asyncio.get_running_loop().time() - started_at)
 
     nodes = [cluster.node(ahead_ms=rng.randrange(10)) for _ in range(12)]
@@ -283,7 +283,7 @@ async def test_of_many_conditional_writes_on_one_version_one_wins() -> None:
     cluster = FakeCluster()
     async with cluster.run_worker():
         first = await cluster.service.put("key", b"0", ack="stored")
-        writes = (cluster.service.put("key", str(i).encode(), expected=first.version) for i in range(1, 51))
+        writes = (cluster.service.put("key", str(i).encode(), condition=Condition(first.version)) for i in range(1, 51))
         results = await asyncio.gather(*writes, return_exceptions=True)
     failed = [result for result in results if isinstance(result, ConditionFailedError)]
     assert len(failed) == 49
@@ -293,15 +293,15 @@ async def test_of_many_conditional_writes_on_one_version_one_wins() -> None:
 @pytest.mark.parametrize("with_queue", [True, False])
 @pytest.mark.parametrize("exists", [True, False])
 async def test_conditions_on_existence(with_queue: bool, exists: bool) -> None:
-    """`ZERO` requires that the key does not exist, `PRESENT` that it does."""
+    """`ABSENT` requires that the key does not exist, `PRESENT` that it does."""
     cluster = FakeCluster(with_queue=with_queue)
-    true_condition, false_condition = (PRESENT, ZERO) if exists else (ZERO, PRESENT)
+    true_condition, false_condition = (PRESENT, ABSENT) if exists else (ABSENT, PRESENT)
     async with cluster.run_worker():
         if exists:
             await cluster.service.put("key", b"value", ack="stored")
         with pytest.raises(ConditionFailedError):
-            await cluster.service.put("key", b"new", expected=false_condition)
-        assert (await cluster.service.put("key", b"new", expected=true_condition)).stored
+            await cluster.service.put("key", b"new", condition=false_condition)
+        assert (await cluster.service.put("key", b"new", condition=true_condition)).stored
 
 
 @pytest.mark.parametrize("exists", [False, True], ids=["deleted", "created"])
@@ -314,10 +314,10 @@ async def test_conditions_on_existence_count_accepted_writes(exists: bool) -> No
         async with cluster.run_worker():
             await cluster.service.put("key", b"first", ack="stored")
         await cluster.service.delete("key", ack="accepted")
-    true_condition, false_condition = (PRESENT, ZERO) if exists else (ZERO, PRESENT)
+    true_condition, false_condition = (PRESENT, ABSENT) if exists else (ABSENT, PRESENT)
     with pytest.raises(ConditionFailedError):
-        await cluster.service.put("key", b"second", expected=false_condition)
-    assert (await cluster.service.put("key", b"third", expected=true_condition)).stored
+        await cluster.service.put("key", b"second", condition=false_condition)
+    assert (await cluster.service.put("key", b"third", condition=true_condition)).stored
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     assert cluster.store.entries["key"].value == b"third"
@@ -332,7 +332,7 @@ async def test_any_number_of_missing_keys_is_created_at_once() -> None:
             await cluster.service.delete(key, ack="stored")
             await cluster.service.get(key)
         gets_before = cluster.store.faults.calls["get"]
-        created = await asyncio.gather(*(cluster.service.put(key, b"value", expected=ZERO) for key in keys))
+        created = await asyncio.gather(*(cluster.service.put(key, b"value", condition=ABSENT) for key in keys))
     assert all(write_result.stored for write_result in created)
     assert cluster.store.faults.calls["get"] - gets_before <= 2
 
@@ -342,7 +342,9 @@ async def test_a_condition_on_an_accepted_write_needs_no_worker(idempotency_key:
     """The node stores the cached entry itself, and the conditional write never enters the queue."""
     cluster = FakeCluster()
     first = await cluster.service.put("key", b"first", ack="accepted")
-    assert (await cluster.service.put("key", b"second", expected=first.version, idempotency_key=idempotency_key)).stored
+    assert (
+        await cluster.service.put("key", b"second", condition=Condition(first.version), idempotency_key=idempotency_key)
+    ).stored
     assert [message.mutation.version for message in cluster.queue.waiting["writes"]] == [first.version]
 
 
@@ -350,10 +352,12 @@ async def test_a_condition_on_an_accepted_write_needs_no_worker(idempotency_key:
 async def test_a_conditional_write_does_not_undo_a_write_that_it_has_not_seen(condition: str) -> None:
     """The accepted write is still queued, and the cache has lost it."""
     cluster = FakeCluster()
-    expected = ZERO if condition == "absent" else (await cluster.service.put("key", b"old", ack="stored")).version
+    expected = ABSENT
+    if condition != "absent":
+        expected = Condition((await cluster.service.put("key", b"old", ack="stored")).version)
     accepted = await (cluster.service.put("key", b"plain") if condition == "absent" else cluster.service.delete("key"))
     cluster.cache.slots.clear()
-    await cluster.service.put("key", b"conditional", expected=PRESENT if condition == "present" else expected)
+    await cluster.service.put("key", b"conditional", condition=PRESENT if condition == "present" else expected)
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     assert cluster.store.entries["key"].version == accepted.version
@@ -365,7 +369,7 @@ async def test_a_key_that_is_created_again_after_a_purge_gets_a_higher_version()
     deleted = await cluster.service.delete("key")
     await asyncio.sleep(cluster.settings.store.tombstone_retention_s)  # of virtual time
     cluster.store.entries.clear()
-    assert (await cluster.node(ahead_ms=-59_000).put("key", b"new", expected=ZERO)).version > deleted.version
+    assert (await cluster.node(ahead_ms=-59_000).put("key", b"new", condition=ABSENT)).version > deleted.version
 
 
 @pytest.mark.parametrize("idempotency_key", [b"", b"r" * 32])
@@ -375,7 +379,7 @@ async def test_a_condition_on_an_evicted_accepted_write_waits_for_the_worker(ide
     first = await cluster.service.put("key", b"first", ack="accepted")
     cluster.cache.slots.clear()
     write_task = asyncio.ensure_future(
-        cluster.service.put("key", b"second", expected=first.version, idempotency_key=idempotency_key)
+        cluster.service.put("key", b"second", condition=Condition(first.version), idempotency_key=idempotency_key)
     )
     await asyncio.sleep(0.05)  # of virtual time
     async with cluster.run_worker():
@@ -391,7 +395,7 @@ async def test_a_condition_on_a_version_that_the_key_never_had_fails(with_queue:
     other_write = await cluster.service.put("other", b"1", ack="stored")
     started_at = asyncio.get_running_loop().time()
     with pytest.raises(ConditionFailedError):
-        await cluster.service.put("key", b"2", expected=other_write.version)
+        await cluster.service.put("key", b"2", condition=Condition(other_write.version))
     assert asyncio.get_running_loop().time() - started_at == pytest.approx(0.5 if with_queue else 0, abs=0.01)
 
 
@@ -401,22 +405,22 @@ async def test_a_failed_condition_names_no_version_of_a_deleted_key() -> None:
     write_result = await cluster.service.put("key", b"1")
     await cluster.service.delete("key")
     with pytest.raises(ConditionFailedError) as exc_info:
-        await cluster.service.put("key", b"2", expected=write_result.version)
+        await cluster.service.put("key", b"2", condition=Condition(write_result.version))
     assert exc_info.value.version is None
 
 
 @pytest.mark.parametrize(
-    ("expected", "idempotency_key", "advice"),
-    [(None, b"", "is safe"), (ZERO, b"r" * 32, "same Idempotency-Key"), (ZERO, b"", "read the key")],
+    ("condition", "idempotency_key", "advice"),
+    [(None, b"", "is safe"), (ABSENT, b"r" * 32, "same Idempotency-Key"), (ABSENT, b"", "read the key")],
 )
 async def test_a_write_without_a_response_says_what_to_do(
-    expected: Version | None, idempotency_key: bytes, advice: str
+    condition: Condition | None, idempotency_key: bytes, advice: str
 ) -> None:
     """A conditional write without an idempotency key must not be repeated blindly: its own effect might make it fail."""
     cluster = FakeCluster(with_queue=False, settings=make_settings(limits=LimitSettings(write_deadline_s=0.1)))
     cluster.fail(store="hang")
     with pytest.raises(UnavailableError, match=advice) as exc_info:
-        await cluster.service.put("key", b"1", expected=expected, idempotency_key=idempotency_key)
+        await cluster.service.put("key", b"1", condition=condition, idempotency_key=idempotency_key)
     assert exc_info.value.outcome == "unknown"
 
 
@@ -434,7 +438,7 @@ async def test_deleting_by_prefix_covers_queued_writes(evicted: bool) -> None:
         cluster.cache.slots.clear()
     await cluster.service.batch.delete_prefix("a/", limit=10)
     assert [(await cluster.service.get(key)).entry for key in ("a/stored", "a/queued")] == [None, None]
-    await cluster.service.put("a/created", b"after", expected=ZERO)
+    await cluster.service.put("a/created", b"after", condition=ABSENT)
     await cluster.service.put("a/written", b"after")
     async with cluster.run_worker():
         await cluster.wait_until_drained()

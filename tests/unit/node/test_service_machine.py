@@ -16,7 +16,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from kvcore.backends.slots import Slot
 from kvcore.config.settings import WorkerSettings
 from kvcore.errors import ConditionFailedError, UnavailableError
-from kvcore.model import PRESENT, ZERO, Ack, Entry, Version, version_at, version_stamp
+from kvcore.model import ZERO, Ack, Entry, Version, version_at, version_stamp
+from kvcore.node.service import ABSENT, PRESENT, Condition
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import EPOCH_MS, Fault
 from tests.support.virtual_time import VirtualTimeLoop
@@ -38,7 +39,7 @@ class Attempt:
 
     key: str
     value: bytes | None
-    expected: Version | None = None
+    expected: Condition | None = None
     idempotency_key: bytes = b""
     version: Version | None = None
     status: Literal["stored", "accepted", "unknown", "not-applied", "conflict"] = "unknown"
@@ -90,7 +91,8 @@ class ServiceMachine(RuleBasedStateMachine):
         self, node: int, key: str, count: int, ack: Ack, delete: bool, condition: str, timeout_s: float | None
     ) -> None:
         """Write one key, or several times at once. Of writes that expect one version, at most one succeeds."""
-        expected = {"seen": self.seen_versions.get(key, ZERO), "missing": ZERO, "present": PRESENT}.get(condition)
+        seen = Condition(self.seen_versions[key]) if self.seen_versions.get(key, ZERO) != ZERO else ABSENT
+        expected = {"seen": seen, "missing": ABSENT, "present": PRESENT}.get(condition)
         attempts = [self._attempt(key, delete=delete and count == 1, expected=expected) for _ in range(count)]
 
         async def burst() -> None:
@@ -226,7 +228,7 @@ class ServiceMachine(RuleBasedStateMachine):
 
     # --- the model ----------------------------------------------------------------------------------------------------
 
-    def _attempt(self, key: str, *, delete: bool = False, expected: Version | None = None) -> Attempt:
+    def _attempt(self, key: str, *, delete: bool = False, expected: Condition | None = None) -> Attempt:
         number = str(next(self.values)).encode()
         idempotency_key = b"" if expected is None else number.rjust(32)
         attempt = Attempt(key, None if delete else number, expected, idempotency_key)
@@ -235,7 +237,11 @@ class ServiceMachine(RuleBasedStateMachine):
 
     async def _write(self, node: int, attempt: Attempt, ack: Ack, timeout_s: float | None = None) -> None:
         service, key = self.nodes[node], attempt.key
-        options: dict[str, Any] = {"expected": attempt.expected, "ack": ack, "idempotency_key": attempt.idempotency_key}
+        options: dict[str, Any] = {
+            "condition": attempt.expected,
+            "ack": ack,
+            "idempotency_key": attempt.idempotency_key,
+        }
         try:
             async with asyncio.timeout(timeout_s):
                 if attempt.value is None:
@@ -284,7 +290,7 @@ class ServiceMachine(RuleBasedStateMachine):
             if mutation.entry.value is not None:
                 expected = self._check_is_known(key, mutation.entry).expected
                 version = before.version if before.value is not None else ZERO
-                assert expected in (None, version) or (expected == PRESENT and version != ZERO), (
+                assert expected in ((None, ABSENT) if version == ZERO else (None, PRESENT, Condition(version))), (
                     "a condition was ignored"
                 )
             before = mutation.entry

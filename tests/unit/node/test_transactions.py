@@ -26,9 +26,9 @@ from kvcore.errors import (
     WrongTypeError,
     unwrap,
 )
-from kvcore.model import PRESENT, ZERO, Entry
+from kvcore.model import Entry
 from kvcore.node.clock import HybridClock
-from kvcore.node.service import Check, Get, Operation, Patch, TransactionRequest, Write
+from kvcore.node.service import ABSENT, PRESENT, Check, Get, Operation, Patch, TransactionRequest, Write
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore, loop_ms
 
@@ -84,7 +84,7 @@ async def test_all_failed_conditions_are_reported() -> None:
     version = (await cluster.service.put("a", b"1", ack="stored")).version
     with pytest.raises(ConditionFailedError) as raised:
         await cluster.service.batch.transact(
-            [Write("a", b"2"), Check("b", PRESENT), Patch("b", ttl_s=1), Write("a", expected=ZERO)]
+            [Write("a", b"2"), Check("b", PRESENT), Patch("b", ttl_s=1), Write("a", condition=ABSENT)]
         )
     assert raised.value.operations == (FailedCondition(1, "b", None), FailedCondition(3, "a", version))
     assert await read(cluster, "a") == [b"1"]
@@ -275,7 +275,7 @@ def test_forks_of_a_clock_stamp_unique_versions() -> None:
     [
         Get(""),
         Check("a"),
-        Check("a", ZERO, b"1"),
+        Check("a", ABSENT, b"1"),
         Patch("a"),
         Patch("a", 2**64),
         Patch("a", 1, b"{}"),
@@ -283,7 +283,7 @@ def test_forks_of_a_clock_stamp_unique_versions() -> None:
         Patch("a", merge=b'{"a":1,"a":2}'),
         Patch("a", merge=b'{"a":"\\ud800"}'),
         Patch("a", merge=b'{"a":' * 100 + b"1" + b"}" * 100),
-        Write("a", expected=ZERO, idempotency_key=b"x"),
+        Write("a", condition=ABSENT, idempotency_key=b"x"),
     ],
 )
 async def test_an_invalid_operation_does_not_reach_the_store(operation: Operation) -> None:
