@@ -22,7 +22,8 @@ KEY_TEMPLATE: Final = "user########"
 
 _FILL_SQLITE: Final = """
     WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT ?1)
-    INSERT INTO kvcore_entries (key, version, media_type, size, value) SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
+    INSERT INTO kvcore_entries (key, version, media_type, size, value)
+    SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
 """
 _GUARDED_UPSERT: Final = """
     INSERT INTO kvcore_entries (key, version, value, media_type) SELECT * FROM unnest(%b::text[], %b::text[], %b::bytea[], %b::text[])

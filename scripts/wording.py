@@ -37,7 +37,6 @@ STANDARD_TERMS: Final = {  # these also match parts of snake_case and CamelCase 
 EXCEPTIONS: Final = {  # path: the text that may stay there
     r"^CHANGELOG\.md$|/migrations/": ".+",
     r"store_(cockroach|sqlite)/|^tests/bugs\.toml$": "answered",  # an SQL table
-    r"store_sqlite/sql/schema\.sql$": "JSON: verdict",  # SQLite stores this comment of a migration
     r"^pyproject\.toml$": '"ERA"',  # a rule of ruff
     "": r"`answered`|(kvcore|namespace[>}])[. ]era\b",  # the table, and names stored in Redis
 }

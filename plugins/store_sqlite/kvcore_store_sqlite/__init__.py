@@ -34,6 +34,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             settings=SqliteSettings,
             open=LazyImport("kvcore_store_sqlite.store:open_sqlite", extra="embedded"),
             diagnose=LazyImport("kvcore_store_sqlite.doctor:diagnose"),
+            migrate=LazyImport("kvcore_store_sqlite.migrate:migrate", extra="embedded"),
         ),
     ]
 

@@ -21,14 +21,14 @@ from kvcore_store_sqlite.space import DiskSpace
 from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.wal_markers import WalMarkers
 
-__all__ = ("Database", "connect", "make_folder")
+__all__ = ("DatabaseFile", "connect", "make_folder", "read_schema_version")
 
 logger = logging.getLogger(__name__)
 
 _BUSY_TIMEOUT_MS: Final = 2000
 
 
-class Database:
+class DatabaseFile:
     """An open database with the connections `writer` and `reader`.
 
     Raises:
@@ -43,8 +43,8 @@ class Database:
             reserve = ReserveFile(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
                 with reserve.released():
-                    self.writer = stack.enter_context(connect(real_path, file))
-                    _prepare(path, file, self.writer)
+                    self.writer, version = stack.enter_context(connect(real_path, file))
+                    _prepare(path, file, self.writer, version)
                 self.space = DiskSpace(file, self.writer, reserve)
                 self.space.adjust_reserve()
                 self.reader = stack.enter_context(
@@ -140,24 +140,42 @@ def _size(path: Path) -> int:
 
 
 @contextmanager
-def connect(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[apsw.Connection]:
-    """Connect to a database. `file` is a descriptor of its file.
+def connect(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READWRITE) -> Iterator[tuple[apsw.Connection, int]]:
+    """Connect to a database, and yield the connection and its `schema_version`. `file` is a descriptor of its file.
 
     Raises:
-        SettingsError: the file is not a database, or the WAL beside it belongs to another one.
+        SettingsError: this version cannot use the file, or its WAL belongs to another one. Neither is changed.
     """
+    has_wal = Path(f"{path}-wal").exists()
     with ExitStack() as stack:
         with translate_errors(lambda reason: path_error(path, reason)):
             connection = stack.enter_context(closing(apsw.Connection(str(path), flags=flags)))
             # A backup may be reading while SQLite recovers the WAL.
             connection.set_busy_timeout(_BUSY_TIMEOUT_MS)
-            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 1)
+            # Closing would move the WAL into a file that is refused. Without a WAL, it only removes SQLite's new files.
+            connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
             with connection:
                 markers = WalMarkers.read(file, connection)
             if not markers.match():
                 raise path_error(path, _FOREIGN_WAL.format(name=path.name))
+            version = schema_version(path, connection)
             connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, 0)
-        yield connection
+        yield connection, version
+
+
+def read_schema_version(path: Path, file: int) -> int:
+    """Return the `schema_version` of a locked database, without migrating it. This also works on a full disk.
+
+    Raises:
+        SettingsError: as `connect`.
+    """
+    if not _size(path):
+        return 0  # SQLite would remove a WAL beside an empty file
+    try:
+        with ReserveFile(path).released(), connect(path, file) as (_, version):
+            return version
+    finally:
+        lock(path, file)  # closing the connection has released the lock
 
 
 _FOREIGN_WAL: Final = (
@@ -167,8 +185,7 @@ _FOREIGN_WAL: Final = (
 )
 
 
-def _prepare(path: Path, file: int, connection: apsw.Connection) -> None:
-    version = schema_version(path, connection)  # before writing: this may be another program's file
+def _prepare(path: Path, file: int, connection: apsw.Connection, version: int) -> None:
     for _ in connection.execute(statement("prepare")):
         pass  # a pragma takes effect when its result is read
     if connection.pragma("journal_mode") != "wal":

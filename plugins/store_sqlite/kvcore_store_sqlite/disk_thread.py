@@ -1,8 +1,8 @@
 """A thread that waits for the disk.
 
-After a commit, the thread needs the GIL to report it. A busy event loop releases the lock often, but too
-briefly: it took 150 ms to learn of a commit of half a millisecond, and sometimes seconds. So the event loop waits for the
-thread for a moment, and pauses briefly from time to time while the commit takes longer.
+After a commit, the thread needs the GIL to return. A busy event loop releases the lock often, but too briefly: it took
+150 ms to learn of a commit of half a millisecond, and sometimes seconds. So the event loop waits for the thread for a
+moment, and pauses briefly from time to time while the commit takes longer.
 """
 
 from __future__ import annotations

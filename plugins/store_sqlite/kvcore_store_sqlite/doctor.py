@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 from kvcore.backends import Diagnosis, Finding
 from kvcore.errors import DiskFullError, KvcoreError
-from kvcore_store_sqlite.database import connect
-from kvcore_store_sqlite.locking import InUseError, open_locked
-from kvcore_store_sqlite.reserve import ReserveFile
-from kvcore_store_sqlite.schema import schema_version
+from kvcore_store_sqlite.locking import InUseError
+from kvcore_store_sqlite.migrate import pending_migrations
+from kvcore_store_sqlite.schema import DevelopmentDatabaseError
 from kvcore_store_sqlite.settings import SqliteSettings
-from kvcore_store_sqlite.sql import migrations
 from kvcore_store_sqlite.store import open_sqlite
 
 __all__ = ("diagnose",)
@@ -28,7 +25,7 @@ async def _check_database(settings: SqliteSettings) -> Finding:
     if not Path(settings.path).exists():  # noqa: ASYNC240 - nothing else runs in this loop
         return Finding(level="ok", subject=subject, summary="it does not exist yet; the first node creates it")
     try:
-        if _needs_upgrade(settings.path):
+        if pending_migrations(settings):
             message = "its schema is old; the next node upgrades it. Make a backup first if you may want to go back"
             return Finding(level="ok", subject=subject, summary=message)
         async with open_sqlite(settings) as store:
@@ -40,17 +37,7 @@ async def _check_database(settings: SqliteSettings) -> Finding:
         remedy = "free disk space, or start a node and delete keys"
         return Finding(level="error", subject=subject, summary="its disk is full", remedy=remedy)
     except KvcoreError as error:
-        return Finding(
-            level="error",
-            subject=subject,
-            summary="no node can use it",
-            evidence=str(error),
-            remedy="check store.sqlite.path (kvctl config show), and run `kvctl sqlite check`",
-        )
-
-
-def _needs_upgrade(name: str) -> bool:
-    """Return True if a node would upgrade this database, which cannot be undone."""
-    path = Path(os.path.realpath(name))
-    with open_locked(path) as file, ReserveFile(path).released(), connect(path, file) as connection:
-        return 0 < schema_version(path, connection) < max(migrations())
+        remedy = "check store.sqlite.path (kvctl config show), and run `kvctl sqlite check`"
+        if isinstance(error, DevelopmentDatabaseError):
+            remedy = "export its data with the version that made it, and import it into a new database file"
+        return Finding(level="error", subject=subject, summary="no node can use it", evidence=str(error), remedy=remedy)

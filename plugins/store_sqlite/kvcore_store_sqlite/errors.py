@@ -14,7 +14,7 @@ __all__ = ("describe_error", "disk_full", "read_only", "translate_errors", "tran
 
 _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
     ((apsw.FullError,), "the disk is full: free some space"),
-    ((apsw.IOError,), "the disk reported an error: check its free space and the system log"),
+    ((apsw.IOError,), "the disk returned an error: check its free space and the system log"),
     ((apsw.NoMemError, apsw.TooBigError), "there is not enough memory"),
     (
         (apsw.BusyError, apsw.LockedError, apsw.ProtocolError),

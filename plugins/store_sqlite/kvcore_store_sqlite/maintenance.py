@@ -15,14 +15,15 @@ import typer
 
 from kvcore.cli.settings import load_settings
 from kvcore.errors import KvcoreError, SettingsError
-from kvcore_store_sqlite.database import connect, make_folder
+from kvcore_store_sqlite.database import connect, make_folder, read_schema_version
 from kvcore_store_sqlite.errors import translate_errors
-from kvcore_store_sqlite.locking import open_locked
+from kvcore_store_sqlite.locking import InUseError, open_locked
 from kvcore_store_sqlite.reserve import ReserveFile
 from kvcore_store_sqlite.restore import replace_database
 from kvcore_store_sqlite.rows import TABLES
-from kvcore_store_sqlite.schema import schema_version
+from kvcore_store_sqlite.schema import DevelopmentDatabaseError
 from kvcore_store_sqlite.settings import SqliteSettings
+from kvcore_store_sqlite.sql import statement
 
 __all__ = ("backup", "check", "restore")
 
@@ -64,7 +65,8 @@ def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -
         raise SettingsError(f"{file} is the database itself; choose a backup")
     make_folder(path)
     new_path, archive_path = Path(f"{path}.restoring"), Path(f"{path}.{datetime.now(UTC):replaced-%Y%m%dT%H%M%SZ}")
-    with open_locked(path):  # no node can start meanwhile
+    with open_locked(path) as old_file:  # no node can start meanwhile
+        _refuse_development_database(path, old_file)
         new_path.unlink(missing_ok=True)  # left by an interrupted restore
         keys = _check_and_copy(file, new_path)
         is_archived = replace_database(path, new_path, archive_path)
@@ -73,6 +75,16 @@ def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -
     _show(
         {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}, text, as_json=as_json
     )
+
+
+def _refuse_development_database(path: Path, file: int) -> None:
+    """Raise `DevelopmentDatabaseError` for one. No backup that this version can restore has its data."""
+    try:
+        read_schema_version(path, file)
+    except (DevelopmentDatabaseError, InUseError):
+        raise
+    except SettingsError:
+        pass  # it is damaged, which is the reason for a restore
 
 
 def _check_and_copy(file: Path, new_path: Path) -> int:
@@ -105,7 +117,7 @@ def _check_and_count(path: Path, connection: apsw.Connection) -> int:
     errors = [error for (error,) in connection.execute("PRAGMA integrity_check") if error != "ok"]
     if errors:
         raise KvcoreError("\n".join([f"{path} is damaged; restore a backup", *errors]))
-    return sum(connection.execute(f"SELECT count(*) FROM {table}").get for table in TABLES)  # noqa: S608 - names of this plugin
+    return sum(connection.execute(statement("count", table)).get for table in TABLES)
 
 
 def _show(document: Mapping[str, object], text: str, *, as_json: bool) -> None:
@@ -138,9 +150,9 @@ def _open_database(path: Path, file: int, *, flags: int = apsw.SQLITE_OPEN_READW
     try:
         with (
             translate_errors(lambda reason: SettingsError(f"{path}: {reason}")),
-            connect(path, file, flags=flags) as connection,
+            connect(path, file, flags=flags) as (connection, version),
         ):
-            if not schema_version(path, connection):
+            if not version:
                 raise SettingsError(f"{path}: this database is empty")
             yield connection
     except SettingsError as error:  # a backup is not a setting

@@ -1,6 +1,6 @@
 """Notices if somebody removes, replaces or truncates a file of an open database.
 
-A process can go on using a removed file. SQLite reports no error, and all writes are lost when the process ends.
+A process can go on using a removed file. SQLite raises no error, and all writes are lost when the process ends.
 """
 
 from __future__ import annotations

@@ -11,10 +11,10 @@ __all__ = ("replace_database",)
 
 
 def replace_database(path: Path, new_path: Path, archive_path: Path) -> bool:
-    """Replace a database by the file `new_path`, and keep the old one with its WAL as `archive_path`. Return False if it was empty.
+    """Replace a database by the file `new_path`. Return False if it was empty, else keep it as `archive_path`.
 
-    The caller must have locked `path`. After a crash there is the old database, the new one, or the new one with the old WAL,
-    which a node refuses to open.
+    The caller must have locked `path`. After a crash there is the old database, the new one, or the new one with the
+    old WAL, which a node refuses to open.
 
     Raises:
         SettingsError: a file cannot be renamed.

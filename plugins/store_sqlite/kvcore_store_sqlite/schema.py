@@ -23,9 +23,9 @@ class DevelopmentDatabaseError(SettingsError):
 
     def __init__(self, path: Path) -> None:
         super().__init__(
-            f"store.sqlite.path: {path}: a development version of kvcore has made this database, and this version cannot"
-            " use it. Nothing was changed. To keep its data, start the version that made it and run `kvctl export`."
-            " Then start this version with a new database file and run `kvctl import`"
+            f"store.sqlite.path: {path}: a development version of kvcore has made this database, and this version"
+            " cannot use it. Nothing was changed. To keep its data, start the version that made it and run"
+            " `kvctl export`. Then start this version with a new database file and run `kvctl import`"
         )
 
 

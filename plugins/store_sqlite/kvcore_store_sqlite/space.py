@@ -1,10 +1,11 @@
 """Keeps enough disk space to start and to delete keys when the disk is full.
 
-A delete needs space too: for the write-ahead log, its tombstone and its record. And the write-ahead log can only be emptied if
-the database file can grow by the log's new pages. So the reserve holds space for these pages, and some spare space.
+A delete needs space too: for the write-ahead log, its tombstone and its record. And the write-ahead log can only be
+emptied if the database file can grow by the log's new pages. So the reserve holds space for these pages, and some spare
+space.
 
-A transaction that does not fit is repeated, and borrows the reserve for its write-ahead log. Only deletes may keep a part of
-it. The pages that they free count as spare space, and so let puts work again.
+A transaction that does not fit is repeated, and borrows the reserve for its write-ahead log. Puts may not keep a part
+of it, but deletes may. The pages that they free count as spare space, and so let puts work again.
 """
 
 from __future__ import annotations
@@ -53,8 +54,13 @@ class DiskSpace:
             sum(self._required_bytes(free_bytes)) + size_bytes - free_bytes - self._wal_bytes()
         )
 
+    def has_half_the_spare_space(self) -> bool:
+        """Return True if the open transaction leaves at least half of the spare space."""
+        _, spare = self._required_bytes()
+        return self.has_space(-spare // 2)
+
     def may_borrow(self, *, frees_space: bool) -> bool:
-        """Return True if the open transaction leaves enough space. One that `frees_space` space may use the spare space."""
+        """Return True if the open transaction leaves enough space. One that `frees_space` may use the spare space."""
         growth, _ = self._required_bytes()
         return (not growth or self._reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (frees_space or self.has_space(0))
 

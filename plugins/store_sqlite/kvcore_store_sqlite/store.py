@@ -1,11 +1,11 @@
 """The store "sqlite".
 
-The event loop writes the rows of a transaction, which takes some microseconds each. Only COMMIT, which waits for the disk,
-runs in a thread. Running everything in the thread would be slower: the driver releases the GIL for each row, and
+The event loop writes the rows of a transaction, which takes some microseconds each. Only COMMIT, which waits for the
+disk, runs in a thread. Running everything in the thread would be slower: the driver releases the GIL for each row, and
 getting it back from a busy event loop takes milliseconds (see `disk_thread`).
 
-There is one transaction at a time. Nothing is awaited between its first row and the start of its commit, and a commit always
-finishes, even if its caller is cancelled. Reads use another connection, and run in the event loop too.
+There is one transaction at a time. Nothing is awaited between its first row and the start of its commit, and a commit
+always finishes, even if its caller is cancelled. Reads use another connection, and run in the event loop too.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ from kvcore.model import (
     version_ms,
 )
 from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
-from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
 from kvcore_store_sqlite.sql import migrations, statement
-from kvcore_store_sqlite.writer import Writer
+from kvcore_store_sqlite.writer import DiskWriter
 
 __all__ = ("SqliteStore", "open_sqlite")
 
@@ -81,7 +81,7 @@ async def open_sqlite(settings: SqliteSettings) -> AsyncIterator[SqliteStore]:
     Raises:
         SettingsError: the path cannot be used.
     """
-    store = SqliteStore(Database(Path(settings.path)))
+    store = SqliteStore(DatabaseFile(Path(settings.path)))
     try:
         yield store
     finally:
@@ -93,12 +93,12 @@ class SqliteStore(Store):
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
-    def __init__(self, database: Database, *, now_ms: Callable[[], int] = _now_ms) -> None:
+    def __init__(self, database: DatabaseFile, *, now_ms: Callable[[], int] = _now_ms) -> None:
         self._database = database
         self._connection = database.writer
         self._reader = database.reader
         self._now_ms = now_ms
-        self._writer = Writer(database)
+        self._writer = DiskWriter(database)
         self._refused_bytes = 0
         """The size of the last puts if they did not fit. The disk counts as full until they would."""
 
@@ -162,7 +162,7 @@ class SqliteStore(Store):
     # --- writing ------------------------------------------------------------------------------------------------------
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        """Apply mutations in one transaction. Return when it is on the disk. On a full disk, deletes may take several."""
+        """Apply mutations in one transaction, and return when it is durable. On a full disk, deletes may take more."""
         if not _has_puts(mutations):
             return await self._delete(mutations)
         try:
@@ -192,7 +192,7 @@ class SqliteStore(Store):
             return None, bool(commit.writes or commit.results)
 
         try:
-            await self._writer.run(work, frees_space=lambda: bool(commit.writes) and not _has_puts(commit.writes))
+            await self._writer.run(work, frees_space=lambda: self._counts_as_delete(commit))
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
             self._refused_bytes += sum(map(len, commit.results.values()))
@@ -237,6 +237,7 @@ class SqliteStore(Store):
         return f"SQLite {apsw.sqlite_lib_version()}"
 
     async def _delete(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
+        """Apply deletes. If they do not fit into the reserve together, the first ones make room for the others."""
         try:
             return await self._writer.run(partial(self._write, mutations), frees_space=True)
         except DiskFullError:
@@ -288,6 +289,16 @@ class SqliteStore(Store):
                 results[mutation.key] = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
         return results
 
+    def _counts_as_delete(self, commit: Commit) -> bool:
+        """Return True if a commit may use the space that is kept for deletes.
+
+        A delete whose condition fails only saves its result, and needs an answer on a full disk too. But a put whose
+        condition fails looks the same, and frees nothing. So saved results alone get only half of that space.
+        """
+        if commit.writes:
+            return not _has_puts(commit.writes)
+        return self._database.space.has_half_the_spare_space()
+
     def _execute(self, name: str, bindings: apsw.Bindings) -> tuple[None, bool]:
         self._connection.execute(statement(name), bindings)
         return None, self._connection.changes() > 0
@@ -306,4 +317,4 @@ class SqliteStore(Store):
 
 
 def _has_puts(mutations: Sequence[Mutation]) -> bool:
-    return any(mutation.entry.value is not None for mutation in mutations)
+    return any(mutation.entry.value is not None and not mutation.is_probe for mutation in mutations)

@@ -1,4 +1,4 @@
-"""WalMarkers that show whether a write-ahead log belongs to the database file beside it.
+"""Markers that show whether a write-ahead log belongs to the database file beside it.
 
 SQLite applies any valid WAL that it finds. If somebody copies a backup over the database file and leaves the old WAL, SQLite
 mixes both without an error. So the file and the WAL have a marker. Each WAL starts with a new marker, which later moves into the

@@ -13,11 +13,11 @@ import apsw
 
 from kvcore.errors import DiskFullError
 from kvcore_store_sqlite import changelog
-from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.errors import disk_full, translate_write_errors, unavailable
 
-__all__ = ("Writer",)
+__all__ = ("DiskWriter",)
 
 logger = logging.getLogger(__name__)
 
@@ -28,10 +28,10 @@ Work = Callable[[], tuple[T, bool]]
 _MAX_LOG_TRIM_ATTEMPTS: Final = 32
 
 
-class Writer:
+class DiskWriter:
     """Runs the transactions that write to an open database."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: DatabaseFile) -> None:
         self._database = database
         self._connection = database.writer
         self._space = database.space
@@ -54,7 +54,7 @@ class Writer:
             self._thread.shutdown()
 
     async def run(self, work: Work[T], *, frees_space: bool | Callable[[], bool], in_thread: bool = False) -> T:
-        """Run a transaction, and return its result when it is on the disk. One that `frees_space` may use up the reserve.
+        """Run a transaction, and return its result when it is durable. One that `frees_space` may use up the reserve.
 
         If that depends on what `work` writes, pass a function. It is called after `work`.
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.store import SqliteStore
 
 
@@ -18,13 +18,13 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def database(path: Path) -> Database:
+def database(path: Path) -> DatabaseFile:
     """Return an open database; the store closes it."""
-    return Database(path)
+    return DatabaseFile(path)
 
 
 @pytest.fixture
-async def store(database: Database) -> AsyncIterator[SqliteStore]:
+async def store(database: DatabaseFile) -> AsyncIterator[SqliteStore]:
     """Yield a store on that database, with its clock at 1,000,000 ms."""
     store = SqliteStore(database, now_ms=lambda: 1_000_000)
     yield store

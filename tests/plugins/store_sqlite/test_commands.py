@@ -32,14 +32,14 @@ async def fill(path: Path, count: int = 1) -> None:
 
 
 async def test_checks_and_copies_an_intact_database(path: Path) -> None:
-    """`check` counts the keys, and `backup` writes an intact copy; both also report in JSON."""
+    """`check` counts the keys, and `backup` writes an intact copy; both can print JSON."""
     await fill(path, 3)
     copy, second_copy = path.with_name("copy.db"), path.with_name("again.db")
     assert "3 keys" in run("check", "--path", path).stdout
     assert run("backup", copy, "--path", path).exit_code == 0
     assert json.loads(run("check", "--path", copy, "--json").stdout) == {"path": str(copy), "keys": 3}
-    report = json.loads(run("backup", second_copy, "--path", path, "--json").stdout)
-    assert report == {"path": str(second_copy), "size_bytes": second_copy.stat().st_size, "database": str(path)}
+    result = json.loads(run("backup", second_copy, "--path", path, "--json").stdout)
+    assert result == {"path": str(second_copy), "size_bytes": second_copy.stat().st_size, "database": str(path)}
 
 
 async def test_uses_the_database_of_the_settings(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -92,11 +92,21 @@ async def test_restores_a_backup_and_keeps_the_old_database(path: Path) -> None:
         crash_files = [Path(shutil.copy(f"{path}{suffix}", f"{path}{suffix}.killed")) for suffix in ("", "-wal")]
     for file in crash_files:
         file.rename(file.with_suffix(""))
-    report = json.loads(run("restore", copy, "--path", path, "--json").stdout)
-    assert (report["path"], report["keys"]) == (str(path), 2)
-    for database, later in ((path, None), (report["replaced"], ENTRY)):
+    result = json.loads(run("restore", copy, "--path", path, "--json").stdout)
+    assert (result["path"], result["keys"]) == (str(path), 2)
+    for database, later in ((path, None), (result["replaced"], ENTRY)):
         async with open_sqlite(SqliteSettings(path=str(database))) as store:
             assert list(await store.get(["key 0", "later"])) == [ENTRY, later]
+
+
+async def test_restores_over_a_damaged_database(path: Path) -> None:
+    """The old file need not be readable."""
+    await fill(path, 2)
+    copy = path.with_name("copy.db")
+    run("backup", copy, "--path", path)
+    path.write_bytes(b"\xff" * 30_000)
+    assert run("restore", copy, "--path", path).exit_code == 0
+    assert "2 keys" in run("check", "--path", path).stdout
 
 
 async def test_restores_no_damaged_backup(path: Path) -> None:

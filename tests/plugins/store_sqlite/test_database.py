@@ -1,4 +1,4 @@
-"""The database file: its schema, its lock, its safety, its diagnosis, and the errors of the driver."""
+"""The database file: its indexes, its lock, its safety, its diagnosis, and the errors of the driver."""
 
 from __future__ import annotations
 
@@ -15,43 +15,31 @@ import pytest
 
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore_store_sqlite import SqliteSettings
-from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.doctor import diagnose
 from kvcore_store_sqlite.errors import describe_error, translate_errors, unavailable
 from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.rows import TABLES
-from kvcore_store_sqlite.sql import migrations, statement
+from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.store import open_sqlite
 
 
-def test_the_migrations_produce_the_documented_schema(database: Database) -> None:
-    """A new database has the schema that `schema.sql` documents."""
-    documented = apsw.Connection(":memory:")
-    for _ in documented.execute(statement("schema")):
-        pass
-    query = "SELECT type, name, tbl_name, sql FROM sqlite_schema ORDER BY name"
-    with closing(database):
-        assert list(database.reader.execute(query)) == list(documented.execute(query))
-        assert database.reader.pragma("user_version") == max(migrations())
-
-
-def test_purges_and_listings_use_an_index(database: Database) -> None:
+def test_purges_and_listings_use_an_index(database: DatabaseFile) -> None:
     """No statement that runs regularly reads a whole table or sorts."""
     names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "record")
     bindings = dict.fromkeys(names, 0)
     queries = [
         *(statement(name, table) for name in ("expired", "expire", "purge") for table in TABLES),
-        *map(statement, ("purge_transaction_results", "has_old_transaction_results")),
-        *map(statement, ("purge_answered", "purge_fences", "newest_fence", "nearest_fence", "scan", "scan_reverse")),
+        *map(statement, ("purge_results", "has_old_results")),
+        *map(statement, ("purge_fences", "newest_fence", "nearest_fence", "scan", "scan_reverse")),
     ]
     with closing(database):
         for text in queries:
             plan = [detail for *_, detail in database.reader.execute(f"EXPLAIN QUERY PLAN {text}", bindings)]
-            scanned = tuple(f"SCAN {table}" for table in (*TABLES, "answered", "fences", "transaction_results"))
-            assert [step for step in plan if step.startswith(scanned) or "TEMP B-TREE" in step] == []
+            assert [step for step in plan if step.startswith("SCAN kvcore_") or "TEMP B-TREE" in step] == []
 
 
-def test_a_commit_is_on_the_disk(database: Database) -> None:
+def test_a_commit_is_on_the_disk(database: DatabaseFile) -> None:
     """The writer uses a write-ahead log and syncs each commit; before the commit it writes nothing."""
     with closing(database):
         pragmas = {name: database.writer.pragma(name) for name in ("journal_mode", "synchronous", "cache_spill")}
@@ -107,34 +95,32 @@ async def test_a_killed_process_loses_no_confirmed_write(path: Path) -> None:
                 assert entry is not None
                 assert int(entry.version, 16) >= number
                 assert entry.value == b"%d" % int(entry.version, 16) * 20
-        with closing(Database(path)) as database:
+        with closing(DatabaseFile(path)) as database:
             assert database.reader.pragma("integrity_check") == "ok"
 
 
-def test_one_process_at_a_time_opens_a_database(path: Path, database: Database) -> None:
+def test_one_process_at_a_time_opens_a_database(path: Path, database: DatabaseFile) -> None:
     """A second opening is refused under any name of the file; closing twice does not release somebody else's lock."""
     names = [path, path.with_name("symbolic.db"), path.with_name("hard.db")]
     names[1].symlink_to(path)
     names[2].hardlink_to(path)
-    program = (
-        "import sys, pathlib; from kvcore_store_sqlite.database import Database; Database(pathlib.Path(sys.argv[1]))"
-    )
+    program = "import sys, pathlib; from kvcore_store_sqlite.database import DatabaseFile; DatabaseFile(pathlib.Path(sys.argv[1]))"
     for name in names:
         with pytest.raises(InUseError):
-            Database(name)
+            DatabaseFile(name)
         other = subprocess.run([sys.executable, "-c", program, str(name)], capture_output=True, text=True, check=False)
         assert "InUseError" in other.stderr
     database.close()
-    with closing(Database(path)):
+    with closing(DatabaseFile(path)):
         database.close()
         with pytest.raises(SettingsError):
-            Database(path)
+            DatabaseFile(path)
 
 
 def test_closing_leaves_one_complete_file(tmp_path: Path) -> None:
     """A missing folder is created; after closing, the database file holds everything, and no log remains."""
     path = tmp_path / "a" / "b" / "kv.db"
-    Database(path).close()
+    DatabaseFile(path).close()
     assert sorted(file.name for file in path.parent.iterdir()) == ["kv.db", "kv.db-reserve"]
 
 
@@ -144,7 +130,7 @@ def test_only_the_owner_can_read_the_files(tmp_path: Path) -> None:
     umask = os.umask(0)
     try:
         for _ in range(2):
-            with closing(Database(path)):
+            with closing(DatabaseFile(path)):
                 paths = [tmp_path / "a", path.parent, *path.parent.iterdir()]
                 assert len(paths) == 6
                 assert [file for file in paths if file.stat().st_mode & 0o077] == []
@@ -159,30 +145,30 @@ def copy_with_wal(path: Path, target: Path) -> None:
         shutil.copy(f"{path}{suffix}", f"{target}{suffix}")
 
 
-def test_a_copied_database_is_not_mixed_with_an_old_log(path: Path, database: Database) -> None:
+def test_a_copied_database_is_not_mixed_with_an_old_log(path: Path, database: DatabaseFile) -> None:
     """A database that was killed can be copied with its log; a backup in its place is refused, and changes nothing."""
     killed, backup, older = (path.with_name(name) for name in ("killed.db", "backup.db", "older.db"))
     database.close()
     shutil.copy(path, older)
-    with closing(Database(path)) as running:
+    with closing(DatabaseFile(path)) as running:
         running.begin()
         running.writer.execute(
-            "INSERT INTO kv (key, version, media_type) VALUES ('key', 'version', 'text/plain'); COMMIT"
+            "INSERT INTO kvcore_entries (key, version, media_type) VALUES ('key', 'version', 'text/plain'); COMMIT"
         )
         running.reader.execute("VACUUM INTO ?", (str(backup),))
         copy_with_wal(path, killed)
-    with closing(Database(killed)) as reopened:
-        assert reopened.reader.execute("SELECT key FROM kv").get == "key"
+    with closing(DatabaseFile(killed)) as reopened:
+        assert reopened.reader.execute("SELECT key FROM kvcore_entries").get == "key"
         copy_with_wal(killed, path)
     for other in (older, backup):
         shutil.copy(other, path)
         before = path.read_bytes()
         with pytest.raises(SettingsError, match=r"move kv.db-wal and kv.db-shm away"):
-            Database(path)
+            DatabaseFile(path)
         assert path.read_bytes() == before
     path.unlink()
     with pytest.raises(SettingsError, match="the database is missing"):
-        Database(path)
+        DatabaseFile(path)
 
 
 def make_text(path: Path) -> None:
@@ -198,8 +184,8 @@ def make_foreign(path: Path) -> None:
 
 def make_newer(path: Path) -> None:
     """Make a database of a later schema."""
-    with closing(Database(path)) as database:
-        database.writer.pragma("user_version", 1000)
+    with closing(DatabaseFile(path)) as database:
+        database.writer.execute("INSERT INTO kvcore_migrations VALUES (1000, '')")
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, make_text, make_foreign, make_newer])
@@ -208,7 +194,7 @@ def test_refuses_what_is_not_its_database(path: Path, prepare: Callable[[Path], 
     prepare(path)
     before = path.read_bytes() if path.is_file() else None
     with pytest.raises(SettingsError) as caught:
-        Database(path)
+        DatabaseFile(path)
     assert str(caught.value).startswith(f"store.sqlite.path: {path}: ")
     assert "\n" not in str(caught.value)
     assert before is None or path.read_bytes() == before
@@ -250,5 +236,5 @@ def test_the_log_names_the_database_and_says_if_it_is_new(path: Path, caplog: py
     """A node that starts in another folder begins with an empty database, which looks like a loss of data."""
     caplog.set_level("INFO")
     for verb in ("created", "opened"):
-        Database(path).close()
+        DatabaseFile(path).close()
         assert caplog.messages[-1] == f"{verb} the database {path}"

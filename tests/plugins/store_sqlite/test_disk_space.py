@@ -104,6 +104,21 @@ async def test_only_a_transaction_of_deletes_works_on_a_full_disk(store: SqliteS
     await store.ping()
 
 
+async def test_saved_results_leave_room_for_deletes(store: SqliteStore, path: Path) -> None:
+    """Failed conditions save their results on a full disk, but cannot use up the space that deletes need."""
+    keys = await fill_store(store, "old", VALUE)
+    take_free_space(path)
+    saved = 0
+    with suppress(DiskFullError):
+        while True:
+            await commit_entries(store, {}, {saved.to_bytes(32): bytes(20_000)})
+            saved += 1
+    assert saved > 30
+    await commit_entries(store, {f"{n:0300}": Entry(version(2)) for n in range(300)})
+    await commit_entries(store, dict.fromkeys(keys[:100], Entry(version(2))), {b"d" * 32: b"result"})
+    await store.ping()
+
+
 async def test_expiry_makes_room(store: SqliteStore, path: Path) -> None:
     """The disk fills while all values are still in the write-ahead log."""
     await store.apply([Mutation(f"{n}", Entry(version(1), bytes(3000), expires_at_ms=1)) for n in range(1000)])
@@ -133,7 +148,7 @@ def fill_node(client: httpx.Client, prefix: str) -> list[str]:
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) -> None:
-    """It reports the full disk, stays ready, and takes puts again after each kind of delete."""
+    """It shows the full disk, stays ready, and takes puts again after each kind of delete."""
     settings = {"store.sqlite.path": str(path)}
     with running_node(settings) as node, make_client(node) as client:
         for number in range(60):
@@ -142,7 +157,7 @@ def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) ->
         getattr(node, end)()
     take_free_space(path)
     with running_node(settings) as node, make_client(node) as client:
-        for delete_kind in ("single", "batch", "prefix"):
+        for delete_kind in ("single", "conditional", "batch", "prefix"):
             fill_node(client, delete_kind)
             take_free_space(path)
             health = client.get("/health").json()
@@ -151,7 +166,13 @@ def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) ->
             assert client.get("/health/ready").status_code == 200
             assert client.get("/kv/old/59").content == VALUE
             if delete_kind == "single":
-                assert all(client.delete(f"/kv/old/{number}").is_success for number in range(20))
+                assert all(client.delete(f"/kv/old/{number}").is_success for number in range(10))
+            elif delete_kind == "conditional":
+                for number in range(10, 20):
+                    url = f"/kv/old/{number}"
+                    for etag, status in ((f'"{version(1)}"', 412), (client.get(url).headers["etag"], 200)):
+                        headers = {"If-Match": etag, "Idempotency-Key": f"{number}-{status}"}
+                        assert client.delete(url, headers=headers).status_code == status
             elif delete_kind == "batch":
                 large = {"op": "put", "key": "large", "value": "x" * 900_000}
                 deletes = [{"op": "delete", "key": f"old/{number}"} for number in range(20, 30)]
@@ -174,5 +195,7 @@ def test_expired_values_do_not_make_the_database_grow(tmp_path: Path) -> None:
         for round_number in range(4):
             for number in range(20):
                 client.put(f"/kv/{round_number}/{number}?ttl=1", content=VALUE).raise_for_status()
-            wait_until(lambda: not reader.execute("SELECT count(size) FROM kv").get, timeout_s=30, what="the purge")
+            wait_until(
+                lambda: not reader.execute("SELECT count(size) FROM kvcore_entries").get, timeout_s=30, what="the purge"
+            )
         assert reader.pragma("page_count") * reader.pragma("page_size") < 30 * len(VALUE)

@@ -17,14 +17,14 @@ import apsw
 import msgspec
 import pytest
 
-from kvcore.backends import BackendFactory, KeyRange, Store
+from kvcore.backends import BackendFactory, KeyRange, RecordId, Store
 from kvcore.errors import UnavailableError
-from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing import StoreConformance, eventually
 from kvcore.testing.samples import version
 from kvcore_store_sqlite import SqliteSettings, kvcore_stores, purge
 from kvcore_store_sqlite import store as module
-from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
 from tests.support.folder_cost import assert_folder_cost_is_constant
@@ -49,23 +49,13 @@ def put(key: str, number: int = 1, value: bytes = b"value") -> Mutation:
     return Mutation(key, Entry(version(number), value))
 
 
-def create(key: str, number: int = 1) -> Mutation:
-    """Return one attempt of the request to create a key."""
-    return Mutation(key, Entry(version(number), b"created"), ZERO, f"create {key}".encode())
-
-
 async def test_a_key_exists_until_the_millisecond_of_its_expiry(store: SqliteStore) -> None:
-    """Conditions and listings agree that a key does not exist at its expiry time."""
+    """Listings and fences agree that a key does not exist at its expiry time."""
     await store.apply([Mutation(f"{ms}", Entry(version(5), b"", expires_at_ms=ms)) for ms in (NOW_MS, NOW_MS + 1)])
     assert [item.key for item in (await store.scan(KeyRange(), 9)).items] == [f"{NOW_MS + 1}"]
-    for expected, statuses in (
-        (ZERO, [ApplyStatus.APPLIED, ApplyStatus.CONFLICT]),
-        (PRESENT, [ApplyStatus.CONFLICT, ApplyStatus.APPLIED]),
-    ):
-        keys = {f"{expected} {ms}": ms for ms in (NOW_MS, NOW_MS + 1)}
-        await store.apply([Mutation(key, Entry(version(5), b"", expires_at_ms=ms)) for key, ms in keys.items()])
-        results = await store.apply([Mutation(key, Entry(version(6), b"six"), expected) for key in keys])
-        assert [result.status for result in results] == statuses
+    await store.fence("", version(7))
+    results = await store.apply([put(f"{ms}", 6) for ms in (NOW_MS, NOW_MS + 1)])
+    assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
 
 
 async def test_one_call_scans_a_limited_number_of_keys(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,7 +88,7 @@ async def test_a_listing_of_long_keys_takes_several_calls(store: SqliteStore) ->
 
 
 async def test_a_purge_of_large_values_takes_several_calls(
-    store: SqliteStore, database: Database, monkeypatch: pytest.MonkeyPatch
+    store: SqliteStore, database: DatabaseFile, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A call stops after a number of bytes, says that there may be more, and leaves nothing of what it has removed."""
     monkeypatch.setattr(purge, "_MAX_PURGE_BYTES", 250_000)
@@ -108,13 +98,13 @@ async def test_a_purge_of_large_values_takes_several_calls(
     assert count_large_values(database) == 0
 
 
-def count_large_values(database: Database) -> int:
+def count_large_values(database: DatabaseFile) -> int:
     """Return how many values are kept apart."""
-    count: int = database.writer.execute("SELECT count(*) FROM large_values").get
+    count: int = database.writer.execute("SELECT count(*) FROM kvcore_large_values").get
     return count
 
 
-async def test_a_large_value_is_freed_when_it_is_replaced(store: SqliteStore, database: Database) -> None:
+async def test_a_large_value_is_freed_when_it_is_replaced(store: SqliteStore, database: DatabaseFile) -> None:
     """A value that was replaced or deleted takes no room, and one that was refused is not kept."""
     for key in ("key", "long" * 200):
         for number, value in enumerate((b"x" * 1000, b"y" * 1000, b"small", b"z" * 1000, None), start=2):
@@ -125,7 +115,7 @@ async def test_a_large_value_is_freed_when_it_is_replaced(store: SqliteStore, da
             assert count_large_values(database) == (value is not None and len(value) == 1000)
 
 
-async def test_large_neighbours_do_not_slow_a_key_down(store: SqliteStore, database: Database) -> None:
+async def test_large_neighbours_do_not_slow_a_key_down(store: SqliteStore, database: DatabaseFile) -> None:
     """Reading and writing a small entry touches a few pages, whatever lies beside it."""
     keys = [f"{number:03}" for number in range(300)]
     await store.apply([put(key, 1, bytes(100_000) if int(key) % 3 else b"small") for key in keys])
@@ -147,7 +137,7 @@ async def test_large_neighbours_do_not_slow_a_key_down(store: SqliteStore, datab
 class CommitBlocker:
     """Counts commits, and holds them back until it is opened."""
 
-    def __init__(self, database: Database, *, is_open: bool = False) -> None:
+    def __init__(self, database: DatabaseFile, *, is_open: bool = False) -> None:
         self.commits = 0
         self._opened = threading.Event()
         if is_open:
@@ -171,18 +161,28 @@ class CommitBlocker:
         await eventually(commit_count, timeout_s=60, what="the commit")
 
 
-async def test_commits_only_what_is_new(store: SqliteStore, database: Database) -> None:
-    """A batch takes one commit, together with the results of its requests; repeating it takes none."""
+async def test_commits_only_what_is_new(store: SqliteStore, database: DatabaseFile) -> None:
+    """A batch takes one commit; repeating it takes none."""
     blocker = CommitBlocker(database, is_open=True)
-    first = await store.apply([put("a"), create("b")])
-    assert await store.apply([put("a"), create("b", 2)]) == first
+    first = await store.apply([put("a"), put("b")])
+    assert await store.apply([put("a"), put("b")]) == first
     assert blocker.commits == 1
-    conflict = await store.apply([create("a", 3)])
-    assert await store.apply([create("a", 4)]) == conflict
-    assert blocker.commits == 2
 
 
-async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: Database) -> None:
+@pytest.mark.parametrize("value", [None, bytes(1000)], ids=["tombstone", "value"])
+async def test_a_probe_writes_nothing(store: SqliteStore, database: DatabaseFile, value: bytes | None) -> None:
+    """It is superseded, also if its key has no entry, and also beside a real write."""
+    probe = Mutation("probe", Entry(ZERO, value))
+    blocker = CommitBlocker(database, is_open=True)
+    assert list(await store.apply([probe])) == [ApplyResult(ApplyStatus.SUPERSEDED, ZERO)]
+    assert blocker.commits == 0
+    await store.apply([probe, put("key")])
+    assert list(await store.get(["probe"])) == [None]
+    assert list(await store.log_records([RecordId(0, 1)])) == [{"key": version(1)}]
+    assert count_large_values(database) == 0
+
+
+async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: DatabaseFile) -> None:
     """A node purges every second, which must not keep the disk busy."""
     blocker = CommitBlocker(database, is_open=True)
     await store.purge(version(9), 100)
@@ -191,7 +191,7 @@ async def test_an_idle_purge_commits_nothing(store: SqliteStore, database: Datab
 
 @pytest.mark.parametrize("size_bytes", [250, 50_000])
 async def test_the_space_of_expired_values_is_used_again(
-    store: SqliteStore, database: Database, size_bytes: int
+    store: SqliteStore, database: DatabaseFile, size_bytes: int
 ) -> None:
     """Pages are free after the next purge, long before the tombstones are removed."""
     entry = Entry(version(1), bytes(size_bytes), expires_at_ms=NOW_MS)
@@ -200,17 +200,17 @@ async def test_the_space_of_expired_values_is_used_again(
     assert database.writer.pragma("freelist_count") * database.writer.pragma("page_size") > 400_000
 
 
-async def test_a_ping_commits_unless_a_commit_has_just_succeeded(store: SqliteStore, database: Database) -> None:
+async def test_a_ping_commits_unless_a_commit_has_just_succeeded(store: SqliteStore, database: DatabaseFile) -> None:
     """A ping proves that the store can write."""
     blocker = CommitBlocker(database, is_open=True)
     await store.ping()
     assert blocker.commits == 1
-    store._transactions.committed_at = float("inf")
+    store._writer.committed_at = float("inf")
     await store.ping()
     assert blocker.commits == 1
 
 
-async def test_reads_continue_during_a_commit(store: SqliteStore, database: Database) -> None:
+async def test_reads_continue_during_a_commit(store: SqliteStore, database: DatabaseFile) -> None:
     """During a commit, reads return the previous entry; afterwards the new one."""
     await store.apply([put("key", 1)])
     blocker = CommitBlocker(database)
@@ -222,7 +222,7 @@ async def test_reads_continue_during_a_commit(store: SqliteStore, database: Data
     assert list(await store.get(["key"])) == [put("key", 2).entry]
 
 
-async def test_a_cancelled_write_is_complete_or_absent(store: SqliteStore, database: Database) -> None:
+async def test_a_cancelled_write_is_complete_or_absent(store: SqliteStore, database: DatabaseFile) -> None:
     """A commit that has begun goes on when its caller is cancelled; a write that still waits is not done."""
     blocker = CommitBlocker(database)
     running = asyncio.create_task(store.apply([put("begun")]))
@@ -240,7 +240,7 @@ async def test_a_cancelled_write_is_complete_or_absent(store: SqliteStore, datab
     assert list(await store.get(["begun", "waiting", "following"])) == [put("").entry, None, put("").entry]
 
 
-async def test_closing_waits_for_the_commit(path: Path, store: SqliteStore, database: Database) -> None:
+async def test_closing_waits_for_the_commit(path: Path, store: SqliteStore, database: DatabaseFile) -> None:
     """A commit in progress is kept when the store closes, also if it is closed twice; later writes are refused."""
     blocker = CommitBlocker(database)
     apply = asyncio.create_task(store.apply([put("key")]))
@@ -265,7 +265,6 @@ async def test_a_closed_store_refuses_every_call(store: SqliteStore) -> None:
         lambda: store.scan(KeyRange(), 1),
         lambda: store.apply([put("key")]),
         lambda: store.purge(version(1), 1),
-        store.stats,
         store.ping,
     ]
     for call in calls:
@@ -312,19 +311,20 @@ async def test_the_outcome_of_a_failed_commit_is_unknown(store: SqliteStore) -> 
     later = Version("f" * 24)
     with full_disk():
         with pytest.raises(UnavailableError) as caught:
-            await store.apply([put("key", 2, bytes(10_000)), create("new")])
+            await store.apply([put("key", 2, bytes(10_000)), put("new")])
         assert caught.value.outcome == "unknown"
         assert list(await store.get(["key", "new"])) == [put("key", 1).entry, None]
         for call in (store.ping(), store.purge(later, 100)):
             with pytest.raises(UnavailableError):
                 await call
     await store.ping()
-    # The request was not remembered either: sent again, it is applied.
-    assert list(await store.apply([create("new", 3)])) == [ApplyResult(ApplyStatus.APPLIED, version(3), True)]
-    assert (await store.purge(later, 100)).removed == 2
+    assert list(await store.apply([put("new", 3)])) == [ApplyResult(ApplyStatus.APPLIED, version(3))]
+    assert (await store.purge(later, 100)).removed == 1
 
 
-async def test_writes_continue_after_the_log_did_not_fit_into_the_file(store: SqliteStore, database: Database) -> None:
+async def test_writes_continue_after_the_log_did_not_fit_into_the_file(
+    store: SqliteStore, database: DatabaseFile
+) -> None:
     """SQLite has moved only a part of the log into the database file when the disk is full."""
     await store.apply([put("key", 1, bytes(1_000_000))])
     with full_disk(500_000), pytest.raises(apsw.IOError):
@@ -332,7 +332,7 @@ async def test_writes_continue_after_the_log_did_not_fit_into_the_file(store: Sq
     await store.apply([put("key", 2)])
 
 
-async def test_a_write_that_does_not_fit_is_not_applied(store: SqliteStore, database: Database) -> None:
+async def test_a_write_that_does_not_fit_is_not_applied(store: SqliteStore, database: DatabaseFile) -> None:
     """If the database is full, no part of a batch is applied, and smaller ones still are."""
     await store.apply([put("a")])
     database.writer.pragma("max_page_count", database.writer.pragma("page_count") + 5)
@@ -344,7 +344,7 @@ async def test_a_write_that_does_not_fit_is_not_applied(store: SqliteStore, data
     assert list(await store.get(["b"])) == [put("b").entry]
 
 
-async def test_does_not_wait_for_another_program(store: SqliteStore, database: Database, path: Path) -> None:
+async def test_does_not_wait_for_another_program(store: SqliteStore, database: DatabaseFile, path: Path) -> None:
     """While another program locks the database, a write fails at once instead of blocking the event loop."""
     assert database.writer.pragma("busy_timeout") == database.reader.pragma("busy_timeout") == 0
     with closing(apsw.Connection(str(path))) as other:
@@ -376,7 +376,7 @@ async def test_refuses_writes_that_a_restart_would_lose(
     if (suffix, damage) == ("-shm", truncate):
         pytest.skip("SQLite maps this file into memory: the process would crash, and lose nothing")
     await store.apply([put("key")])
-    store._transactions.committed_at = float("-inf")  # as a second later
+    store._writer.committed_at = float("-inf")  # as a second later
     damage(Path(f"{path}{suffix}"))
     for call in (store.apply([put("late")]), store.purge(version(9), 1), store.ping()):
         with pytest.raises(UnavailableError) as caught:
@@ -416,14 +416,14 @@ async def test_stopping_saves_all_data_if_the_log_was_removed(path: Path, store:
 
 
 @pytest.mark.slow
-async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteStore, database: Database) -> None:
+async def test_the_cost_of_folders_does_not_depend_on_their_keys(store: SqliteStore, database: DatabaseFile) -> None:
     """Listing 100 folders over a million keys takes at most three times as long as over a thousand."""
 
     async def load(per_folder: int) -> None:
         database.writer.execute(
             """
             WITH RECURSIVE numbers (n) AS (SELECT 0 UNION ALL SELECT n + 1 FROM numbers LIMIT 100 * ?1)
-            INSERT OR IGNORE INTO kv (key, version, media_type, size, value)
+            INSERT OR IGNORE INTO kvcore_entries (key, version, media_type, size, value)
             SELECT printf('%02d/%04d', n / ?1, n % ?1), ?2, '', 0, x'' FROM numbers
             """,
             (per_folder, version(1)),

@@ -17,7 +17,7 @@ from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries, read_snapshot
 from kvcore_store_sqlite import SqliteSettings, purge
-from kvcore_store_sqlite.database import Database
+from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.store import SqliteStore, open_sqlite
@@ -27,7 +27,7 @@ ENTRIES = dict.fromkeys("abc", Entry(version(1), bytes(1000)))
 RESULTS = {bytes(32): b"result"}
 
 
-async def test_a_cancelled_commit_finishes_and_does_not_delay_reads(store: SqliteStore, database: Database) -> None:
+async def test_a_cancelled_commit_finishes_and_does_not_delay_reads(store: SqliteStore, database: DatabaseFile) -> None:
     """Writes and results take one commit, and transactions that write nothing take none."""
     blocker = CommitBlocker(database)
     task = asyncio.create_task(commit_entries(store, ENTRIES, RESULTS))
@@ -48,7 +48,7 @@ async def test_a_failed_commit_leaves_nothing(store: SqliteStore) -> None:
     assert await commit_entries(store, ENTRIES, RESULTS) == Snapshot({})
 
 
-async def test_a_read_that_is_too_large_releases_its_snapshot(store: SqliteStore, database: Database) -> None:
+async def test_a_read_that_is_too_large_releases_its_snapshot(store: SqliteStore, database: DatabaseFile) -> None:
     """An open cursor in the traceback would hide later writes from all reads."""
     await commit_entries(store, ENTRIES)
     with pytest.raises(ResponseTooLargeError) as _caught:
@@ -68,8 +68,23 @@ async def test_a_purge_of_large_results_takes_several_calls(
     assert [(call.removed, call.more) for call in calls] == [(0, False), (3, True), (2, False)]
 
 
+@pytest.mark.parametrize("prefix", ["", "long" * 200], ids=["short keys", "long keys"])
+async def test_a_purge_finds_what_a_transaction_has_written(
+    store: SqliteStore, database: DatabaseFile, prefix: str
+) -> None:
+    """It frees expired values and removes tombstones, whether the transaction has created their rows or replaced them."""
+    expired, deleted = Entry(version(2), bytes(1000), expires_at_ms=1), Entry(version(2))
+    await commit_entries(store, {prefix + key: ENTRIES[key] for key in "ab"})
+    entries = {prefix + key: entry for key, entry in zip("abcd", [expired, deleted] * 2, strict=True)}
+    await commit_entries(store, entries)
+    assert (await store.purge(ZERO, 100)).removed == 2
+    assert count_large_values(database) == 0
+    assert (await store.purge(version_at(NOW_MS), 100)).removed == 4
+    assert list(await store.get(list(entries))) == [None] * 4
+
+
 @pytest.mark.usefixtures("store")
-async def test_the_index_finds_the_same_fences_as_a_full_scan(database: Database) -> None:
+async def test_the_index_finds_the_same_fences_as_a_full_scan(database: DatabaseFile) -> None:
     """Prefixes nest, repeat and may be empty."""
     keys = ["".join(letters) for size in range(4) for letters in itertools.product("a\uffff😀", repeat=size)]
     expected = {}
@@ -80,7 +95,7 @@ async def test_the_index_finds_the_same_fences_as_a_full_scan(database: Database
             assert find_fences(database.writer, [(key, ZERO) for key in keys]) == expected
 
 
-async def test_many_fences_do_not_slow_a_create_down(store: SqliteStore, database: Database) -> None:
+async def test_many_fences_do_not_slow_a_create_down(store: SqliteStore, database: DatabaseFile) -> None:
     """With 2,000 fences, SQLite runs fewer instructions than there are fences."""
     with database.writer:
         database.writer.executemany(
@@ -89,7 +104,7 @@ async def test_many_fences_do_not_slow_a_create_down(store: SqliteStore, databas
     instructions = itertools.count()
     database.writer.set_progress_handler(lambda: next(instructions) < 0, 1)
     assert (await commit_entries(store, {"a/998/a": ENTRIES["a"]})).fences == {"a/998/a": version(2007)}
-    (result,) = await store.apply([Mutation("a/998/b", ENTRIES["a"], ZERO)])
+    (result,) = await store.apply([Mutation("a/998/b", ENTRIES["a"])])
     assert result.version == version(2007)
     assert 0 < next(instructions) < 2000
 

@@ -1,4 +1,5 @@
--- Turns entries into tombstones. They keep their expiry, from which the retention counts. For `key = key`, see repack.sql.
+-- Turns entries into tombstones. They keep their expiry, from which the retention counts. For `key = key`, see
+-- repack.sql.
 UPDATE {table}
 SET key = key, value = NULL, size = NULL, large_id = NULL
 WHERE key IN (SELECT record.key FROM json_each(:record) AS record);

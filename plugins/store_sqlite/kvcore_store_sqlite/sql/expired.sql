@@ -1,4 +1,5 @@
--- Finds up to :limit expired values, and stops once their total size reaches :bytes. Returns the record for the log, and that size.
+-- Finds up to :limit expired values, and stops once their total size reaches :bytes. Returns the record for the log,
+-- and that size.
 SELECT json_group_object(key, version), coalesce(sum(bytes), 0)
 FROM (
     SELECT key, version, bytes, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before

@@ -1,0 +1,132 @@
+"""The schema: its names, later migrations, and databases of development versions."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+import apsw
+import pytest
+from typer.testing import CliRunner
+
+from kvcore.cli._app import app
+from kvcore.errors import SettingsError
+from kvcore_store_sqlite import SqliteSettings
+from kvcore_store_sqlite.database import DatabaseFile
+from kvcore_store_sqlite.doctor import diagnose
+from kvcore_store_sqlite.locking import InUseError
+from kvcore_store_sqlite.migrate import migrate
+from kvcore_store_sqlite.sql import migrations
+from tests.plugins.store_sqlite.test_commands import fill
+
+LATER = max(migrations()) + 1
+ADD_TABLE = "CREATE TABLE kvcore_later (id INTEGER PRIMARY KEY)"
+
+
+def test_all_names_begin_with_kvcore(database: DatabaseFile) -> None:
+    """This includes the indexes that SQLite would name itself."""
+    with closing(database):
+        names = [name for (name,) in database.reader.execute("SELECT name FROM sqlite_schema")]
+    assert "kvcore_entries" in names
+    assert [name for name in names if not name.startswith("kvcore_")] == []
+
+
+async def test_migrate_applies_a_later_migration_once(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The data stays. The doctor applies nothing, because the older version cannot open the database afterwards."""
+    settings = SqliteSettings(path=str(path))
+    await fill(path, 3)
+    with monkeypatch.context() as later_version:
+        later_version.setitem(migrations(), LATER, ADD_TABLE)
+        before = path.read_bytes()
+        assert [finding.level for finding in (await diagnose(settings)).findings] == ["ok"]
+        assert path.read_bytes() == before
+        assert [await migrate(settings), await migrate(settings)] == [[f"{LATER:04}"], []]
+        assert "3 keys" in CliRunner().invoke(app, ["sqlite", "check", "--path", str(path)]).stdout
+    with pytest.raises(SettingsError, match="a newer version of kvcore"):
+        DatabaseFile(path)
+
+
+def test_a_failed_migration_leaves_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """So a node applies it when it starts again."""
+    DatabaseFile(path).close()
+    monkeypatch.setitem(migrations(), LATER, f"{ADD_TABLE}; DROP TABLE missing")
+    with pytest.raises(SettingsError, match="no such table"):
+        DatabaseFile(path)
+    monkeypatch.setitem(migrations(), LATER, ADD_TABLE)
+    with closing(DatabaseFile(path)) as database:
+        assert database.reader.table_exists("main", "kvcore_later")
+
+
+async def test_migrate_leaves_a_database_to_its_node(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It creates none, and fails on one that is in use only if there is something to apply."""
+    settings = SqliteSettings(path=str(path))
+    assert await migrate(settings) == []
+    assert list(path.parent.iterdir()) == []
+    with closing(DatabaseFile(path)):
+        assert await migrate(settings) == []
+        monkeypatch.setitem(migrations(), LATER, ADD_TABLE)
+        with pytest.raises(InUseError):
+            await migrate(settings)
+
+
+def test_editing_a_comment_refuses_no_database(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checksum covers only the statements."""
+    DatabaseFile(path).close()
+    monkeypatch.setitem(migrations(), 1, migrations()[1].replace("\n", " -- more words\n\n"))
+    DatabaseFile(path).close()
+
+
+def make_without_checksums(path: Path) -> None:
+    """Make a database as the development versions did that had no table of migrations."""
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.pragma("journal_mode", "wal")
+        connection.execute("PRAGMA application_id = 1802920818; PRAGMA user_version = 6; CREATE TABLE kv (key)")
+
+
+def make_with_other_migration(path: Path) -> None:
+    """Make a database from an earlier text of the first migration."""
+    with pytest.MonkeyPatch.context() as earlier_version:
+        earlier_version.setitem(migrations(), 1, f"{migrations()[1]} CREATE TABLE kv (key);")
+        DatabaseFile(path).close()
+
+
+@pytest.mark.parametrize("has_wal", [False, True], ids=["stopped", "killed"])
+@pytest.mark.parametrize("make", [make_without_checksums, make_with_other_migration])
+@pytest.mark.parametrize(
+    "command",
+    [
+        "store migrate",
+        "doctor",
+        "sqlite check",
+        "sqlite backup copy.db",
+        "sqlite restore current.db",
+        "sqlite restore kv.db --path current.db",
+    ],
+)
+def test_refuses_a_development_database(
+    path: Path, monkeypatch: pytest.MonkeyPatch, make: Callable[[Path], None], command: str, *, has_wal: bool
+) -> None:
+    """A node and each command explain export and import, and change neither the file nor its WAL."""
+    monkeypatch.chdir(path.parent)
+    Path("kvcore.toml").write_text(f"[store.sqlite]\npath = '{path}'\n")
+    asyncio.run(fill(Path("current.db")))
+    make(path)
+    with closing(apsw.Connection(str(path))) as connection:
+        connection.config(apsw.SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, has_wal)
+        connection.execute("INSERT INTO kv VALUES ('key')")
+
+    def read_files() -> dict[str, bytes]:
+        # The -shm file has no data: every reader builds it again. A read-only one leaves an empty WAL too.
+        files = {file.name: file.read_bytes() for file in Path().iterdir() if not file.name.endswith("-shm")}
+        return {name: content for name, content in files.items() if content or not name.endswith("-wal")}
+
+    before = read_files()
+    assert ("kv.db-wal" in before) == has_wal
+    with pytest.raises(SettingsError, match=r"the version that made it.*kvctl export.*new database.*kvctl import"):
+        DatabaseFile(path)
+    result = CliRunner().invoke(app, command.split())
+    assert result.exit_code == 1
+    assert "`kvctl export`" in result.output
+    assert read_files() == before
