@@ -117,7 +117,7 @@ async def test_the_lag_probe_changes_nothing(is_used: bool) -> None:
     assert not cluster.queue.rejected
     counts = (family for family in metrics.registry.collect() if family.name == "kvcore_mutations")
     assert not any(sample.value for family in counts for sample in family.samples)
-    assert metrics.registry.get_sample_value("kvcore_lag_seconds_count") == 1
+    assert metrics.registry.get_sample_value("kvcore_lag_seconds_count") == 0  # a probe has no time
 
 
 async def test_the_lag_probe_gives_up_after_five_seconds() -> None:

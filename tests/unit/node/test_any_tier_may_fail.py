@@ -8,7 +8,6 @@ import pytest
 
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import RejectedError, UnavailableError
-from kvcore.model import PRESENT
 from kvcore.node.service import PRESENT
 from tests.support.fake_cluster import FakeCluster, make_settings, write_status
 from tests.support.fakes import Fault

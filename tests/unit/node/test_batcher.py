@@ -10,6 +10,7 @@ import pytest
 
 from kvcore.errors import BackendError, OverloadedError, UnavailableError
 from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.poison import isolated
 
 
 class Echo:
@@ -184,7 +185,7 @@ async def test_items_that_make_the_backend_fail_fail_alone(bad: set[int]) -> Non
             raise BackendError("a bug")
         return items
 
-    batcher = Batcher(buggy_call, name="the test", in_flight=1, batch=1000, waiting=1000)
+    batcher: Batcher[int, int] = Batcher(isolated(buggy_call), name="the test", in_flight=1, batch=1000, waiting=1000)
     async with asyncio.timeout(60):
         results = await asyncio.gather(*map(batcher, range(1000)), return_exceptions=True)
     assert {n for n, result in enumerate(results) if isinstance(result, BackendError)} == bad

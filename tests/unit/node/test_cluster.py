@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, Kind, SavedReport, ServerState
+from kvcore.backends import Capability, Kind, SavedReport, ServerState, Status
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.metrics.families import Metrics
@@ -231,8 +231,8 @@ async def test_a_process_is_healthy_within_seconds_after_its_own_problem_ends() 
 async def test_servers_stay_in_the_view_while_their_backend_hangs() -> None:
     """They keep their addresses and versions."""
 
-    class ListingServer(Server):
-        capabilities = Server.capabilities | {Capability.SERVERS}
+    class ListingServer(Server, Status):
+        capabilities = Server.capabilities | {Capability.STATUS}
 
         async def servers(self) -> Sequence[ServerState]:
             state = ServerState(address="db:5432", role="primary", status="up", version="Fake 1.0")

@@ -94,7 +94,7 @@ async def test_a_warning_degrades_the_node() -> None:
     plugins = fake_plugins(plugin)
     async with open_node(resolve(plugins, environment=FAKE), plugins) as node:
         store = plugin.opened["FakeStore"]
-        store.capabilities |= {Capability.WARNINGS}
+        store.capabilities |= {Capability.STATUS}
         store.warnings = lambda: ["fsync is off at x://a:b@c"]
         health = await node.health()
     assert (health.status, health.components["store"].warnings) == ("degraded", ("fsync is off at x://a:******@c",))

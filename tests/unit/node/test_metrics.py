@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 
 import pytest
 
-from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveRequest
+from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveRequest, Status
 from kvcore.config import resolve
 from kvcore.config.settings import StoreSettings
 from kvcore.errors import KvcoreError
@@ -172,8 +172,9 @@ async def test_mutations_are_counted_by_apply_status() -> None:
             with pytest.raises(KvcoreError):
                 await write
         assert get_value(node.metrics, "write_retries_total") == 1
-        statuses = {"superseded": 1, "applied": 1, "conflict": 1, "rejected": 1}
+        statuses = {"superseded": 1, "applied": 1, "rejected": 1}
         assert get_samples(node.metrics, "mutations_total") == statuses
+        assert get_samples(node.metrics, "transactions_total") == {"conflict": 1}
 
 
 async def test_concurrent_reads_are_one_call_of_many_items() -> None:
@@ -223,10 +224,10 @@ async def test_a_cancelled_call_is_counted_as_cancelled() -> None:
         assert get_samples(node.metrics, "backend_call_duration_seconds_count")["store scan cancelled"] == 1
 
 
-class PooledStore(FakeStore):
+class PooledStore(FakeStore, Status):
     """A store that reports its connections."""
 
-    capabilities: ClassVar[frozenset[Capability]] = FakeStore.capabilities | {Capability.POOL}
+    capabilities: ClassVar[frozenset[Capability]] = FakeStore.capabilities | {Capability.STATUS}
     pool_stats: PoolStats | None = None
 
     def pool(self) -> PoolStats:

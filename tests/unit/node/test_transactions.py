@@ -210,7 +210,7 @@ async def test_large_values_fail_only_a_new_request_that_reads_too_many() -> Non
 async def test_retries_get_saved_results_of_any_size() -> None:
     """Each result exceeds the limit of a snapshot, so they are read one by one. No patch runs twice."""
     service = FakeCluster(settings=SMALL_LIMITS).service.batch
-    patches = [Patch(key, merge=b'"%s"' % (b"x" * 98), idempotency_key=b"x") for key in "abc"]
+    patches = [Patch(key, merge=b'"%s"' % (b"x" * 98), idempotency_key=key.encode()) for key in "abc"]
     first = await service.patch(patches)
     assert list(map(type, first)) == [Entry] * 3
     assert await service.patch(patches) == first
