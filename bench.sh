@@ -10,11 +10,11 @@ here=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd -P)
 cd "$here"
 . scripts/environment.sh
 
-needed="wrk:wrk redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql"
+needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql"
 case "${1:-}" in
 report | -h | --help) needed= ;;
-guard | baseline) ;;
-*) needed="$needed etcd:etcd-server webdis:webdis nginx:nginx-light" ;;
+guard | baseline) needed="$needed valgrind:valgrind cc:gcc" ;;
+*) needed="$needed wrk:wrk etcd:etcd-server webdis:webdis nginx:nginx-light" ;;
 esac
 prepare_environment "$needed"
 exec python -m bench "$@"

@@ -21,10 +21,12 @@ needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postg
 case "$*" in
 "") ;;
 "-e lint"* | "-e types"* | "-e audit"*) needed= ;;
-*) needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck wrk:wrk pgbouncer:pgbouncer"
+"-e speed"*) needed="$needed valgrind:valgrind cc:gcc" ;;
+*) needed="$needed promtool:prometheus npm:npm javac:default-jdk-headless systemd-analyze:systemd shellcheck:shellcheck pgbouncer:pgbouncer"
     needed="$needed ccache:ccache cc:gcc mvn:maven"
     needed="$needed /usr/share/maven-repo/org/apache/maven/plugins/maven-deploy-plugin:libmaven-deploy-plugin-java" ;;
 esac
+[ "${1:-}" != all ] || needed="$needed valgrind:valgrind"
 prepare_environment "$needed"
 
 case "$*" in
@@ -47,7 +49,7 @@ case "${1:-} ${2:-}" in
     tox run -e newest-servers & # it mostly waits for servers
     tox run-parallel --parallel "$parallel" -m matrix || failed="$failed matrix"
     wait $! || failed="$failed newest-servers"
-    tox run -e speed || failed="$failed speed" # it needs the machine to itself
+    tox run -e speed || failed="$failed speed"
     [ -z "$failed" ] || fail "failed:$failed"
     ;;
 "-e all") exec tox run-parallel --parallel "$parallel" -- --slow ;;

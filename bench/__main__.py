@@ -40,10 +40,9 @@ _PARTS: Final[dict[str, Callable[[BenchContext, ExitStack, range], Iterator[Samp
 }
 _COMMANDS: Final = {
     "report": "Write the report from saved results, without measuring.",
-    "guard": "Fail if a ratio is more than a third below bench/baseline.json.",
-    "baseline": "Measure the ratios and update bench/baseline.json.",
+    "guard": "Fail if a request needs 10 percent more instructions than in bench/baseline.json.",
+    "baseline": "Count the instructions and update bench/baseline.json.",
 }
-_NO_WRK: Final = "wrk is not installed (Debian: apt install wrk)"
 
 
 def main() -> bool:
@@ -57,7 +56,7 @@ def main() -> bool:
     completed = []
     if options.parts != ["report"]:
         if not shutil.which("wrk"):
-            sys.exit(_NO_WRK)
+            sys.exit("wrk is not installed (Debian: apt install wrk)")
         with ExitStack() as stack:
             context = BenchContext(stack, options.seconds or (1 if options.quick else 2), options.quick, options.only)
             completed = [_run_part(part, context, options) for part in options.parts or _PARTS]
@@ -75,15 +74,14 @@ def _parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
-    add(
-        "--runs", type=int, help="repetitions (default: 7 for the guard, 3 for goals, systems and clients, otherwise 1)"
-    )
-    add("--seconds", type=int, help="length of each measurement (default: 2; 1 for the guard)")
+    add("--runs", type=int, help="repetitions (default: 3 for goals, systems and clients, otherwise 1)")
+    add("--seconds", type=int, help="length of each measurement (default: 2)")
     add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
     add(
         "--output", type=Path, default=ROOT / ".bench", metavar="FOLDER", help="where to save results (default: .bench)"
     )
+    add("--against", metavar="REVISION", help="make the guard compare with this Git revision, not with the baseline")
     add("--publish", action="store_true", help="copy the saved results to docs/performance.md")
     options = parser.parse_args()
     if not set(options.parts) <= (descriptions if len(options.parts) == 1 else _PARTS).keys():
@@ -92,16 +90,9 @@ def _parse_options() -> argparse.Namespace:
 
 
 def _guard(options: argparse.Namespace) -> bool:
-    samples: list[Sample] = []
-    if shutil.which("wrk"):
-        with ExitStack() as stack:
-            context = BenchContext(stack, options.seconds or 1, options.quick, options.only)
-            samples += _log_samples(
-                "guard", goals.ratios(context, stack, range(1, 1 + (options.runs or 7)), latency=False)
-            )
-    else:
-        progress(_NO_WRK)
-    return guard.run(samples, refresh=options.parts == ["baseline"])
+    with ExitStack() as stack:
+        context = BenchContext(stack, seconds=0, quick=False, only=options.only)
+        return guard.record(context) if options.parts == ["baseline"] else guard.run(context, options.against)
 
 
 def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> bool:

@@ -73,12 +73,12 @@ GOALS: Final = (
 
 def goals(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """The performance goals of kvcore."""
-    for step in (_idle_memory, ratios, _fixed_rates, _bulk, _growth):
+    for step in (_idle_memory, _ratios, _fixed_rates, _bulk, _growth):
         with stack.enter_context(ExitStack()) as step_stack:
             yield from step(context, step_stack, runs)
 
 
-def ratios(context: BenchContext, stack: ExitStack, runs: range, *, latency: bool = True) -> Iterator[Sample]:
+def _ratios(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Compare the CPU time of requests with the mean of the reference before and after each node's turn."""
     (reference,) = start_available([EmptyAsgi(context, stack)])
     # There are enough rows that no measurement of misses reads one twice.
@@ -94,7 +94,7 @@ def ratios(context: BenchContext, stack: ExitStack, runs: range, *, latency: boo
                 sample.figures |= {"reference_us": reference_us, "ratio": reference_us / sample.figures["cpu_us"]}
                 yield sample
                 case = f"{sample.case}, half load"
-                if latency and any(goal.case == case for goal in GOALS):
+                if any(goal.case == case for goal in GOALS):
                     yield half_load(node, node.get if case.startswith("GET") else node.put, sample).with_labels(
                         node, case, run
                     )

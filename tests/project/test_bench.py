@@ -7,13 +7,16 @@ import socket
 import time
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
+import msgspec
 import pytest
 
-from bench import guard, report
+from bench import guard, instructions, report
 from bench.client import LoadStats, percentile, request, run_load, send
+from bench.context import BenchContext
 from bench.goals import Goal
 from bench.measure import Sample
 from bench.results import Result
@@ -68,20 +71,31 @@ def test_popularity_follows_zipfs_law() -> None:
     assert counts[0] / counts[9] == pytest.approx(10**0.99, rel=0.1)
 
 
-@pytest.mark.parametrize(
-    ("ratios", "errors", "passes"), [([0.1, 1.0, 1.0], 0, True), ([0.99, 0.99, 3.0], 0, False), ([3.0], 1, False)]
-)
-def test_the_guard_allows_a_fall_of_a_third(ratios: list[float], errors: int, passes: bool) -> None:
-    """The median decides, and runs with errors do not pass."""
-    samples = [Sample({"ratio": ratio}, errors, case="GET") for ratio in ratios]
-    assert guard.check(guard.medians(samples), {"GET": 1.5}) is passes
+@pytest.mark.parametrize(("count", "passes"), [(500, True), (1099, True), (1100, False)])
+def test_the_guard_fails_at_ten_percent_more(count: int, passes: bool) -> None:
+    """One slower case is enough. A case without a baseline does not fail."""
+    assert guard.check({"GET": count, "PUT": 1, "new": 1}, {"GET": 1000, "PUT": 1000}) is passes
+
+
+@pytest.mark.parametrize(("is_same_platform", "passes"), [(True, False), (False, True)])
+def test_the_guard_compares_only_counts_of_one_platform(
+    is_same_platform: bool, passes: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On another platform, it measures the commit of the baseline."""
+    baseline = guard.Counts(guard.describe_platform() if is_same_platform else "another", {"GET": 1000})
+    monkeypatch.setattr(guard, "BASELINE", tmp_path / "baseline.json")
+    guard.BASELINE.write_bytes(msgspec.json.encode(baseline))
+    monkeypatch.setattr(guard, "_git", lambda *_: "commit")
+    monkeypatch.setattr(guard, "_measure_revision", lambda *_: guard.Counts(guard.describe_platform(), {"GET": 2000}))
+    monkeypatch.setattr(instructions, "measure", lambda _: {"GET": 2000})
+    assert guard.run(BenchContext(ExitStack(), 0, quick=False, only=[]), None) is passes
 
 
 @pytest.mark.parametrize(("ci", "passes"), [("", True), ("true", False)])
 def test_the_guard_skips_cases_except_in_ci(ci: str, passes: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     """A missing server cannot hide a regression in CI."""
     monkeypatch.setenv("CI", ci)
-    assert guard.check({}, {"GET": 1.5}) is passes
+    assert guard.check({}, {"GET": 1000}) is passes
 
 
 def test_only_a_measurement_without_errors_meets_a_goal() -> None:
