@@ -1,14 +1,14 @@
-"""Checks what clients saw against a plain register per key, by values and real time. It knows nothing of kvcore.
+"""Checks what clients saw against a register per key, by values and real time. It knows nothing of kvcore.
 
 The operations on a key must have one order in which each read returns the last value written, and each condition has the
 result that its client saw. A refused write is not in this order. A write with an unknown outcome is anywhere after its
 start, or nowhere. An operation comes after all that ended before it began (linearizability), with only these exceptions:
 
-1. No-cache reads may miss an accepted write. With faults, conditions and snapshots may too. Plain writes and final
-   reads may not.
+1. No-cache reads may miss an accepted write. With faults, conditions and snapshots may too. Unconditional writes and
+   final reads may not.
 2. An accepted write may change places with an operation that is at most `skew_s` away. If the key stays cached, it may not
    change places with a write.
-3. A cached read may be ahead of later reads and conditions, and of plain writes that begin within `skew_s`.
+3. A cached read may be ahead of later reads and conditions, and of unconditional writes that begin within `skew_s`.
 4. Without faults, a cached read may miss writes that were not acknowledged when it began. With faults, it may miss
    whatever was not known to be stored `max_staleness_s` before. An unconfirmed read may miss anything.
 5. A deletion by prefix skips a key that another delete has just removed from the store. So cached reads may miss it until
@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Literal
 
-__all__ = ("Condition", "Operation", "Read", "ReadMode", "Report", "Result", "Write", "check")
+__all__ = ("Condition", "Operation", "Read", "ReadMode", "Result", "Verdict", "Write", "check")
 
 Result = Literal["ok", "condition-failed", "not-applied", "unknown"]
 Condition = Literal["match", "present", "absent", "any"]
@@ -46,8 +46,8 @@ ReadMode = Literal["no-cache", "cached", "unconfirmed", "snapshot", "final"]
 class Write:
     """A put, or a delete if `value` is None. Times are in seconds.
 
-    `accepted` is True for a plain write that only asked to be queued. `if_match` is the ETag of the condition "match", and
-    `etag` that of the response. An ETag is only a name for a value. `note` is shown in reports.
+    `accepted` is True for an unconditional write that only asked to be queued. `if_match` is the ETag of the condition
+    "match", and `etag` that of the response. An ETag is only a name for a value. `note` is shown in violations.
     """
 
     key: str
@@ -80,7 +80,7 @@ Operation = Write | Read
 
 
 @dataclass(frozen=True, slots=True)
-class Report:
+class Verdict:
     """At most one violation per key, and the longest staleness of a cached read that the history proves."""
 
     violations: list[str]
@@ -94,7 +94,7 @@ def check(
     max_staleness_s: float = 5.0,
     skew_s: float = 0.001,
     stays_cached: bool = False,
-) -> Report:
+) -> Verdict:
     """Check a history.
 
     Args:
@@ -114,7 +114,7 @@ def check(
             violation = _Search(operations, faults, max_staleness_s, skew_s, stays_cached).violation()
         if violation is not None:
             violations.append(f"{key}: {violation}")
-    return Report(
+    return Verdict(
         violations, max((_measure_staleness(operations, skew_s) for operations in by_key.values()), default=0.0)
     )
 
@@ -225,12 +225,12 @@ class _Search:
 
         def predecessors(kind: str, start: float) -> int:
             """Return what must come before an operation. These are the rules at the top of this file."""
-            before_plain_write = accepted(start - write_skew_s) | cached(start - skew_s)
+            before_unconditional = accepted(start - write_skew_s) | cached(start - skew_s)
             match kind:
                 case "stored":
-                    return linearizable(start) | before_plain_write
+                    return linearizable(start) | before_unconditional
                 case "accepted":
-                    return linearizable(start - skew_s) | stored(start - write_skew_s) | before_plain_write
+                    return linearizable(start - skew_s) | stored(start - write_skew_s) | before_unconditional
                 case "conditional" | "failed" | "snapshot":
                     return linearizable(start) | (0 if faults else accepted(start))
                 case "no-cache":
@@ -308,7 +308,7 @@ class _Search:
                 yield from self._next_states(todo, index, unused ^ (1 << index), depth + 1)
 
     def _deduplicate(self, writes: Iterable[int]) -> Iterable[int]:
-        """Of the plain deletes, and of the plain puts that nobody read, return only the one that ended first."""
+        """Of the unconditional deletes, and of such puts that nobody read, return only the one that ended first."""
         first: dict[Hashable, int] = {}
         for index in sorted(writes, key=lambda index: self.operations[index].end):
             kind, value = _get_kind(self.operations[index]), self.operations[index].value
@@ -380,16 +380,16 @@ def _measure_staleness(operations: Sequence[Operation], skew_s: float) -> float:
         proof.value: proof.end for proof in sorted(proofs, key=_get_end, reverse=True) if proof.value is not None
     }
     writes = _possible_writes(operations)
-    plain = [write for write in writes if write.condition is None]
-    plain_starts = [write.start for write in plain]
+    unconditional = [write for write in writes if write.condition is None]
+    unconditional_starts = [write.start for write in unconditional]
 
     def stored_at(write: Write) -> float:
         return first_seen_at.get(write.value, math.inf if _get_kind(write) == "accepted" else _get_end(write))
 
-    first_stored = list(accumulate(map(stored_at, reversed(plain)), min, initial=math.inf))[::-1]
+    first_stored = list(accumulate(map(stored_at, reversed(unconditional)), min, initial=math.inf))[::-1]
 
     def replaced_at(write: Write) -> float:
-        time = first_stored[bisect_right(plain_starts, _get_end(write) + skew_s)]
+        time = first_stored[bisect_right(unconditional_starts, _get_end(write) + skew_s)]
         for index in range(bisect_right(starts, stored_at(write)), len(proofs)):
             if starts[index] > time:
                 break

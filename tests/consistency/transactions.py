@@ -8,13 +8,23 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from dataclasses import dataclass, replace
 from random import Random
 
-from kvcore.model import PRESENT, ZERO, Version
-from kvcore.node.service import Get, Operation, Patch, Write
+from kvcore.model import ZERO, Version
+from kvcore.node.service import ABSENT, PRESENT, Condition, Get, Operation, Patch, Write
 from tests.consistency import checker
 
-__all__ = ("MAX_ATTEMPTS", "Outcome", "TransactionClient", "record_transaction")
+__all__ = ("MAX_ATTEMPTS", "Outcome", "TransactionClient", "record_transaction", "to_checker_condition", "unchanged")
 
 MAX_ATTEMPTS = 3
+
+
+def unchanged(version: Version) -> Condition:
+    """Return the condition that a key is as it was read. A missing key has the version `ZERO`."""
+    return ABSENT if version == ZERO else Condition(version)
+
+
+def to_checker_condition(condition: Condition) -> checker.Condition:
+    """Return the name of a condition in a history."""
+    return "match" if condition.version else "present" if condition.exists else "absent"
 
 
 @dataclass(frozen=True)
@@ -91,21 +101,21 @@ async def record_transaction(
     rng = client.rng
     keys = rng.sample(keys, rng.randint(1, len(keys)))
     history: list[checker.Operation] = []
-    versions: dict[str, Version] = {}
+    conditions: dict[str, Condition] = {}
     if rng.random() < 0.3 and (snapshot := await client.read(keys)).is_ok:
         history += _to_history([Get(key) for key in keys], snapshot, decode)
-        versions = dict(zip(keys, snapshot.versions, strict=True))
+        conditions = dict(zip(keys, map(unchanged, snapshot.versions), strict=True))
     operations: list[Operation] = []
     for key in keys:
-        expected = versions.get(key, rng.choice((None, None, None, PRESENT, ZERO)))
+        condition = conditions.get(key, rng.choice((None, None, None, PRESENT, ABSENT)))
         value = client.new_value()
-        write = Write(key, value if expected == ZERO or rng.random() < 0.75 else None, expected=expected)
+        write = Write(key, value if condition == ABSENT or rng.random() < 0.75 else None, condition=condition)
         # A merge patch that is not an object replaces the value.
         choices: list[list[Operation]] = [
             [Get(key)],
             [write],
             [Get(key), write],
-            [Patch(key, merge=value, expected=expected)],
+            [Patch(key, merge=value, condition=condition)],
         ]
         operations += rng.choice(choices)
     return history + _to_history(operations, await client.run("mixed transactions", operations), decode)
@@ -115,7 +125,6 @@ def _to_history(
     operations: Sequence[Operation], outcome: Outcome, decode: Callable[[bytes], Hashable]
 ) -> list[checker.Operation]:
     history: list[checker.Operation] = []
-    conditions: dict[Version | None, checker.Condition] = {None: "any", PRESENT: "present", ZERO: "absent"}
     start, end = outcome.start, outcome.end
     for index, operation in enumerate(operations):
         key, etag = operation.key, outcome.versions[index] if outcome.is_ok else None
@@ -129,12 +138,12 @@ def _to_history(
                 )
             continue
         value = operation.merge if isinstance(operation, Patch) else operation.value
-        expected, was_read = operation.expected, Get(key) in operations
-        if was_read and outcome.is_ok and expected in (None, PRESENT):
+        condition, was_read = operation.condition, Get(key) in operations
+        if was_read and outcome.is_ok and condition in (None, PRESENT):
             # Nothing may come between the read and the write.
             read_version = outcome.versions[index - 1]
-            expected = (expected or ZERO) if read_version == ZERO else read_version
-        is_blind = isinstance(operation, Write) and expected is None and not was_read
+            condition = (condition or ABSENT) if read_version == ZERO else Condition(read_version)
+        is_blind = isinstance(operation, Write) and condition is None and not was_read
         history.append(
             checker.Write(
                 key=key,
@@ -142,8 +151,8 @@ def _to_history(
                 end=end,
                 value=value and decode(value),
                 result="not-applied" if outcome.failed and index not in outcome.failed else outcome.result,
-                condition=None if is_blind else conditions.get(expected, "match"),
-                if_match=None if expected in conditions else expected,
+                condition=None if is_blind else to_checker_condition(condition) if condition else "any",
+                if_match=condition.version if condition else None,
                 etag=etag,
                 note="transaction",
             )

@@ -1,6 +1,7 @@
 """Workloads of transactions, each with an invariant that it checks only by what its clients saw.
 
-The simulation and the run on real servers share them. They have their own keys, since a plain write would break an invariant.
+The simulation and the run on real servers share them. They have their own keys, since an unconditional write would break
+an invariant.
 """
 
 from __future__ import annotations
@@ -12,10 +13,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Final
 
-from kvcore.model import PRESENT, ZERO, Version
-from kvcore.node.service import Check, Operation, Patch, Write
+from kvcore.model import Version
+from kvcore.node.service import ABSENT, PRESENT, Check, Operation, Patch, Write
 from kvcore.testing.waiting import eventually
-from tests.consistency.transactions import MAX_ATTEMPTS, Outcome, TransactionClient
+from tests.consistency.transactions import MAX_ATTEMPTS, Outcome, TransactionClient, unchanged
 
 __all__ = ("LOCK_TTL_S", "WORKLOADS", "Workload")
 
@@ -63,7 +64,7 @@ class Transfers(Workload):
             if rng.random() < 0.5:
                 operations.append(Patch(key, increment=change))
             else:
-                operations.append(Write(key, b"%d" % balance, expected=snapshot.versions[index]))
+                operations.append(Write(key, b"%d" % balance, condition=unchanged(snapshot.versions[index])))
         await self._client.run("transfers", operations)
 
     async def violations(self) -> list[str]:
@@ -93,7 +94,7 @@ class WriteSkew(Workload):
         number = max(snapshot.numbers) + 1
         if all(snapshot.numbers):
             self._pair = max(self._pair, pair + 1)
-        checks = map(Check, keys, snapshot.versions)
+        checks = map(Check, keys, map(unchanged, snapshot.versions))
         if (await self._client.run("checked writes", [*checks, Write(keys[0], b"%d" % number)])).is_ok:
             self._writers[pair, number].add(keys[0])
 
@@ -119,10 +120,10 @@ class Counters(Workload):
     async def step(self) -> None:
         counter, digit = divmod(next(self._numbers), self._DIGITS)
         key, amount = f"{self._prefix}/{counter}", self._BASE**digit
-        expected = self._rng.choice((None, None, None, PRESENT, ZERO))
-        operations: list[Operation] = [Patch(key, increment=amount, expected=expected)]
+        condition = self._rng.choice((None, None, None, PRESENT, ABSENT))
+        operations: list[Operation] = [Patch(key, increment=amount, condition=condition)]
         if self._rng.random() < 0.3:
-            operations.append(Check(f"{self._prefix}/missing", self._rng.choice((PRESENT, ZERO))))
+            operations.append(Check(f"{self._prefix}/missing", self._rng.choice((PRESENT, ABSENT))))
         self._increments[key][amount] = await self._client.run("increments", operations)
 
     async def violations(self) -> list[str]:
@@ -153,12 +154,12 @@ class Locks(Workload):
 
     async def step(self) -> None:
         run, key, holder = self._client.run, f"{self._prefix}/lock", self._client.new_value()
-        acquisition = await run("lock acquisitions", [Write(key, holder, ttl_s=LOCK_TTL_S, expected=ZERO)])
+        acquisition = await run("lock acquisitions", [Write(key, holder, ttl_s=LOCK_TTL_S, condition=ABSENT)])
         if not acquisition.is_ok:
             await asyncio.sleep(0.2)  # limits the load
             return
-        token, check = acquisition.versions[0], Check(key, value=holder)
-        self._acquisitions[token] = acquisition
+        fencing_token, check = acquisition.versions[0], Check(key, value=holder)
+        self._acquisitions[fencing_token] = acquisition
         for is_paused in (False, self._rng.random() < 0.5):
             if is_paused:
                 await asyncio.sleep(LOCK_TTL_S * self._rng.uniform(0.8, 1.6))
@@ -166,20 +167,20 @@ class Locks(Workload):
                 await run("lock renewals", [check, Patch(key, ttl_s=LOCK_TTL_S)])
             name = "commits of paused holders" if is_paused else "commits of holders"
             if (commit := await run(name, [Patch(f"{self._prefix}/commits", increment=1), check])).is_ok:
-                self._commits.append((token, commit))
+                self._commits.append((fencing_token, commit))
         await run("lock releases", [check, Write(key, None)])
 
     async def violations(self) -> list[str]:
         violations = [
-            f"holder {token} succeeded after holder {next_token} had the lock: {outcome}"
-            for token, outcome in (*self._acquisitions.items(), *self._commits)
-            for next_token, acquisition in self._acquisitions.items()
-            if token < next_token and acquisition.end < outcome.start
+            f"holder {holder} succeeded after holder {next_holder} had the lock: {outcome}"
+            for holder, outcome in (*self._acquisitions.items(), *self._commits)
+            for next_holder, acquisition in self._acquisitions.items()
+            if holder < next_holder and acquisition.end < outcome.start
         ]
-        tokens = [token for token, _ in sorted(self._commits, key=lambda item: item[1].numbers[0])]
+        holders = [holder for holder, _ in sorted(self._commits, key=lambda item: item[1].numbers[0])]
         return violations + [
             f"holder {second} succeeded after holder {first} had committed"
-            for first, second in itertools.pairwise(tokens)
+            for first, second in itertools.pairwise(holders)
             if second < first
         ]
 

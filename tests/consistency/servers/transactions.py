@@ -8,8 +8,8 @@ from contextlib import closing
 from random import Random
 from typing import Any
 
-from kvcore.model import PRESENT, ZERO, Version
-from kvcore.node.service import Check, Get, Operation, Patch, Write
+from kvcore.model import ZERO, Version
+from kvcore.node.service import Check, Condition, Get, Operation, Patch, Write
 from tests.consistency.transactions import Outcome
 from tests.support.connection import Connection, NoResponseError, Response
 
@@ -27,10 +27,10 @@ async def send_transaction(
     match operations:
         case [Patch() as patch]:
             method, target, document = "PATCH", "/kv", {"data": _patch_fields(patch)}
-            headers |= _condition_headers(patch.expected)
+            headers |= _condition_headers(patch.condition)
         case [Write(value=bytes(value), ttl_s=int(ttl_s)) as write]:
             method, target, document = "PUT", f"/kv/{write.key}?ttl={ttl_s}", json.loads(value)
-            headers |= _condition_headers(write.expected)
+            headers |= _condition_headers(write.condition)
         case _:
             method, target, document = "POST", "/batch", {"atomic": True, "operations": list(map(_encode, operations))}
     with closing(Connection([random.choice(urls)])) as connection:
@@ -41,10 +41,10 @@ async def send_transaction(
     return _decode(method, response)
 
 
-def _condition_headers(expected: Version | None) -> dict[str, str]:
-    if expected is None:
+def _condition_headers(condition: Condition | None) -> dict[str, str]:
+    if condition is None:
         return {}
-    return {"If-None-Match": "*"} if expected == ZERO else {"If-Match": "*" if expected == PRESENT else f'"{expected}"'}
+    return {"If-Match" if condition.exists else "If-None-Match": f'"{condition.version}"' if condition.version else "*"}
 
 
 def _patch_fields(patch: Patch) -> dict[str, Any]:
@@ -59,7 +59,7 @@ def _encode(operation: Operation) -> dict[str, Any]:
     if isinstance(operation, Get):
         return {"op": "get", "key": operation.key}
     fields: dict[str, Any] = {"key": operation.key}
-    for header, value in _condition_headers(operation.expected).items():
+    for header, value in _condition_headers(operation.condition).items():
         fields[header.lower().replace("-", "_")] = value.strip('"')
     if isinstance(operation, Patch):
         return {"op": "patch", **fields, **_patch_fields(operation)}

@@ -39,7 +39,7 @@ def _search(seeds: range) -> bool:
         counts.update(
             f"{item.mode} reads" if isinstance(item, Read) else f"{item.result} writes" for item in run.history
         )
-        counts.update(run.transactions)
+        counts.update(run.counts)
         staleness_s = max(staleness_s, run.longest_staleness_s)
         if run.violations:
             failed += 1

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 def server_capabilities(backend: Any) -> frozenset[Capability]:
     """Return the capabilities that an in-memory backend has behind a link."""
-    return frozenset({*backend.capabilities, Capability.SHARED, Capability.DURABLE} - {Capability.IN_PROCESS})
+    return frozenset({*backend.capabilities, Capability.SHARED, Capability.DURABLE})
 
 
 def run_sync(call: Coroutine[Any, Any, T]) -> T:
@@ -58,6 +58,8 @@ class Network:
 
 class Link:
     """A backend as one process sees it. A request that was sent takes effect even if its caller has given up or crashed."""
+
+    in_process = False
 
     def __init__(self, name: str, backend: Any, network: Network) -> None:
         self.name = name

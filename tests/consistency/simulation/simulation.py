@@ -4,7 +4,10 @@ A seed decides everything, including which faults and operations a run has at al
 an even mix rarely does (Groce and others, "Swarm Testing", 2012). Clients write for a moment. Reads and faults go on for
 longer than the staleness bound. Then the faults end, and the cache must come to agree with the store.
 
-Even seeds add transactions: on the keys of the plain writes, and in one of `tests.consistency.workloads`.
+Even seeds add transactions: on the keys of the other writes, and in one of `tests.consistency.workloads`.
+
+Beside the history, a run checks that an idempotency key serves one request, that a condition waits for a queued version,
+that no lease outlives its attempt while the cache is reachable, and that only a fault makes a transaction fail with 503.
 
 Not simulated: HTTP, expiry except of locks, purged tombstones, and a store or queue that loses confirmed data.
 """
@@ -27,20 +30,22 @@ from unittest.mock import patch
 from msgspec import structs
 
 from kvcore.backends import BackendFactory, Kind, RefreshRequest
+from kvcore.backends.slots import Lease
 from kvcore.config import ResolvedSettings, resolve
-from kvcore.errors import ConditionFailedError, UnavailableError
+from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, UnavailableError
 from kvcore.hookspecs import hookimpl
-from kvcore.model import PRESENT, ZERO, Ack, Entry, Version
-from kvcore.node import service, tier
+from kvcore.model import ZERO, Ack, Entry, Version
+from kvcore.node import service
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.node.service import KeyValueService, ReadResult, WriteResult
+from kvcore.node.service import ABSENT, PRESENT, Condition, KeyValueService, ReadResult, WriteResult
+from kvcore.node.tiers import tier
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.plugins import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
-from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write, check
+from tests.consistency.checker import Operation, Read, ReadMode, Result, Write, check
 from tests.consistency.simulation.network import (
     Link,
     Network,
@@ -50,7 +55,7 @@ from tests.consistency.simulation.network import (
     run_sync,
     server_capabilities,
 )
-from tests.consistency.transactions import Outcome, TransactionClient, record_transaction
+from tests.consistency.transactions import Outcome, TransactionClient, record_transaction, to_checker_condition
 from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
 
@@ -59,6 +64,8 @@ __all__ = ("MAX_STALENESS_S", "Run", "simulate")
 MAX_STALENESS_S = 1.0
 _QUIET_S = 1.6
 _TIMEOUT_S = 60.0
+_MAX_LEASE_AGE_S = 1.5
+"""Longer than an attempt whose calls all time out, and shorter than the TTL of a lease."""
 _EPOCH_MS = 1_800_000_000_000
 
 _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
@@ -66,7 +73,7 @@ _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "w
 _FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss", "checkpoint loss")
 _PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
-_OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "prefix", "cached", "no-cache")
+_OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "reuse", "prefix", "cached", "no-cache")
 
 _LINKS: ContextVar[dict[Kind, Link]] = ContextVar("links")
 
@@ -120,16 +127,24 @@ def _settings(batch: int) -> ResolvedSettings:
 
 @dataclass
 class Run:
-    """The result of a seed. `events` has the faults and the calls that reached a backend, each with its time."""
+    """The result of a seed. `events` has the faults and the calls that reached a backend, each with its time.
+
+    `counts` says how often each kind of transaction ended how, and how often a rare path was reached.
+    """
 
     faults: Sequence[str]
     operations: Sequence[str]
     workload: str | None
-    transactions: Counter[str] = field(default_factory=Counter)
+    counts: Counter[str] = field(default_factory=Counter)
     history: list[Operation] = field(default_factory=list)
     events: list[tuple[Any, ...]] = field(default_factory=list)
     violations: list[str] = field(default_factory=list)
     longest_staleness_s: float = 0.0
+
+    @property
+    def has_faults(self) -> bool:
+        """Whether a fault is more than benign."""
+        return any(fault in _FAULTS for fault in self.faults)
 
 
 @dataclass
@@ -168,6 +183,8 @@ class _Cluster:
         self.network = Network(rng, {}, self._on_call)
         self.processes: dict[str, _Process] = {}
         self._stored: dict[str, bytes | None] = {}
+        self._leased_at: dict[tuple[str, Lease], float] = {}
+        self._can_release = {"delay", "reset", "node crash"}.isdisjoint(run.faults)
 
     def _now_ms(self, ahead_ms: int = 0) -> int:
         return _EPOCH_MS + int(self.now() * 1000) + ahead_ms
@@ -181,6 +198,19 @@ class _Cluster:
                 if entry is not None and entry.value != self._stored.get(key):
                     self._stored[key] = entry.value
                     self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, note="store"))
+        elif method == "refresh":
+            self.run.counts["released leases"] += sum(request.version == ZERO for request in arguments[0])
+        if self._can_release:
+            self._check_leases(now)
+
+    def _check_leases(self, now: float) -> None:
+        for key, item in self.cache._items.items():
+            if (
+                isinstance(item.slot, Lease)
+                and now - self._leased_at.setdefault((key, item.slot), now) > _MAX_LEASE_AGE_S
+            ):
+                self.run.violations.append(f"{key}: {item.slot} was not released")
+                self._can_release = False
 
     def start(self, name: str) -> _Process:
         links: dict[Kind, Link] = {
@@ -227,6 +257,7 @@ class _Cluster:
             kind, outage = rng.choice(("cache", *KINDS)), rng.choice(get_args(Outage))
             links = [process.links[kind] for process in self.processes.values() if rng.random() < 0.5]
             self.run.events.append((self.now(), fault, kind, outage, [link.name for link in links], duration_s))
+            self._can_release &= kind != "cache"
             for link in links:
                 link.outage = outage
             await asyncio.sleep(duration_s)
@@ -253,8 +284,10 @@ class _Clients:
 
     def __init__(self, cluster: _Cluster) -> None:
         self.cluster, self.rng, self.now, self.history = cluster, cluster.rng, cluster.now, cluster.run.history
+        self.counts, self.violations = cluster.run.counts, cluster.run.violations
         self.numbers = itertools.count()
         self.etags: dict[str, list[Version]] = {key: [] for key in cluster.keys}
+        self.rivals: list[Sequence[Write]] = []
         self.transactions = TransactionClient(self._send_transaction, self.rng, self.now)
 
     async def work(self, deadline_at: float) -> None:
@@ -266,8 +299,12 @@ class _Clients:
                 await self.read([key], "cached" if operation == "cached" else "no-cache")
             elif operation == "transaction":
                 self.history.extend(await record_transaction(self.transactions, self.cluster.keys, bytes))
+            elif operation == "reuse":
+                await self._reuse_idempotency_key()
             elif operation != "prefix":
-                await self._write(key, operation)
+                request = self._build_write(key, operation, is_idempotent=rng.random() < 0.5)
+                write, _ = await self._write(request, "accepted" if operation == "accepted" else "stored")
+                self.history.append(write)
             elif rng.random() < 0.4:
                 await self._delete_prefix(key[:2])
 
@@ -298,45 +335,107 @@ class _Clients:
                 self.etags[key].append(result.entry.version)
             self.history.append(replace(read, mode="unconfirmed") if result.cache == "unconfirmed" else read)
 
-    async def _write(self, key: str, operation: str) -> None:
+    def _build_write(self, key: str, operation: str, *, is_idempotent: bool) -> service.Write:
         rng, name = self.rng, b"%d" % next(self.numbers)
-        conditions: dict[str, tuple[Condition, Version]] = {"present": ("present", PRESENT), "absent": ("absent", ZERO)}
+        conditions = {"present": PRESENT, "absent": ABSENT}
         if self.etags[key]:
-            conditions["match"] = "match", rng.choice(self.etags[key][-rng.randint(1, 3) :])
-        condition, expected = conditions.get(operation, (None, None))
-        value = name if rng.random() < 0.75 else None
-        is_idempotent = condition is not None and rng.random() < 0.5
-        request = service.Write(key, value, expected=expected, idempotency_key=name if is_idempotent else b"")
-        start, results, notes = self.now(), [], []
+            conditions["match"] = Condition(rng.choice(self.etags[key][-rng.randint(1, 3) :]))
+        condition, value = conditions.get(operation), name if rng.random() < 0.75 else None
+        return service.Write(
+            key, value, condition=condition, idempotency_key=name if condition and is_idempotent else b""
+        )
+
+    async def _write(
+        self, request: service.Write, ack: Ack = "stored", *, caller: str = "", has_rival: bool = False
+    ) -> tuple[Write, bool]:
+        """Send a write, and repeat it if it has an idempotency key. Return its record, and whether it got 422."""
+        key, condition, start = request.key, request.condition, self.now()
+        results: list[Result] = []
+        notes: list[str] = []
         response: object = None
-        for _ in range(3 if is_idempotent else 1):
+        is_reused = False
+        for _ in range(3 if request.idempotency_key else 1):
             node = await self._node()
-            (response,) = await node.service.write([request], ack="accepted" if operation == "accepted" else "stored")
+            (response,) = await node.service.write([request], ack=ack, caller=caller)
+            if condition:
+                self._check_availability(response)
             # A lost response makes the client repeat a request that has a final result.
-            results.append(
-                "unknown" if node.crashed or (is_idempotent and rng.random() < 0.2) else _classify_response(response)
-            )
+            is_lost = node.crashed or (request.idempotency_key and self.rng.random() < 0.2)
+            results.append("unknown" if is_lost else _classify_response(response))
             notes.append(f"{node.name} {results[-1]}")
-            if results[-1] in ("ok", "condition-failed"):
+            is_reused = isinstance(response, IdempotencyKeyReusedError) and not is_lost
+            if is_reused or results[-1] in ("ok", "condition-failed"):
                 break
-        result = "unknown" if results[-1] == "not-applied" and "unknown" in results else results[-1]
+        # After a 422, no earlier attempt can have had an effect either.
+        result = "unknown" if results[-1] == "not-applied" and "unknown" in results and not is_reused else results[-1]
         etag = response.version if result == "ok" and isinstance(response, WriteResult) else None
         if etag is not None:
             self.etags[key].append(etag)
-        self.history.append(
-            Write(
-                key=key,
-                start=start,
-                end=self.now(),
-                value=value,
-                result=result,
-                accepted=operation == "accepted",
-                condition=condition,
-                if_match=expected if condition == "match" else None,
-                etag=etag,
-                note=", ".join(notes),
-            )
+        write = Write(
+            key=key,
+            start=start,
+            end=self.now(),
+            value=request.value,
+            result=result,
+            accepted=ack == "accepted",
+            condition=to_checker_condition(condition) if condition else None,
+            if_match=condition.version if condition else None,
+            etag=etag,
+            note=", ".join(notes),
         )
+        if is_reused and not has_rival:
+            self.violations.append(f"422, although no other request of the caller has the idempotency key: {write}")
+        if result == "condition-failed" and isinstance(response, ConditionFailedError):
+            self._check_failed_condition(write, response.version)
+        return write, is_reused
+
+    def _check_availability(self, response: object) -> None:
+        """A transaction decides under a lock, so even `If-Match: *` on a hot key has a final result."""
+        if isinstance(response, UnavailableError) and not self.cluster.run.has_faults:
+            self.violations.append(f"a transaction got 503 without a fault: {response}")
+
+    def _check_failed_condition(self, write: Write, found: str | None) -> None:
+        """A 412 names the version that it has found. So it is a read too, and shows whether it was ahead of the queue."""
+        values = {item.etag: item.value for item in self.history if item.key == write.key and item.etag}
+        if found is None or found in values:
+            read = Read(key=write.key, start=write.start, end=write.end, value=values.get(found), etag=found)
+            self.history.append(replace(read, mode="snapshot", note="412"))
+        if found and write.if_match and found < write.if_match:
+            self.counts["conditions that waited in vain for a queued version"] += 1
+            if write.end - write.start < self.cluster.settings.settings.limits.write_deadline_s / 4:
+                self.violations.append(f"a condition did not wait for a queued version: {write}")
+
+    async def _reuse_idempotency_key(self) -> None:
+        """Send two different writes with one idempotency key, at about the same time. Mostly, they have one caller."""
+        rng, callers = self.rng, ("a", self.rng.choice("aaab"))
+        are_rivals, idempotency_key = callers[0] == callers[1], b"shared %d" % next(self.numbers)
+
+        async def send(caller: str) -> tuple[Write, bool]:
+            await asyncio.sleep(rng.uniform(0, rng.choice((0.001, 0.1))))
+            key, condition = rng.choice(self.cluster.keys), rng.choice((PRESENT, ABSENT))
+            value = b"%d" % next(self.numbers)
+            request = service.Write(key, value, condition=condition, idempotency_key=idempotency_key)
+            return await self._write(request, caller=caller, has_rival=are_rivals)
+
+        writes, refusals = zip(*await asyncio.gather(*map(send, callers)), strict=True)
+        self.counts["reused idempotency keys, 422"] += sum(refusals)
+        final = [write for write in writes if write.result in ("ok", "condition-failed")]
+        if not are_rivals:
+            self.history += writes
+        elif len(final) == 2 or all(refusals):
+            self.violations.append(f"an idempotency key does not belong to exactly one request: {writes}")
+            self.history += writes
+        elif final:  # the other one must never take effect, whatever its outcome was
+            self.history += [write if write in final else replace(write, result="not-applied") for write in writes]
+        else:
+            self.history += writes
+            self.rivals.append(writes)
+
+    def find_double_effects(self) -> list[str]:
+        """Check the writes with one idempotency key of which none got a final result."""
+        seen = {read.value for read in self.history if isinstance(read, Read)}
+        both = [writes for writes in self.rivals if all(write.value in seen for write in writes)]
+        return [f"two requests with one idempotency key took effect: {writes}" for writes in both]
 
     async def _send_transaction(self, operations: Sequence[service.Operation], idempotency_key: bytes) -> Outcome:
         node = await self._node()
@@ -350,6 +449,7 @@ class _Clients:
                 (response,) = await node.service.transact_many(
                     [service.TransactionRequest(operations, idempotency_key)]
                 )
+        self._check_availability(response)
         return Outcome("unknown") if node.crashed else _to_outcome(response)
 
     async def _delete_prefix(self, prefix: str) -> None:
@@ -368,6 +468,8 @@ class _Clients:
 
 
 def _classify_response(response: object) -> Result:
+    if isinstance(response, IdempotencyKeyReusedError):
+        return "not-applied"
     if isinstance(response, UnavailableError):
         return response.outcome
     assert isinstance(response, WriteResult | ConditionFailedError), response
@@ -385,7 +487,8 @@ def _to_outcome(response: object) -> Outcome:
             return Outcome("ok", [None], [response.version])
         case ConditionFailedError():
             return Outcome("condition-failed", failed=[failure.index for failure in response.operations] or [0])
-    return Outcome(_classify_response(response))
+    assert isinstance(response, UnavailableError), response
+    return Outcome(response.outcome)
 
 
 async def _run_scenario(cluster: _Cluster) -> None:
@@ -397,7 +500,7 @@ async def _run_scenario(cluster: _Cluster) -> None:
 
     cluster.network.rates = {fault: rng.uniform(0, rate) for fault, rate in _MAX_RATES.items() if fault in run.faults}
     busy_s = rng.uniform(0.2, 0.7)
-    deadline_at, has_faults = cluster.now() + busy_s, any(fault in _FAULTS for fault in run.faults)
+    deadline_at, has_faults = cluster.now() + busy_s, run.has_faults
     activities: list[Coroutine[Any, Any, None]] = [clients.work(deadline_at) for _ in range(rng.randint(2, 5))]
     activities.append(clients.poll(deadline_at + _QUIET_S * has_faults))
     workload = WORKLOADS[run.workload](clients.transactions, run.workload) if run.workload else None
@@ -423,11 +526,13 @@ async def _run_scenario(cluster: _Cluster) -> None:
         await clients.read(cluster.keys, "final")
     await clients.read(cluster.keys, "cached")
 
-    report = check(run.history, faults=has_faults, max_staleness_s=MAX_STALENESS_S, skew_s=(cluster.skew_ms + 1) / 1000)
-    run.violations += report.violations + (await workload.violations() if workload else [])
-    run.violations += clients.transactions.violations
-    run.transactions = clients.transactions.counts
-    run.longest_staleness_s = report.longest_staleness_s
+    verdict = check(
+        run.history, faults=has_faults, max_staleness_s=MAX_STALENESS_S, skew_s=(cluster.skew_ms + 1) / 1000
+    )
+    run.violations += verdict.violations + (await workload.violations() if workload else [])
+    run.violations += clients.transactions.violations + clients.find_double_effects()
+    run.counts += clients.transactions.counts
+    run.longest_staleness_s = verdict.longest_staleness_s
 
 
 async def _main(rng: random.Random, run: Run) -> None:
