@@ -15,7 +15,7 @@ from litestar.handlers import BaseRouteHandler
 from litestar.types import HTTPScope
 from litestar.utils.path import normalize_path
 
-from kvcore.access import ANONYMOUS, UNRESTRICTED, Authenticator, Grant, Scope
+from kvcore.access import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.auth.authentication import is_open_by_default
 from kvcore.config.settings import AuthSettings
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
@@ -29,10 +29,10 @@ __all__ = (
     "AccessRule",
     "OpenSetting",
     "RequestAuthorizer",
-    "authorize_key",
     "build_authorizer",
     "get_grant",
     "get_request_key",
+    "set_request_key",
 )
 
 logger = logging.getLogger(__name__)
@@ -158,16 +158,9 @@ def get_grant(scope: Any) -> Grant:
     return grant
 
 
-def authorize_key(scope: Any, required_scope: Scope, key: str) -> Grant:
-    """Return what a request may do, if that includes reading or writing its key. Keep the key in the scope for `get_request_key`.
-
-    Raises:
-        ForbiddenError: the request may not do that.
-    """
+def set_request_key(scope: Any, key: str) -> None:
+    """Keep the key of a request for the log."""
     scope[_KEY] = key
-    grant = get_grant(scope)
-    grant.check(required_scope, key)
-    return grant
 
 
 def get_request_key(scope: Any) -> str:

@@ -10,7 +10,7 @@ from wsgiref.handlers import format_date_time
 
 import msgspec
 
-from kvcore.model import JSON, ZERO, Version, is_version
+from kvcore.model import JSON, VERSION_PATTERN, ZERO, Version
 from kvcore.node.service import ABSENT, PRESENT, Condition
 from kvcore.validation.errors import InvalidRequestError
 
@@ -116,8 +116,9 @@ _SINGLETON_HEADERS: Final = frozenset(
     )
 )
 WRITE_OPTION_HEADERS: Final = (_SINGLETON_HEADERS - {b"content-type"}) | {b"content-range"}
-"""The fast path leaves a PUT with one of these to the handlers."""
-_IDEMPOTENCY_KEY: Final = re.compile(r"[!#-~]{1,255}")
+"""A write without these has no condition and no idempotency key, and `parse_write_headers` cannot refuse it."""
+_IDEMPOTENCY_KEY: Final = re.compile(rb'("?)([!#-~]{1,255})\1').fullmatch
+_STRONG_ETAG: Final = re.compile(rb'"(?!%s")(%s)"' % (ZERO.encode(), VERSION_PATTERN.encode())).fullmatch
 
 
 class WriteHeaders(msgspec.Struct, frozen=True, gc=False):
@@ -142,12 +143,13 @@ def parse_write_headers(headers: RawHeaders) -> WriteHeaders:
     values: dict[bytes, bytes] = {}
     for name, value in headers:
         if name in _SINGLETON_HEADERS:
-            if values.setdefault(name, value.strip()) != value.strip():
+            stripped = value.strip()
+            if values.setdefault(name, stripped) != stripped:
                 raise InvalidRequestError(f"{name.decode().title()} appears twice with different values")
         elif name == b"content-range":
             raise InvalidRequestError("Content-Range is not supported: write or delete the whole value")
-    encoding = values.get(b"content-encoding", b"identity")
-    if encoding.lower() != b"identity":
+    encoding = values.get(b"content-encoding")
+    if encoding is not None and encoding.lower() != b"identity":
         raise InvalidRequestError(
             f"Content-Encoding {encoding[:40].decode('latin-1')} is not supported: send the body without encoding",
             problem="unsupported-encoding",
@@ -167,33 +169,30 @@ def _parse_condition(values: Mapping[bytes, bytes]) -> Condition | None:
         return ABSENT
     if match is None:
         return None
-    text = match.decode("latin-1")
-    if text == "*":
+    if etag := _STRONG_ETAG(match):
+        return Condition(Version(etag[1].decode()))
+    if match == b"*":
         return PRESENT
-    if text.startswith("W/"):
+    if match.startswith(b"W/"):
         raise InvalidRequestError(
-            "If-Match needs a strong ETag, without W/. Proxies that compress responses make ETags weak: switch that off for kvcore,"
-            " or remove W/"
+            "If-Match needs a strong ETag, without W/. Proxies that compress responses make ETags weak:"
+            " switch that off for kvcore, or remove W/"
         )
-    version = text[1:-1]
-    if text != f'"{version}"' or not is_version(version) or version == ZERO:
-        raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")
-    return Condition(Version(version))
+    raise InvalidRequestError("If-Match must be an ETag of this service (a version in quotes), or *")
 
 
 def _parse_idempotency_key(values: Mapping[bytes, bytes]) -> bytes:
     key = values.get(b"idempotency-key")
     if key is None:
         return b""
-    unquoted = key[1:-1] if key[:1] == key[-1:] == b'"' else key
-    if not is_idempotency_key(unquoted.decode("latin-1")):
-        raise InvalidRequestError("an Idempotency-Key must have 1 to 255 visible ASCII characters")
-    return unquoted
+    if match := _IDEMPOTENCY_KEY(key):
+        return match[2]
+    raise InvalidRequestError("an Idempotency-Key must have 1 to 255 visible ASCII characters")
 
 
 def is_idempotency_key(text: str) -> bool:
-    """Return True if a string without quotes is a valid Idempotency-Key."""
-    return _IDEMPOTENCY_KEY.fullmatch(text) is not None
+    """Return True if a string is a valid Idempotency-Key without quotes."""
+    return text.isascii() and '"' not in text and _IDEMPOTENCY_KEY(text.encode()) is not None
 
 
 def check_json_headers(headers: RawHeaders, subject: str) -> None:

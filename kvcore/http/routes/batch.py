@@ -19,11 +19,10 @@ from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import RawHeaders, bypasses_cache, check_json_type, is_idempotency_key, parse_write_headers
 from kvcore.http.large_bodies import BodyParser
-from kvcore.http.patches import build_patch, embed_entry, require_stored
 from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
-from kvcore.http.routes.kv import write_status
+from kvcore.http.writes import convert_patch, embed_entry, require_stored, write_status
 from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import (
@@ -263,7 +262,7 @@ def _parse_operation(operation: WireOperation, *, is_atomic: bool) -> Operation:
         return _parse_check(operation, condition)
     idempotency_key = _parse_idempotency_key(operation.idempotency_key, is_atomic=is_atomic)
     if isinstance(operation, PatchOperation):
-        return build_patch(operation, condition, idempotency_key)
+        return convert_patch(operation, condition, idempotency_key)
     if idempotency_key and condition is None:
         raise InvalidRequestError("an idempotency_key needs a condition: other writes are safe to repeat without it")
     if isinstance(operation, DeleteOperation):

@@ -8,19 +8,18 @@ from __future__ import annotations
 import re
 import time
 from functools import lru_cache
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 from litestar import Controller
 from litestar.types import HTTPScope
 from msgspec import Raw
 
-from kvcore.access import Grant
+from kvcore.access import Grant, Scope
 from kvcore.errors import ConditionFailedError, KvcoreError
-from kvcore.http.auth import authorize_key, get_grant
+from kvcore.http.auth import get_grant, set_request_key
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import (
-    WriteHeaders,
     http_date,
     matches_strongly,
     parse_read_headers,
@@ -29,8 +28,7 @@ from kvcore.http.headers import (
 )
 from kvcore.http.large_bodies import BodyParser, LargeResponseThrottle
 from kvcore.http.middleware import ORIGINAL_METHOD
-from kvcore.http.patches import build_patch, build_patch_response, check_patch_request
-from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
+from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
 from kvcore.http.requests import (
     RAW_PREFIX,
@@ -40,9 +38,18 @@ from kvcore.http.requests import (
     parse_put,
 )
 from kvcore.http.responses import NO_CACHE, Response, make_response
+from kvcore.http.writes import (
+    build_json_write,
+    build_patch,
+    build_patch_response,
+    build_raw_write,
+    build_write_response,
+    check_json_write_head,
+    check_patch_head,
+    check_raw_write_head,
+)
 from kvcore.model import JSON, ZERO, Ack, Version, to_datetime, version_ms
-from kvcore.node.service import ABSENT, KeyValueService, Patch, ReadResult, Write, WriteResult
-from kvcore.validation.entries import parse_media_type
+from kvcore.node.service import KeyValueService, Patch, ReadResult, Write
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import (
     MERGE_PATCH,
@@ -54,7 +61,6 @@ from kvcore.wire.kv import (
     PatchBody,
     PatchResponse,
     PutBody,
-    PutData,
     RawPutQuery,
     RawReadHeaders,
     ReadConditions,
@@ -65,15 +71,7 @@ from kvcore.wire.kv import (
     WriteResponse,
 )
 
-__all__ = (
-    "JsonValueController",
-    "RawValueController",
-    "build_json_write",
-    "build_raw_write",
-    "build_read_response",
-    "build_write_response",
-    "write_status",
-)
+__all__ = ("JsonValueController", "RawValueController", "build_read_response")
 
 _RAW_PATH: Final = RAW_PREFIX + "{key:path}"
 _encode = msgspec.json.Encoder().encode
@@ -113,13 +111,11 @@ class JsonValueController(Controller):
 
         201: `If-None-Match: *` created the key. 202: a durable queue has the write, and the store will have it soon.
         """
-        scope = request.scope
-        headers = parse_write_headers(scope["headers"])
-        get_grant(scope).check_scope("write")
+        grant, headers = get_grant(request.scope), parse_write_headers(request.scope["headers"])
+        check_json_write_head(grant)
         data = await parser(parse_put, await body.read(body_limit(service.validator.limits)))
-        grant = authorize_key(scope, "write", data.key)
-        write = build_json_write(data, headers)
-        return await _write(service, write, query.ack, grant.name)
+        set_request_key(request.scope, data.key)
+        return await _write(service, build_json_write(data, grant, headers), query.ack, grant)
 
     @endpoint(
         "GET",
@@ -178,13 +174,13 @@ class JsonValueController(Controller):
 
         The response has the new value, so the token needs the scopes `read` and `write`.
         """
-        check_patch_request(query, grant)
+        check_patch_head(grant, query.ack)
         headers = parse_write_headers(request.scope["headers"])
         data = await parser(parse_patch, await body.read(body_limit(service.validator.limits)))
-        authorize_key(request.scope, "write", data.key)
-        patch = build_patch(data, headers.condition, headers.idempotency_key)
+        set_request_key(request.scope, data.key)
+        patch = build_patch(data, grant, headers)
         (result,) = await service.patch([patch], caller=grant.name)
-        return build_patch_response(data.key, result)
+        return build_patch_response(patch, result)
 
 
 class RawValueController(Controller):
@@ -282,8 +278,8 @@ class RawValueController(Controller):
 
         The response has the new value, so the token needs the scopes `read` and `write`.
         """
-        grant = authorize_key(request.scope, "write", path.key)
-        check_patch_request(query, grant)
+        grant = _authorize(request.scope, "write", path.key)
+        check_patch_head(grant, query.ack)
         headers = parse_write_headers(request.scope["headers"])
         if headers.content_type.partition(b";")[0].strip().lower() != MERGE_PATCH.encode():
             detail = f"send a merge patch with Content-Type: {MERGE_PATCH}; for increment or ttl, use PATCH /kv"
@@ -292,7 +288,7 @@ class RawValueController(Controller):
         await parser(check_json, merge)
         patch = Patch(path.key, merge=merge, condition=headers.condition, idempotency_key=headers.idempotency_key)
         (result,) = await service.patch([patch], caller=grant.name)
-        return build_patch_response(path.key, result)
+        return build_patch_response(patch, result)
 
     @endpoint(
         "PUT",
@@ -366,7 +362,7 @@ async def _read(
 ) -> Response:
     if_match, headers = split_if_match(scope["headers"])
     conditions = parse_read_headers(headers)
-    authorize_key(scope, "read", key)
+    _authorize(scope, "read", key)
     (result,) = await service.read(
         [key],
         min_version=Version(query.min_version or ZERO),
@@ -437,57 +433,31 @@ def _validator_headers(version: Version, now_s: int) -> bytes:
 async def _put_raw(
     service: KeyValueService, parser: BodyParser, scope: HTTPScope, key: str, query: RawPutQuery, body: Body[bytes]
 ) -> Response:
-    headers = parse_write_headers(scope["headers"])
-    media_type = parse_media_type(headers.content_type)
-    grant = authorize_key(scope, "write", key)
-    limit = service.validator.limits.max_value_bytes
-    value = await body.read(limit, too_large="value-too-large")
-    if media_type == JSON:
-        await parser(check_json, value)
-    write = build_raw_write(key, value, media_type, query, headers)
-    return await _write(service, write, query.ack, grant.name)
+    grant, headers = get_grant(scope), parse_write_headers(scope["headers"])
+    set_request_key(scope, key)
+    media_type = check_raw_write_head(key, headers.content_type, grant)
+    value = await body.read(service.validator.limits.max_value_bytes, too_large="value-too-large")
+    arguments = (value, key, media_type, query.ttl, headers)
+    # Other values are not parsed, so even a large one needs no thread.
+    write = await parser(build_raw_write, *arguments) if media_type == JSON else build_raw_write(*arguments)
+    return await _write(service, write, query.ack, grant)
 
 
 async def _delete(service: KeyValueService, scope: HTTPScope, key: str, ack: Ack | None) -> Response:
     headers = parse_write_headers(scope["headers"])
-    grant = authorize_key(scope, "write", key)
+    grant = _authorize(scope, "write", key)
     write = Write(key, condition=headers.condition, idempotency_key=headers.idempotency_key)
-    return await _write(service, write, ack, grant.name)
+    return await _write(service, write, ack, grant)
 
 
-async def _write(service: KeyValueService, write: Write, ack: Ack | None, caller: str) -> Response:
-    """Write or delete a key. `caller` is the name of the token."""
-    (result,) = await service.write([write], ack=ack, caller=caller)
+async def _write(service: KeyValueService, write: Write, ack: Ack | None, grant: Grant) -> Response:
+    (result,) = await service.write([write], ack=ack, caller=grant.name)
     return build_write_response(write, result)
 
 
-def build_json_write(data: PutData, headers: WriteHeaders, traceparent: str = "") -> Write:
-    """Return the write that a `PUT /kv` requests."""
-    return Write(data.key, bytes(data.value), JSON, data.ttl, headers.condition, headers.idempotency_key, traceparent)
-
-
-def build_raw_write(
-    key: str, value: bytes, media_type: str, query: RawPutQuery, headers: WriteHeaders, traceparent: str = ""
-) -> Write:
-    """Return the write that a `PUT /kv/{key}` requests."""
-    return Write(key, value, media_type, query.ttl, headers.condition, headers.idempotency_key, traceparent)
-
-
-def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:
-    """Return the response to a write or a delete."""
-    if not isinstance(result, WriteResult):
-        return problem_response(result)
-    version = result.version.encode()
-    body = b'{"data":{"key":%s,"version":"%s"},"detail":"%s"}' % (
-        _encode(write.key),
-        version,
-        b"stored" if result.stored else b"queued",
-    )
-    return make_response(body, b"application/json", b'etag: "%s"\r\n' % version, status=write_status(write, result))
-
-
-def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:
-    """Return the status of a write. 201: its condition was that the key does not exist."""
-    if write.value is not None and write.condition == ABSENT:
-        return 201
-    return 200 if result.stored else 202
+def _authorize(scope: HTTPScope, required_scope: Scope, key: str) -> Grant:
+    """Return what a request may do. Raise ForbiddenError unless that includes its key."""
+    set_request_key(scope, key)
+    grant = get_grant(scope)
+    grant.check(required_scope, key)
+    return grant

@@ -1,8 +1,8 @@
-"""The fast path: plain requests of `/kv` and `/raw`, and small batches, served together and without ASGI.
+"""The fast path: the common requests of `/kv` and `/raw`, and small batches, served together and without ASGI.
 
-Requests that arrive together, and differ only in key and value, form a group. One task authorizes the group, calls the service
-once, and writes the responses to the connections. It uses the checks and the responses of the handlers in `routes/`,
-in the same order. `tests/unit/http/test_fast_path.py` compares both paths.
+Requests that arrive together, and differ only in key, value and condition, form a group. One task authorizes the group,
+calls the service once, and writes the responses to the connections. It shares its steps with the handlers: see
+`kvcore.http.writes` and `BatchRunner`. `tests/unit/http/test_fast_path.py` compares both paths.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Context
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any, Final, Protocol, TypeVar, final
 
 import msgspec
@@ -31,13 +31,22 @@ from kvcore.http.headers import (
 )
 from kvcore.http.large_bodies import LARGE_BODY_BYTES, LARGE_RESPONSE_BYTES, LargeResponseThrottle
 from kvcore.http.middleware import Middleware, build_common_headers, internal_error, shutdown_response
-from kvcore.http.patches import build_patch, build_patch_response, check_patch_request
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import decode_query_component, parse_patch, parse_put, parse_query, percent_decode
 from kvcore.http.responses import Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
-from kvcore.http.routes.kv import build_json_write, build_raw_write, build_read_response, build_write_response
-from kvcore.model import JSON, VERSION_PATTERN, ZERO, Ack, Version
+from kvcore.http.routes.kv import build_read_response
+from kvcore.http.writes import (
+    build_json_write,
+    build_patch,
+    build_patch_response,
+    build_raw_write,
+    build_write_response,
+    check_json_write_head,
+    check_patch_head,
+    check_raw_write_head,
+)
+from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
 from kvcore.node.runtime import Node
 from kvcore.node.service import Operation, ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
@@ -48,8 +57,6 @@ from kvcore.tracing import (
     parse_traceparent,
     should_sample,
 )
-from kvcore.validation.entries import parse_media_type
-from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import RawPutQuery, ReadQuery, WriteQuery
 
 __all__ = ("FastPath", "FastRequest")
@@ -65,10 +72,17 @@ _RESPONSE_CHUNK_SIZE: Final = 64
 _STREAMING_HEADERS: Final = frozenset((b"expect", b"transfer-encoding"))
 _UNSUPPORTED_HEADERS: Final = {
     b"GET": _STREAMING_HEADERS | READ_OPTION_HEADERS,
-    b"PUT": _STREAMING_HEADERS | WRITE_OPTION_HEADERS,
+    b"PUT": _STREAMING_HEADERS,
     b"PATCH": _STREAMING_HEADERS,
     b"POST": _STREAMING_HEADERS,
 }
+_OPTION_HEADERS: Final = {
+    b"GET": _UNSUPPORTED_HEADERS[b"GET"] | {b"if-none-match", b"cache-control"},
+    b"PUT": _STREAMING_HEADERS | WRITE_OPTION_HEADERS,
+    b"PATCH": _STREAMING_HEADERS | WRITE_OPTION_HEADERS,
+    b"POST": _STREAMING_HEADERS,
+}
+"""The headers that are unsupported or must be parsed. One test finds that a request has none, as most do."""
 _KEY: Final = rb"((?<=/)[!->@-~]*+|(?<==)[!-%'-~]*+)"
 """A key in ASCII: after a slash up to the query, or after `key=` up to the next parameter."""
 _TARGETS: Final = {
@@ -80,7 +94,6 @@ _TRANSACTION_TARGETS: Final = {
     b"PATCH": re.compile(rb"(/kv)()(?:\?(.{1,200}))?").fullmatch,
     b"POST": re.compile(rb"(/batch)()(?:\?(.{1,200}))?").fullmatch,
 }
-"""The headers of these requests are parsed for each, so they can have conditions and idempotency keys."""
 _OPERATIONS: Final = {
     (b"GET", b"/kv?key="): "getValue",
     (b"GET", b"/kv/"): "getRawValue",
@@ -94,7 +107,7 @@ _OPERATIONS: Final = {
 _RAW_FORMS: Final = frozenset((b"/kv/", b"/raw?key="))
 _MIN_VERSION: Final = re.compile(rb"((?:[^&]*+&)*?min_version=)(%s)(&.*|)" % VERSION_PATTERN.encode()).fullmatch
 _ZERO: Final = ZERO.encode()
-_NO_CONDITION: Final = WriteHeaders(condition=None, idempotency_key=b"", content_type=b"")
+_NO_OPTIONS: Final = WriteHeaders(condition=None, idempotency_key=b"", content_type=b"")
 
 
 class ResponseWriter(Protocol):
@@ -106,9 +119,11 @@ class ResponseWriter(Protocol):
         """Write the whole response to the oldest request."""
 
 
-_GroupKey = tuple[bytes, bytes, bytes, bytes | None, bytes | None, bytes, object]
-"""What the requests of a group share: method, form, query, `Host`, `Authorization`, `Content-Type` and, for a
-browser, where the page is from. Instead of a query, reads share only whether they have a `min_version`.
+_GroupKey = tuple[bytes, bytes, bytes, bool, bytes | None, bytes | None, bytes, object]
+"""What the requests of a group share: method, form, query, whether they may wait for a version, `Host`,
+`Authorization`, `Content-Type` and, for a browser, where the page is from. Reads need not share the query.
+
+A read with `min_version` and a conditional `PUT` may wait, so they never join those that do not.
 """
 
 
@@ -123,14 +138,15 @@ class FastRequest(msgspec.Struct, eq=False):
     id: bytes
     started_at: float
     keep_alive: bool
+    min_version: Version
+    wait_s: float
+    read_headers: ReadHeaders | None
+    write_headers: WriteHeaders
     more_body: bool = True
     response_started: bool = False
     disconnected: bool = False
     body: bytes = b""
     key: str = ""
-    min_version: Version = ZERO
-    wait_s: float = 0.0
-    conditions: ReadHeaders | None = None
     is_sampled: bool | None = None
     """Whether the request gets spans, and so goes to a handler. None: the node has no tracer."""
     own_traceparent: str = ""
@@ -155,14 +171,14 @@ class FastRequest(msgspec.Struct, eq=False):
 
 
 class FastPath:
-    """Collects plain requests in groups. Their tasks are added to `tasks`, which the server waits for when it stops."""
+    """Collects requests in groups. Their tasks are added to `tasks`, which the server waits for when it stops."""
 
     def __init__(self, middleware: Middleware, node: Node, tasks: set[asyncio.Task[None]]) -> None:
         self.middleware = middleware
         self.service = node.service
         self.limits = node.settings.limits
         self.metrics = node.metrics
-        # The log takes the trace of a transaction from its task, which a group shares.
+        # The log takes the trace of a patch or a batch from its task, which a group shares. A `Write` has its own.
         self._targets = _TARGETS if middleware.logs_requests else _TARGETS | _TRANSACTION_TARGETS
         self.throttle = LargeResponseThrottle()
         self._tracer = node.tracer
@@ -178,23 +194,25 @@ class FastPath:
         headers: list[tuple[bytes, bytes]],
         keep_alive: bool,
     ) -> FastRequest | None:
-        """Return the plain request that has this HTTP/1.1 head. None: a handler must serve it."""
+        """Return the request that has this HTTP/1.1 head. None: a handler must serve it."""
         match = self._targets[method](target) if method in self._targets else None
         header_map = dict(headers)
-        if match is None or len(header_map) != len(headers) or not _UNSUPPORTED_HEADERS[method].isdisjoint(header_map):
+        if match is None or len(header_map) != len(headers):
             return None
         if b"content-length" in header_map and not self._is_small_body(method, header_map[b"content-length"]):
             return None
         form, raw_key, query = match.groups(b"")
-        min_version, wait_s, conditions = ZERO, 0.0, None
+        min_version, wait_s, may_wait = ZERO, 0.0, False
+        read_headers, write_headers = None, _NO_OPTIONS
         try:
-            if method == b"GET" and (b"if-none-match" in header_map or b"cache-control" in header_map):
-                conditions = parse_read_headers(headers)
-                if conditions.from_store:
+            if not _OPTION_HEADERS[method].isdisjoint(header_map):
+                if (options := _parse_options(method, header_map)) is None:
                     return None
+                read_headers, write_headers = options
+                may_wait = method == b"PUT" and write_headers.condition is not None
             if query and method == b"GET":
                 min_version, wait_s = _parse_read_query(query)
-                query = b"" if min_version == ZERO else b"min_version"
+                query, may_wait = b"", min_version != ZERO
             elif query:
                 _parse_shared_query(query, RawPutQuery if form in _RAW_FORMS else WriteQuery)
         except KvcoreError:
@@ -203,14 +221,26 @@ class FastPath:
             method,
             form,
             query,
+            may_wait,
             header_map.get(b"host"),
             header_map.get(b"authorization"),
             header_map.get(b"content-type", b""),
             (header_map.get(b"origin"), header_map.get(b"sec-fetch-site")) if is_from_browser(header_map) else None,
         )
         request_id = self.middleware.request_id(header_map.get(b"x-request-id"))
-        request = FastRequest(connection, group_key, header_map, raw_key, request_id, time.perf_counter(), keep_alive)
-        request.min_version, request.wait_s, request.conditions = min_version, wait_s, conditions
+        request = FastRequest(
+            connection,
+            group_key,
+            header_map,
+            raw_key,
+            request_id,
+            time.perf_counter(),
+            keep_alive,
+            min_version,
+            wait_s,
+            read_headers,
+            write_headers,
+        )
         if self._tracer is not None:
             header = header_map.get(b"traceparent")
             request.is_sampled = should_sample(self._tracer, parse_traceparent(header) if header else "")
@@ -266,7 +296,7 @@ class _RequestGroup:
         self.requests: list[FastRequest] = []
         self._fast_path = fast_path
         self._middleware = fast_path.middleware
-        self._method, self._form, self._query, _, _, self._content_type, _ = first.group_key
+        self._method, self._form, self._query, self._may_wait, _, _, self._content_type, _ = first.group_key
         self._scope = first.scope()
         self._cors_headers = self._middleware.cors.get_headers(self._scope)
         self._is_raw = self._form in _RAW_FORMS
@@ -328,8 +358,8 @@ class _RequestGroup:
                 allowed.append(request)
                 keys.append(request.key)
                 min_versions.append(request.min_version)
-        requests, has_min_versions = allowed, bool(self._query)
-        # The other keys are looked up again, which is too slow for plain reads of a cache on another server.
+        requests, has_min_versions = allowed, self._may_wait
+        # The other keys are looked up again, which is too slow for all reads of a cache on another server.
         if has_min_versions or service.cache_is_in_process:
             requests = self._send_ready(requests, await service.read_hits(keys, min_versions))
         if has_min_versions:
@@ -365,8 +395,8 @@ class _RequestGroup:
             elif not isinstance(result, ReadResult):
                 self.fail(request, result)
             else:
-                entry, conditions = result.entry, request.conditions
-                not_modified = entry is not None and conditions is not None and conditions.has_version(entry.version)
+                entry, headers = result.entry, request.read_headers
+                not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
                 if entry is not None and not not_modified and (size := len(entry.value or b"")) > LARGE_RESPONSE_BYTES:
                     self._send_tasks.append(self._fast_path.start(self._send_large(request, result, size)))
                     continue
@@ -393,7 +423,8 @@ class _RequestGroup:
 
     async def _write(self, requests: list[FastRequest], grant: Grant) -> None:
         writes, ack = self._raw_writes(requests, grant) if self._is_raw else self._json_writes(requests, grant)
-        requests = _filter_pending(requests)
+        if len(writes) < len(requests):
+            requests = _filter_pending(requests)
 
         def on_early_result(position: int, result: WriteResult | KvcoreError) -> None:
             self._send([(requests[position], build_write_response(writes[position], result))])
@@ -406,31 +437,26 @@ class _RequestGroup:
 
     def _json_writes(self, requests: list[FastRequest], grant: Grant) -> tuple[list[Write], Ack | None]:
         query = _parse_shared_query(self._query, WriteQuery)
-        grant.check_scope("write")
+        check_json_write_head(grant)
         writes = []
         for request in requests:
             try:
                 data = parse_put(request.body)
                 request.key = data.key
-                grant.check("write", data.key)
-                writes.append(build_json_write(data, _NO_CONDITION, request.traceparent()))
+                writes.append(build_json_write(data, grant, request.write_headers, request.traceparent()))
             except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the others
                 self.fail(request, error)
         return writes, query.ack
 
     def _raw_writes(self, requests: list[FastRequest], grant: Grant) -> tuple[list[Write], Ack | None]:
-        query = _parse_shared_query(self._query, RawPutQuery)
+        query, content_type = _parse_shared_query(self._query, RawPutQuery), self._content_type.strip()
         writes = []
         for request in requests:
             try:
                 key = request.key = self._decode_key(request.raw_key)
-                media_type = parse_media_type(self._content_type.strip())
-                grant.check("write", key)
-                if media_type == JSON:
-                    check_json(request.body)
-                writes.append(
-                    build_raw_write(key, request.body, media_type, query, _NO_CONDITION, request.traceparent())
-                )
+                media_type = check_raw_write_head(key, content_type, grant)
+                headers, traceparent = request.write_headers, request.traceparent()
+                writes.append(build_raw_write(request.body, key, media_type, query.ttl, headers, traceparent))
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         return writes, query.ack
@@ -438,19 +464,19 @@ class _RequestGroup:
     # --- patches and batches ------------------------------------------------------------------------------------------
 
     async def _patch(self, requests: list[FastRequest], grant: Grant) -> None:
-        check_patch_request(_parse_shared_query(self._query, WriteQuery), grant)
+        check_patch_head(grant, _parse_shared_query(self._query, WriteQuery).ack)
         patches = []
         for request in requests:
             try:
-                headers = parse_write_headers(request.headers.items())
                 data = parse_patch(request.body)
                 request.key = data.key
-                grant.check("write", request.key)
-                patches.append(build_patch(data, headers.condition, headers.idempotency_key))
+                patches.append(build_patch(data, grant, request.write_headers))
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
-        results = await self._fast_path.service.patch(patches, caller=grant.name)
-        self._send_results(_filter_pending(requests), [patch.key for patch in patches], results, build_patch_response)
+        requests = _filter_pending(requests)
+        on_early_result = partial(self._send_early_result, requests, patches, build_patch_response)
+        results = await self._fast_path.service.patch(patches, caller=grant.name, on_early_result=on_early_result)
+        self._send_results(requests, patches, build_patch_response, results)
 
     async def _run_batches(self, requests: list[FastRequest], grant: Grant) -> None:
         """Pass all transactions to the service in one call. Other batches get a task each, if there are several."""
@@ -475,14 +501,16 @@ class _RequestGroup:
             await task
 
     async def _transact(self, runner: BatchRunner, transactions: Mapping[FastRequest, TransactionRequest]) -> None:
+        requests, build = list(transactions), runner.build_transaction_response
+        operations = [transaction.operations for transaction in transactions.values()]
+        on_early_result = partial(self._send_early_result, requests, operations, build)
         try:
-            results = await runner.service.transact_many(list(transactions.values()))
+            results = await runner.service.transact_many(list(transactions.values()), on_early_result=on_early_result)
         except Exception as error:  # noqa: BLE001 - it says nothing about the other batches of the group
-            for request in transactions:
+            for request in requests:
                 self.fail(request, error)
         else:
-            operations = [transaction.operations for transaction in transactions.values()]
-            self._send_results(list(transactions), operations, results, runner.build_transaction_response)
+            self._send_results(requests, operations, build, results)
 
     async def _run_independently(self, runner: BatchRunner, request: FastRequest, operations: list[Operation]) -> None:
         try:
@@ -494,16 +522,29 @@ class _RequestGroup:
             if not request.response_started:  # else its group was cancelled
                 self._send([(request, response)])
 
+    def _send_early_result(
+        self,
+        requests: Sequence[FastRequest],
+        items: Sequence[Item],
+        build: Callable[[Item, Result], Response],
+        position: int,
+        result: Result,
+    ) -> None:
+        """Respond to one request, while others of its group wait for a queued write."""
+        self._send_results([requests[position]], [items[position]], build, [result])
+
     def _send_results(
         self,
         requests: Sequence[FastRequest],
         items: Sequence[Item],
-        results: Sequence[Result],
         build: Callable[[Item, Result], Response],
+        results: Sequence[Result],
     ) -> None:
-        """Build and send responses. A large response is sent before the next is built, which limits the memory."""
+        """Build and send the responses that are due. A large one is sent before the next is built, to limit memory."""
         responses = []
         for request, item, result in zip(requests, items, results, strict=True):
+            if request.response_started:
+                continue
             try:
                 response = build(item, result)
             except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the others
@@ -515,7 +556,7 @@ class _RequestGroup:
                 responses = []
         self._send(responses)
 
-    # --- responses ------------------------------------------------------------------------------------------------------
+    # --- responses ----------------------------------------------------------------------------------------------------
 
     def fail(self, request: FastRequest, error: BaseException) -> None:
         """Respond to a request with an error, unless it has its response."""
@@ -556,6 +597,16 @@ class _RequestGroup:
                     middleware.log(
                         request.scope(), request.key, self._operation, response.status, now_s - request.started_at
                     )
+
+
+def _parse_options(method: bytes, headers: dict[bytes, bytes]) -> tuple[ReadHeaders | None, WriteHeaders] | None:
+    """Parse the headers of a read or a write. None: a handler must serve it. Raise InvalidRequestError if invalid."""
+    if not _UNSUPPORTED_HEADERS[method].isdisjoint(headers):
+        return None
+    if method != b"GET":
+        return None, parse_write_headers(headers.items())
+    read_headers = parse_read_headers(headers.items())
+    return None if read_headers.from_store else (read_headers, _NO_OPTIONS)
 
 
 @lru_cache(maxsize=256)

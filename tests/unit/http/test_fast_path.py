@@ -19,7 +19,6 @@ import pytest
 from hypothesis import strategies as st
 
 from kvcore.auth.tokens import hash_token
-from kvcore.backends import Capability
 from kvcore.backends.slots import Lease
 from kvcore.errors import OverloadedError
 from kvcore.hookspecs import hookimpl
@@ -96,12 +95,11 @@ class TracerPlugin(FakePlugin):
 async def open_server(
     *, fast_path: bool = True, in_process: bool = False, tracer: Any = None, **settings: str
 ) -> AsyncIterator[Server]:
-    """Yield a server. With `in_process`, its cache has that capability. At the end, nothing may count as in progress."""
+    """Yield a server. With `in_process`, its cache is inside the process. At the end, nothing may count as in progress."""
     plugin = FakePlugin() if tracer is None else TracerPlugin(tracer)
     settings |= {} if tracer is None else {"tracing__exporter": "fake"}
-    capabilities = FakeCache.capabilities | ({Capability.IN_PROCESS} if in_process else set())
     async with AsyncExitStack() as stack:
-        stack.enter_context(patch.object(FakeCache, "capabilities", capabilities))
+        stack.enter_context(patch.object(FakeCache, "in_process", in_process))
         node, app = await stack.enter_async_context(open_app(plugin, **settings))
         harness = ProtocolHarness(app=app, connections=1000, buffered_bytes=1 << 28)
         if fast_path:
@@ -189,7 +187,7 @@ UNUSUAL_HEADERS = [
         "Cache-Control: no-cache",
         "If-None-Match: *",
         "If-Match: *",
-        "Idempotency-Key: a",
+        "Idempotency-Key: OWN",
         "Accept: text/html",
     ),
     *(
@@ -217,6 +215,8 @@ UNUSUAL_HEADERS = [
     ),
     *("Expect: 100-continue", "Transfer-Encoding: chunked", "Content-Length: 0", "Not a header"),
 ]
+CONDITIONS = ["If-Match: *", "If-None-Match: *", f'If-Match: "{OLD}"', f'If-Match: "{FUTURE}"', f'If-Match: W/"{OLD}"']
+IDEMPOTENCY_KEYS = ["", "Idempotency-Key: OWN", 'Idempotency-Key: "OWN2"', "Idempotency-Key: not valid"]
 UPDATES = [b'"increment":1', b'"increment":1.5', b'"merge":{"a":1}', b'"ttl":null', b'"ttl":60,"increment":2']
 OPERATIONS = [b'"get"', b'"delete"', b'"put","value":1', b'"check","if_match":"*"']
 OPERATIONS += [b'"patch",' + update for update in UPDATES]
@@ -224,7 +224,7 @@ SETTINGS = [{}, {"auth__tokens": TOKENS}, {"auth__tokens": TOKENS, "queue__backe
 
 
 def biased_choice(usual: Any, others: list[Any]) -> st.SearchStrategy[Any]:
-    """Choose the usual value in four of five cases, so that many requests are plain."""
+    """Choose the usual value in four of five cases, so that many requests take the fast path."""
     return st.sampled_from([usual] * 4 * len(others) + others)
 
 
@@ -260,6 +260,8 @@ def requests(draw: st.DrawFn) -> bytes:
         draw(biased_choice(JSON_TYPE, [""])) if method == "POST" else "",
         *draw(st.lists(st.sampled_from(UNUSUAL_HEADERS), max_size=2)),
     )
+    if method in ("PUT", "PATCH") and draw(st.booleans()):
+        headers += (draw(st.sampled_from(CONDITIONS)), draw(st.sampled_from(IDEMPOTENCY_KEYS)))
     target = f"{path}?{'&'.join(filter(None, query))}".removesuffix("?")
     return request(f"{method} {target}", body, tuple(filter(None, headers)), draw(biased_choice("1.1", ["1.1", "1.0"])))
 
@@ -363,6 +365,7 @@ def test_both_paths_give_the_same_responses(examples: int) -> None:
     [
         ("GET /kv/OWN", None),
         ("PUT /kv/OWN", b"2"),
+        ("PUT /kv", b'{"data":{"key":"OWN","value":2}}'),
         ("GET /raw?key=OWN", None),
         ("PUT /raw?key=OWN&ttl=9", b"2"),
         ("PATCH /kv", b'{"data":{"key":"OWN","increment":1}}'),
@@ -381,6 +384,36 @@ async def test_no_header_is_overlooked(line: str, body: bytes | None) -> None:
     assert [item for item in handler_output if "last-modified" not in str(item)] == [
         item for item in fast_path_output if "last-modified" not in str(item)
     ]
+
+
+def put_forms(key: str, value: bytes, *headers: str) -> list[bytes]:
+    """Return a PUT in each of the three forms."""
+    heads = (HOST, TOKEN, JSON_TYPE, *filter(None, headers))
+    return [
+        request("PUT /kv", b'{"data":{"key":"%s","value":%s}}' % (key.encode(), value), heads),
+        request(f"PUT /kv/{key}", value, heads),
+        request(f"PUT /raw?key={key}", value, heads),
+    ]
+
+
+@pytest.mark.parametrize("settings", SETTINGS[1:], ids=["direct", "queue"])
+def test_both_paths_write_alike_with_every_condition(settings: dict[str, str]) -> None:
+    """In each form and with each idempotency key: on a missing and an existing key, in a retry, and with a new value."""
+    scripts = [
+        Script([*start, first, first, changed], 1, "waits")
+        for condition in CONDITIONS
+        for idempotency_key in IDEMPOTENCY_KEYS
+        for start in ([], [request("PUT /kv/OWN?ack=stored", b"0")])
+        for first, changed in zip(
+            *(put_forms("OWN", value, condition, idempotency_key) for value in (b"1", b"2")), strict=True
+        )
+    ]
+    results = []
+    for fast_path in (False, True):
+        with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
+            results.append(runner.run(run_scripts(scripts, settings, store_fails=False, fast_path=fast_path)))
+    assert results[0] == results[1]
+    assert set(re.findall(r"HTTP/1.1 (\d+)", str(results[1]))) == {"200", "201", "400", "412", "422"}
 
 
 async def test_both_paths_decode_keys_alike() -> None:
@@ -451,12 +484,14 @@ def log_lines(caplog: pytest.LogCaptureFixture) -> Iterator[list[dict[str, Any]]
 
 @pytest.mark.parametrize("in_process", [False, True])
 @pytest.mark.parametrize("read", ["/kv?key=a", "/raw?key=a", "/kv/a"])
-async def test_both_paths_count_and_log_alike(log_lines: list[dict[str, Any]], read: str, in_process: bool) -> None:
+@pytest.mark.parametrize("condition", ["X-Empty:", "If-None-Match: *"])
+async def test_both_paths_count_and_log_alike(
+    log_lines: list[dict[str, Any]], condition: str, read: str, in_process: bool
+) -> None:
     """The headers that NGINX adds reach the log and the mutation."""
     headers = (HOST, "X-Request-Id: mine", f"traceparent: {TRACEPARENT}")
-    payload = request("PUT /raw?key=a" if "?" in read else "PUT /kv/a", b"1", (*headers, TOKEN)) + request(
-        f"GET {read}", None, (*headers, TOKEN)
-    )
+    payload = request("PUT /raw?key=a" if "?" in read else "PUT /kv/a", b"1", (*headers, TOKEN, condition))
+    payload += request(f"GET {read}", None, (*headers, TOKEN))
     results = []
     for fast_path in (False, True):
         async with open_server(
@@ -569,6 +604,55 @@ async def test_a_read_survives_a_failing_cache_in_the_process() -> None:
         assert await server.statuses(request("GET /kv/a"), request(f"GET /kv/a?min_version={OLD}")) == [200, 200]
 
 
+async def test_conditional_writes_are_grouped() -> None:
+    """Each form needs one task and one commit, even with different conditions and idempotency keys."""
+    async with open_server() as server:
+        for form in range(3):
+            fill(server, "a")
+            payload = [
+                put_forms(key, b"2", condition, f"Idempotency-Key: {form}-{number}")[form]
+                for number, (key, condition) in enumerate(
+                    [("a", f'If-Match: "{OLD}"'), (f"new{form}", "If-None-Match: *")] * 2 + [("a", "If-Match: *")]
+                )
+            ]
+            transports = server.send(*payload)
+            assert len(server.harness.connections.tasks) == 1
+            await server.wait_until_idle()
+            assert [int(transport.written.split()[1]) for transport in transports] == [200, 201, 412, 412, 200]
+        assert server.store.faults.calls["transact"] == 3
+
+
+async def test_an_unconditional_write_does_not_wait_for_a_conditional_one() -> None:
+    """They arrive together, and differ in nothing else."""
+    async with open_server() as server:
+        server.store.faults.planned += ("hang",)
+        conditional, other = server.send(put_forms("a", b"1", "If-Match: *")[1], put_forms("b", b"1")[1])
+        assert len(server.harness.connections.tasks) == 2
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert sorted(len(transport.writes) for transport in (conditional, other)) == [0, 1]
+
+
+@pytest.mark.parametrize("line", ["PUT /kv", "PATCH /kv", "POST /batch"])
+async def test_a_request_that_waits_for_a_queued_version_delays_no_other(line: str) -> None:
+    """The other one of its group gets one response, at once."""
+
+    def build(key: str, version: Version) -> bytes:
+        if line == "POST /batch":
+            body = batch_body((key, b'"put","value":2,"if_match":"%s"' % version.encode()))
+            return request(line, body, (HOST, JSON_TYPE))
+        member = b"value" if line == "PUT /kv" else b"increment"
+        return request(line, b'{"data":{"key":"%s","%s":2}}' % (key.encode(), member), (HOST, f'If-Match: "{version}"'))
+
+    async with open_server(queue__backend="fake", worker__in_node="true") as server:
+        fill(server, "a", "b")
+        waiting, other = server.send(build("a", NEWER), build("b", OLD))
+        assert len(server.harness.connections.tasks) == 1
+        await asyncio.sleep(0.001)  # virtual time: all tasks wait
+        assert (waiting.written, other.count_responses(200)) == (b"", 1)
+        await server.wait_until_idle()
+        assert (waiting.count_responses(412), len(other.writes)) == (1, 1)
+
+
 async def test_patches_and_transactions_are_grouped() -> None:
     """Each kind needs one task and one commit, even with different idempotency keys."""
     forms = {
@@ -620,6 +704,8 @@ async def test_each_request_needs_its_own_token() -> None:
             request("PUT /kv", b'{"data":{"key":"%s","value":1}}' % key.encode(), headers) for key, headers in heads
         ]
         assert await server.statuses(*puts) == [200, 401, 403, 200, 403] * 2
+        conditional_puts = [put.replace(b"\r\n", b"\r\nIf-Match: *\r\n", 1) for put in puts]
+        assert await server.statuses(*conditional_puts) == [200, 401, 403, 200, 403] * 2
         gets = [request(f"GET /kv/{key}", None, headers) for key, headers in heads]
         assert await server.statuses(*gets) == [200, 401, 200, 200, 403]
 
@@ -709,6 +795,7 @@ async def test_the_server_of_a_node_serves_all_forms_on_the_fast_path() -> None:
             request("GET /raw?key=a"),
             request(f"GET /raw?key=a&min_version={OLD}&wait=0"),
             request("PUT /raw?key=a&ttl=5&ack=stored", b"1"),
+            *put_forms("a", b"1", "If-Match: *"),
         ]
         for payload in forms * 3:
             protocol = HttpProtocol(server.config, server.connections, {})

@@ -19,7 +19,8 @@ from kvcore.http.headers import parse_write_headers
 from kvcore.http.requests import parse_put, parse_query
 from kvcore.http.routes.batch import parse_batch
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
-from kvcore.node.writes.requests import Write, idempotency_digest
+from kvcore.node.service import TransactionRequest, Write
+from kvcore.node.transactions.saved_results import key_digest, request_fingerprint
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.keys import ListQuery
@@ -150,11 +151,11 @@ BASE_REQUEST: dict[str, Any] = {
 }
 
 
-def compute_digest(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **parts: Any) -> bytes:
-    """Return the idempotency digest of a request with these headers."""
+def identify(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **parts: Any) -> tuple[bytes, bytes]:
+    """Return the digest of the idempotency key, and the fingerprint, of a request with these headers."""
     parsed = parse_write_headers(headers)
-    write = Write(expected=parsed.expected, idempotency_key=parsed.idempotency_key, **parts)
-    return idempotency_digest(write, grant.name)
+    request = TransactionRequest([Write(condition=parsed.condition, **parts)], parsed.idempotency_key, grant.name)
+    return key_digest(request), request_fingerprint(request, is_batch=False)
 
 
 @pytest.mark.parametrize(
@@ -174,14 +175,14 @@ def compute_digest(headers: tuple[tuple[bytes, bytes], ...], grant: Grant, **par
 )
 def test_a_request_that_differs_in_any_part_is_another_request(change: dict[str, Any]) -> None:
     """Otherwise a write could get the result of another one, or of another token."""
-    assert compute_digest(**BASE_REQUEST) != compute_digest(**BASE_REQUEST | change)
+    assert identify(**BASE_REQUEST) != identify(**BASE_REQUEST | change)
 
 
 def test_a_repeated_request_has_the_same_digest() -> None:
     """Quotes and other headers do not matter. Without an Idempotency-Key there is no digest."""
     quoted = (CREATE, (b"idempotency-key", b' "name" '), (b"x-request-id", b"1"))
-    assert compute_digest(**BASE_REQUEST) == compute_digest(**BASE_REQUEST | {"headers": quoted})
-    assert compute_digest(**BASE_REQUEST | {"headers": (CREATE,)}) == b""
+    assert identify(**BASE_REQUEST) == identify(**BASE_REQUEST | {"headers": quoted})
+    assert identify(**BASE_REQUEST | {"headers": (CREATE,)})[0] == b""
 
 
 def test_a_batch_takes_the_deepest_value_of_a_put() -> None:

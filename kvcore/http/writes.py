@@ -1,0 +1,146 @@
+"""The steps of `PUT` and `PATCH`, which the handlers and the fast path share. Batches share the responses.
+
+Each kind of request has a step before its body is read (`check_…_head`), and one after (`build_…`). All authorization
+is in these steps. They raise `ForbiddenError` or `InvalidRequestError`.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, Literal
+
+import msgspec
+from msgspec import UNSET, Raw, UnsetType
+
+from kvcore.access import Grant
+from kvcore.errors import KvcoreError
+from kvcore.http.headers import WriteHeaders
+from kvcore.http.problems import problem_response
+from kvcore.http.responses import Response, json_response, make_response
+from kvcore.model import JSON, Ack, Entry, to_datetime
+from kvcore.node.service import Condition, Patch, Write, WriteResult
+from kvcore.validation.entries import parse_media_type
+from kvcore.validation.errors import InvalidRequestError
+from kvcore.validation.strict_json import check_json
+from kvcore.wire.batch import PatchOperation
+from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, embed_value
+
+__all__ = (
+    "build_json_write",
+    "build_patch",
+    "build_patch_response",
+    "build_raw_write",
+    "build_write_response",
+    "check_json_write_head",
+    "check_patch_head",
+    "check_raw_write_head",
+    "convert_patch",
+    "embed_entry",
+    "require_stored",
+    "write_status",
+)
+
+_encode: Final = msgspec.json.Encoder().encode
+
+# --- PUT --------------------------------------------------------------------------------------------------------------
+
+
+def check_json_write_head(grant: Grant) -> None:
+    """Check a `PUT /kv`. Its key is in the body, so only the scope is known."""
+    grant.check_scope("write")
+
+
+def build_json_write(data: PutData, grant: Grant, headers: WriteHeaders, traceparent: str = "") -> Write:
+    """Return the write that a `PUT /kv` requests."""
+    grant.check("write", data.key)
+    return Write(data.key, bytes(data.value), JSON, data.ttl, headers.condition, headers.idempotency_key, traceparent)
+
+
+def check_raw_write_head(key: str, content_type: bytes, grant: Grant) -> str:
+    """Check a `PUT /kv/{key}` or `PUT /raw`, and return the media type of its value."""
+    media_type = parse_media_type(content_type)
+    grant.check("write", key)
+    return media_type
+
+
+def build_raw_write(
+    value: bytes, key: str, media_type: str, ttl_s: int | None, headers: WriteHeaders, traceparent: str = ""
+) -> Write:
+    """Return the write that a `PUT /kv/{key}` or `PUT /raw` requests. This parses the value if it is JSON."""
+    if media_type == JSON:
+        check_json(value)
+    return Write(key, value, media_type, ttl_s, headers.condition, headers.idempotency_key, traceparent)
+
+
+def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:
+    """Return the response to a write or a delete."""
+    if not isinstance(result, WriteResult):
+        return problem_response(result)
+    version = result.version.encode()
+    body = b'{"data":{"key":%s,"version":"%s"},"detail":"%s"}' % (
+        _encode(write.key),
+        version,
+        b"stored" if result.stored else b"queued",
+    )
+    return make_response(body, b"application/json", b'etag: "%s"\r\n' % version, status=write_status(write, result))
+
+
+def write_status(write: Write, result: WriteResult) -> Literal[200, 201, 202]:
+    """Return the status of a write. 201: its condition was that the key does not exist."""
+    if write.condition is not None and not write.condition.exists and write.value is not None:
+        return 201
+    return 200 if result.stored else 202
+
+
+# --- PATCH ------------------------------------------------------------------------------------------------------------
+
+
+def check_patch_head(grant: Grant, ack: Ack | None) -> None:
+    """Check a `PATCH`."""
+    grant.check_scope("read")  # the response has the value
+    grant.check_scope("write")
+    require_stored(ack)
+
+
+def require_stored(ack: Ack | None) -> None:
+    """Raise InvalidRequestError if a patch or a transaction asks for the queue."""
+    if ack == "accepted":
+        raise InvalidRequestError("patches and transactions are always stored: remove ack=accepted")
+
+
+def build_patch(data: PatchData, grant: Grant, headers: WriteHeaders) -> Patch:
+    """Return the patch that a `PATCH /kv` requests."""
+    grant.check("write", data.key)
+    return convert_patch(data, headers.condition, headers.idempotency_key)
+
+
+def convert_patch(data: PatchData | PatchOperation, condition: Condition | None, idempotency_key: bytes) -> Patch:
+    """Convert the body of a patch, or an operation of a batch, to a `Patch`.
+
+    Raises:
+        InvalidRequestError: it changes nothing, or has both `increment` and `merge`.
+    """
+    increment = None if isinstance(data.increment, UnsetType) else data.increment
+    merge = bytes(data.merge) if isinstance(data.merge, Raw) else None
+    if increment is not None and merge is not None:
+        raise InvalidRequestError("a patch can have either increment or merge: keep a counter in a separate key")
+    if increment is None and merge is None and data.ttl is UNSET:
+        raise InvalidRequestError("a patch needs increment, merge or ttl")
+    return Patch(data.key, increment, merge, data.ttl, condition, idempotency_key)
+
+
+def build_patch_response(patch: Patch, result: Entry | KvcoreError) -> Response:
+    """Return the response to a `PATCH`."""
+    if isinstance(result, KvcoreError):
+        return problem_response(result)
+    body = PatchResponse(PatchedValue(key=patch.key, **embed_entry(result)), "stored")
+    return json_response(body, b'etag: "%s"\r\n' % result.version.encode())
+
+
+def embed_entry(entry: Entry) -> dict[str, Any]:
+    """Return the members of a response that describe an entry with its value."""
+    return {
+        "version": entry.version,
+        "media_type": entry.media_type,
+        "expires_at": to_datetime(entry.expires_at_ms),
+        **embed_value(entry.value or b"", as_json=entry.media_type == JSON),
+    }
