@@ -102,7 +102,7 @@ class BackendConformance:
         async with self.factory.open(settings) as backend:
             status = require(backend, Capability.STATUS)
             await backend.ping()
-            if status.pool() is None:
+            if _is_default(status.pool):
                 return
             for stats in [status.pool(), *await _pool_stats_during(status, (backend.ping() for _ in range(100)))]:
                 assert isinstance(stats, PoolStats)
@@ -165,8 +165,10 @@ class BackendConformance:
         if Capability.STATUS not in self.factory.capabilities:
             return
         async with self.factory.open(settings) as backend, asyncio.timeout(self.timeout_s):
-            if not (states := await require(backend, Capability.STATUS).servers()):
+            status = require(backend, Capability.STATUS)
+            if _is_default(status.servers):
                 return
+            states = await status.servers()
             assert any(state.status == "up" for state in states)
             assert all(state.address and state.role and "@" not in state.address for state in states)
             assert len({state.address for state in states}) == len(states)
@@ -220,6 +222,11 @@ class BackendConformance:
         assert task.cancelled()
         async with self.factory.open(settings) as backend:
             await backend.ping()
+
+
+def _is_default(method: object) -> bool:
+    """Return True if a backend has not overridden a method of `Status`. It then claims to know nothing."""
+    return getattr(method, "__func__", None) in (Status.pool, Status.servers)
 
 
 async def _pool_stats_during(status: Status, calls: Iterable[Coroutine[Any, Any, Any]]) -> list[PoolStats | None]:

@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
-import itertools
-
 import pytest
 
-from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, is_final
+from kvcore.model import (
+    FENCED,
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Limits,
+    Mutation,
+    Version,
+    evaluate_mutation,
+    successor,
+)
 
 NOW_MS = 1_000
 V1, V2, V3, V4 = (Version(f"{n:024x}") for n in (1, 2, 3, 4))
@@ -18,59 +27,57 @@ STORED_ENTRIES = {
     "an expired value": Entry(V2, b"value", expires_at_ms=NOW_MS),
     "a value that expires next": Entry(V2, b"value", expires_at_ms=NOW_MS + 1),
 }
-EXPECTED = {"none": None, "zero": ZERO, "present": PRESENT, "older": V1, "stored": V2, "newer": V4}
 VERSIONS = {"older": V1, "same": V2, "newer": V3}
+LIVE = ("a value", "a value that expires next")
 
 
-@pytest.mark.parametrize(("stored", "expected", "version"), [*itertools.product(STORED_ENTRIES, EXPECTED, VERSIONS)])
-def test_a_store_decides_as_the_table_says(stored: str, expected: str, version: str) -> None:
-    """A mutation is applied only over an older version, and only if its condition holds; a repeated one counts as applied."""
-    stored_version = ZERO if stored == "nothing" else V2
-    live = stored in ("a value", "a value that expires next")
-    holds = {"none": True, "zero": not live, "present": live, "older": False, "stored": live, "newer": False}[expected]
-    if stored != "nothing" and version == "same":
-        result = ApplyResult(ApplyStatus.APPLIED, stored_version, live)
-    elif not holds:
-        result = ApplyResult(ApplyStatus.CONFLICT, stored_version, live)
-    elif stored != "nothing" and version == "older":
-        result = ApplyResult(ApplyStatus.SUPERSEDED, stored_version, live)
+@pytest.mark.parametrize("value", [b"new", None], ids=["put", "delete"])
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.parametrize("stored", STORED_ENTRIES)
+def test_the_newest_version_wins(stored: str, version: str, value: bytes | None) -> None:
+    """A mutation is applied only over an older version. A repeated one counts as applied."""
+    result = evaluate_mutation(Mutation("key", Entry(VERSIONS[version], value)), STORED_ENTRIES[stored], NOW_MS)
+    if stored != "nothing" and version == "older":
+        assert result == ApplyResult(ApplyStatus.SUPERSEDED, V2)
     else:
-        result = ApplyResult(ApplyStatus.APPLIED, VERSIONS[version], exists=True)
-    assert (
-        evaluate_mutation(
-            Mutation("key", Entry(VERSIONS[version], b"new"), EXPECTED[expected]), STORED_ENTRIES[stored], NOW_MS
-        )
-        == result
-    )
+        assert result == ApplyResult(ApplyStatus.APPLIED, VERSIONS[version])
+
+
+@pytest.mark.parametrize("fences", [(), (V4,)], ids=["no fence", "fence"])
+@pytest.mark.parametrize("stored", STORED_ENTRIES)
+def test_a_probe_is_never_applied(stored: str, fences: tuple[Version, ...]) -> None:
+    """It does not even create a missing key."""
+    result = evaluate_mutation(Mutation("key", Entry(ZERO, b"probe")), STORED_ENTRIES[stored], NOW_MS, fences)
+    assert result == ApplyResult(ApplyStatus.SUPERSEDED, ZERO if stored == "nothing" else V2)
+
+
+@pytest.mark.parametrize("restored", [False, True])
+@pytest.mark.parametrize("stored", STORED_ENTRIES)
+def test_the_highest_fence_stops_an_older_write_from_creating_a_key(stored: str, restored: bool) -> None:
+    """It stops neither a write to a key that exists, nor a restored entry."""
+    mutation = Mutation("key", Entry(V3, b"new"), restored=restored)
+    applied, fenced = ApplyResult(ApplyStatus.APPLIED, V3), ApplyResult(ApplyStatus.SUPERSEDED, V4, FENCED)
+    assert evaluate_mutation(mutation, STORED_ENTRIES[stored], NOW_MS, [V1]) == applied
+    result = evaluate_mutation(mutation, STORED_ENTRIES[stored], NOW_MS, [V1, V4])
+    assert result == (applied if restored or stored in LIVE else fenced)
+
+
+def test_a_restored_entry_does_not_replace_a_later_write() -> None:
+    """The later write sorts lower, because it has the base of the entry that it replaced."""
+    later = Entry(successor(V1, V4), b"later")
+    assert evaluate_mutation(Mutation("key", Entry(V3)), later, NOW_MS).status is ApplyStatus.APPLIED
+    assert evaluate_mutation(Mutation("key", Entry(V3), restored=True), later, NOW_MS).status is ApplyStatus.SUPERSEDED
 
 
 @pytest.mark.parametrize(
-    ("entry", "exists"),
-    [(Entry(V3), False), (Entry(V3, b""), True), (Entry(V3, b"x", expires_at_ms=NOW_MS), False)],
-    ids=["delete", "empty value", "expired on arrival"],
-)
-def test_an_applied_mutation_tells_whether_the_key_exists_now(entry: Entry, exists: bool) -> None:
-    """A deleted key does not exist; a key with an empty value does."""
-    assert evaluate_mutation(Mutation("key", entry), STORED_ENTRIES["a value"], NOW_MS) == ApplyResult(
-        ApplyStatus.APPLIED, V3, exists
-    )
-
-
-@pytest.mark.parametrize(
-    ("expected", "status", "version", "final"),
+    ("key", "value", "reason"),
     [
-        (ZERO, ApplyStatus.APPLIED, V2, True),
-        (ZERO, ApplyStatus.CONFLICT, V2, True),
-        (PRESENT, ApplyStatus.CONFLICT, ZERO, True),
-        (V2, ApplyStatus.CONFLICT, V3, True),
-        (V2, ApplyStatus.CONFLICT, V2, True),  # it has expired
-        (V2, ApplyStatus.CONFLICT, V1, False),
-        (V2, ApplyStatus.CONFLICT, ZERO, False),
-        (V1, ApplyStatus.SUPERSEDED, V3, False),
-        (V1, ApplyStatus.REJECTED, V1, False),
-        (V1, ApplyStatus.UNKNOWN, V3, False),
+        ("éé", b"123", ""),
+        ("éé", None, ""),
+        ("ééa", b"", "the key has 5 bytes; the limit is 4"),
+        ("a", b"1234", "the value has 4 bytes; the limit is 3"),
     ],
 )
-def test_which_results_are_final(expected: Version, status: ApplyStatus, version: Version, final: bool) -> None:
-    """A store remembers applied requests, and conflicts with a version that is not older than the expected one."""
-    assert is_final(Mutation("key", Entry(V2), expected), ApplyResult(status, version)) is final
+def test_limits_count_bytes(key: str, value: bytes | None, reason: str) -> None:
+    """A key or value may have exactly the size of the limit."""
+    assert Limits(max_key_bytes=4, max_value_bytes=3).size_error(Mutation(key, Entry(V1, value))) == reason

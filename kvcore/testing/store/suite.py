@@ -135,7 +135,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, 
     async def test_sorts_a_conditional_write_directly_after_its_base(
         self, store: Store, prefix: str, write: Write
     ) -> None:
-        """Versions of two parts are kept and compared whole. An unconditional write with a higher base replaces them."""
+        """Versions of two parts are kept and compared whole. A write with a higher base replaces them."""
         base = version(4)
         first, second = (successor(base, version(stamp)) for stamp in (7, 8))
         for new, older in ((base, version(3)), (first, base), (second, first), (version(5), second)):

@@ -346,7 +346,7 @@ class TransactionTests(StoreFixtures):
         assert sum(not snapshot.results for snapshot in snapshots) == 1
 
     async def test_transactions_on_different_keys_save_one_result(self, nodes: _Nodes, prefix: str) -> None:
-        """They have only the digest in common. All but one see the result, and nothing of theirs is written or logged."""
+        """They share only the digest. All but one see the result, and nothing of theirs is written or logged."""
         reader = await self.open_reader(nodes[0])
         for step in _STEPS:
             keys, digest = [f"{prefix}{step}/{n}" for n in range(2 + step)], secrets.token_bytes(32)

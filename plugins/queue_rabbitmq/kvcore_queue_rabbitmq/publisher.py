@@ -131,7 +131,7 @@ class Publisher:
             await message.ack()
 
     async def ping(self, queue: str, *, mandatory: bool = True) -> None:
-        """Publish a message without mutations, which workers skip. If it is not `mandatory`, the queue may be missing."""
+        """Publish a message without mutations, which workers skip. Unless `mandatory`, the queue may be missing."""
         await self._publish(queue, pack([]), mandatory=mandatory)
 
     async def _publish(self, queue: str, body: bytes, *, mandatory: bool = True, **properties: Any) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from kvcore.backends import (
     BackendFactory,
+    Cache,
     CachePage,
     Capability,
     ChangeRecord,
@@ -24,6 +25,7 @@ from kvcore.backends import (
     KeyRange,
     PoolStats,
     PurgeResult,
+    Queue,
     RecordId,
     RefreshRequest,
     ReserveRequest,
@@ -31,19 +33,20 @@ from kvcore.backends import (
     ScanPage,
     ServerState,
     Snapshot,
+    Status,
+    Store,
     Transaction,
     build_change_record,
 )
 from kvcore.backends.slots import Reservation
+from kvcore.errors import RejectedError
 from kvcore.model import (
-    NEVER,
     ZERO,
     ApplyResult,
     ApplyStatus,
     Entry,
     Mutation,
     Version,
-    is_final,
     version_base,
     version_ms,
 )
@@ -81,7 +84,9 @@ def breaks(*tests: str) -> Callable[[T], T]:
 @breaks("test_slot_transitions_match_the_model", "test_agrees_with_the_pure_functions_on_any_history")
 class _InstallsIntoAbsentSlots(MemoryCache):
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
-        await self.reserve([ReserveRequest(request.key, request.token, True, request.ttl_ms) for request in installs])
+        await self.reserve(
+            [ReserveRequest(request.key, request.lease_id, True, request.ttl_ms) for request in installs]
+        )
         return await super().install(installs)
 
 
@@ -128,6 +133,19 @@ class _ScansByPosition(MemoryCache):
         return CachePage(dict(versions[1000:]), None) if cursor else CachePage(dict(versions[:1000]), "rest")
 
 
+@breaks("test_the_floor_stops_older_accepted_entries")
+class _LowersTheFloor(MemoryCache):
+    async def raise_floor(self, version: Version) -> None:
+        self._floor = version
+
+
+@breaks("test_an_in_process_read_never_waits")
+class _WaitsInProcess(MemoryCache):
+    async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        await asyncio.sleep(0)
+        return await super().read(keys)
+
+
 @breaks("test_replaces_only_the_expected_checkpoint")
 class _OverwritesTheCheckpoint(MemoryCache):
     async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
@@ -145,7 +163,7 @@ class _ClearsTheCheckpoint(MemoryCache):
 class _LeasesLiveForEver(MemoryCache):
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         return await super().reserve(
-            [ReserveRequest(request.key, request.token, request.reader, 1_000_000) for request in requests]
+            [ReserveRequest(request.key, request.lease_id, request.reader, 1_000_000) for request in requests]
         )
 
 
@@ -153,7 +171,7 @@ class _LeasesLiveForEver(MemoryCache):
 class _ReadersTakeLeasesOver(MemoryCache):
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         return await super().reserve(
-            [ReserveRequest(request.key, request.token, False, request.ttl_ms) for request in requests]
+            [ReserveRequest(request.key, request.lease_id, False, request.ttl_ms) for request in requests]
         )
 
 
@@ -164,18 +182,24 @@ class _FoldsCase(MemoryCache):
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         return await super().install(
-            [InstallRequest(request.key.lower(), request.entry, request.token, request.ttl_ms) for request in installs]
+            [
+                InstallRequest(request.key.lower(), request.entry, request.lease_id, request.ttl_ms)
+                for request in installs
+            ]
         )
 
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         return await super().reserve(
-            [ReserveRequest(request.key.lower(), request.token, request.reader, request.ttl_ms) for request in requests]
+            [
+                ReserveRequest(request.key.lower(), request.lease_id, request.reader, request.ttl_ms)
+                for request in requests
+            ]
         )
 
 
 @breaks("test_shares_slots_between_nodes_if_declared", "test_shares_the_checkpoint_if_declared")
 class _DeclaresSharing(MemoryCache):
-    capabilities: ClassVar[frozenset[Capability]] = frozenset({Capability.SHARED})
+    capabilities: ClassVar[frozenset[Capability]] = MemoryCache.capabilities | {Capability.SHARED}
 
 
 @breaks("test_a_newer_entry_brings_its_own_expiry")
@@ -217,6 +241,15 @@ class _ProbeReturnsBeforeItIsSettled(MemoryQueue):
         await self.publish("writes", [mutation])
 
 
+@breaks("test_a_probe_waits_until_it_is_settled")
+class _MergesEqualProbes(MemoryQueue):
+    async def probe(self, mutation: Mutation) -> None:
+        self._probes: dict[Mutation, asyncio.Future[None]] = getattr(self, "_probes", {})
+        if mutation not in self._probes:
+            self._probes[mutation] = asyncio.ensure_future(super().probe(mutation))
+        await self._probes[mutation]
+
+
 @breaks("test_keeps_the_channels_apart")
 class _MixesChannels(MemoryQueue):
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
@@ -238,9 +271,9 @@ class _DropsDuplicates(MemoryQueue):
 
 
 @breaks("test_delivers_mutations_as_they_were_published")
-class _DropsIdempotencyDigests(MemoryQueue):
+class _DropsLeaseIds(MemoryQueue):
     async def publish(self, channel: Channel, mutations: Sequence[Mutation]) -> None:
-        await super().publish(channel, [replace(mutation, idempotency_digest=b"") for mutation in mutations])
+        await super().publish(channel, [replace(mutation, lease_id="") for mutation in mutations])
 
 
 @breaks("test_replays_dead_letters_if_declared")
@@ -258,6 +291,44 @@ class _DeclaresDurability(MemoryQueue):
 
 
 # --- stores -----------------------------------------------------------------------------------------------------------
+
+
+class _ChangesEntries(MemoryStore):
+    """Changes each entry that `apply` or `transact` writes, as `in_apply` says."""
+
+    in_apply: ClassVar[bool] = True
+
+    def change(self, entry: Entry, stored: Entry | None) -> Entry:
+        raise NotImplementedError
+
+    def _change_all(self, mutations: Sequence[Mutation]) -> list[Mutation]:
+        return [replace(write, entry=self.change(write.entry, self._entries.get(write.key))) for write in mutations]
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        return await super().apply(self._change_all(mutations) if self.in_apply else mutations)
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        def decide_and_change(snapshot: Snapshot) -> Commit:
+            commit = decide(snapshot)
+            return commit if self.in_apply else replace(commit, writes=self._change_all(commit.writes))
+
+        await super().transact(transaction, decide_and_change)
+
+
+@breaks("test_a_probe_changes_and_logs_nothing", "test_decides_as_the_pure_function_does")
+class _StoresProbes(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        for mutation in mutations:
+            if mutation.is_probe and mutation.key not in self._entries:
+                self._set_entry(mutation.key, mutation.entry, None)
+        return await super().apply(mutations)
+
+
+@breaks("test_a_probe_changes_and_logs_nothing")
+class _LogsProbes(MemoryStore):
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        self._append(build_change_record(mutation for mutation in mutations if mutation.is_probe))
+        return await super().apply(mutations)
 
 
 @breaks("test_decides_as_the_pure_function_does", "test_agrees_with_the_pure_function_on_any_history")
@@ -283,34 +354,20 @@ class _PurgesAllTombstones(MemoryStore):
 
 
 @breaks("test_returns_any_bytes_unchanged")
-class _LosesEmptyValues(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        return await super().apply(
-            [
-                Mutation(
-                    mutation.key,
-                    Entry(mutation.version, mutation.entry.value or None, mutation.entry.media_type),
-                    mutation.expected,
-                )
-                for mutation in mutations
-            ]
-        )
+class _LosesEmptyValues(_ChangesEntries):
+    def change(self, entry: Entry, stored: Entry | None) -> Entry:
+        return replace(entry, value=entry.value or None)
 
 
-@breaks("test_a_write_replaces_the_expiry_of_the_one_before", "test_an_expired_key_that_is_written_again_lives_on")
-class _KeepsOldExpiries(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        current = await self.get([mutation.key for mutation in mutations])
-        return await super().apply(
-            [
-                replace(mutation, entry=replace(mutation.entry, expires_at_ms=_inherit_expiry(mutation.entry, before)))
-                for mutation, before in zip(mutations, current, strict=True)
-            ]
-        )
+@breaks("test_a_write_replaces_the_expiry_of_the_one_before", "test_a_purge_spares_a_key_that_was_written_again")
+class _KeepsOldExpiries(_ChangesEntries):
+    def change(self, entry: Entry, stored: Entry | None) -> Entry:
+        return replace(entry, expires_at_ms=_inherit_expiry(entry, stored))
 
 
 @breaks(
-    "test_conditions_see_an_entry_until_it_expires",
+    "test_a_purge_frees_a_value_once_it_expires",
+    "test_a_fence_covers_a_key_once_it_expires",
     "test_lists_an_entry_until_it_expires",
     "test_lists_live_keys_with_their_metadata",
 )
@@ -322,25 +379,29 @@ class _HasAStoppedClock(MemoryStore):
 @breaks(
     "test_survives_reopening_if_declared",
     "test_expiries_survive_reopening_if_durable",
-    "test_results_survive_reopening_if_durable",
+    "test_a_transaction_survives_reopening_if_durable",
     "test_fences_survive_reopening_if_durable",
-    "test_nodes_share_results_if_declared",
+    "test_a_snapshot_has_the_saved_results",
+    "test_transactions_on_different_keys_save_one_result",
 )
-class _DeclaresAllCapabilities(MemoryStore):
-    capabilities: ClassVar[frozenset[Capability]] = frozenset(Capability) - {
-        Capability.DEAD_LETTERS,
-        Capability.POOL,
-        Capability.SERVERS,
-        Capability.REPORTS,
-    }
+class _DeclaresDurabilityAndSharing(MemoryStore):
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.DURABLE, Capability.SHARED}
 
 
 @breaks("test_lists_its_servers_if_declared")
-class _ShowsThePasswordOfItsServer(MemoryStore):
-    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.SERVERS}
+class _ShowsThePasswordOfItsServer(MemoryStore, Status):
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.STATUS}
 
     async def servers(self) -> list[ServerState]:
         return [ServerState(address="user:password@host:1", role="primary", status="up")]
+
+
+@breaks("test_lists_its_servers_if_declared")
+class _FindsNoServers(MemoryStore, Status):
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.STATUS}
+
+    async def servers(self) -> list[ServerState]:
+        return []
 
 
 @breaks("test_keeps_the_last_report_of_each_process_if_declared")
@@ -357,19 +418,18 @@ class _LosesReports(MemoryStore):
         pass
 
 
-@breaks("test_reports_pool_stats_if_declared")
-class _LosesCountOfItsConnections(MemoryStore):
-    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.POOL}
+@breaks("test_counts_its_connections_if_declared")
+class _LosesCountOfItsConnections(MemoryStore, Status):
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.STATUS}
 
     def pool(self) -> PoolStats:
         return PoolStats(open=1, in_use=2, limit=8, retries=0)
 
 
-@breaks("test_sorts_a_conditional_write_directly_after_its_base", "test_a_purge_removes_results_by_age")
-class _CutsVersions(MemoryStore):
-    def _apply(self, mutation: Mutation, now_ms: int) -> ApplyResult:
-        entry = replace(mutation.entry, version=version_base(mutation.version))
-        return super()._apply(replace(mutation, entry=entry), now_ms)
+@breaks("test_sorts_a_conditional_write_directly_after_its_base")
+class _CutsVersions(_ChangesEntries):
+    def change(self, entry: Entry, stored: Entry | None) -> Entry:
+        return replace(entry, version=version_base(entry.version))
 
 
 @breaks("test_purges_only_old_tombstones", "test_a_purge_turns_an_expired_entry_into_a_tombstone")
@@ -393,15 +453,6 @@ class _PurgesByAnOldExpiry(MemoryStore):
         super()._set_entry(key, entry, current)
         if current is not None and entry.value is not None:
             self._expiring.set(key, current.expires_at_ms)
-
-
-@breaks("test_a_repeated_request_gets_its_original_result")
-class _WaitsForTheVersionNever(MemoryStore):
-    def _apply(self, mutation: Mutation, now_ms: int) -> ApplyResult:
-        result = super()._apply(mutation, now_ms)
-        if mutation.expected == NEVER and result.version == ZERO:
-            self._results.pop(mutation.idempotency_digest, None)
-        return result
 
 
 # --- stores with fences -----------------------------------------------------------------------------------------------
@@ -505,87 +556,108 @@ class _HasSmallPages(MemoryStore):
         return await super().scan(key_range, min(limit, 100))
 
 
-# --- idempotent stores ------------------------------------------------------------------------------------------------
+# --- stores that treat the writes of transactions differently ---------------------------------------------------------
+
+
+class _KnowsTheWriter(MemoryStore):
+    _in_transaction = False
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        self._in_transaction = True
+        try:
+            await super().transact(transaction, decide)
+        finally:
+            self._in_transaction = False
 
 
 @breaks(
-    "test_a_repeated_request_gets_its_original_result",
-    "test_handles_repeated_requests_in_a_mixed_batch",
-    "test_agrees_with_the_idempotency_model_on_any_history",
+    "test_a_purge_frees_a_value_once_it_expires",
+    "test_a_purge_turns_an_expired_entry_into_a_tombstone",
+    "test_a_purge_frees_expired_values_up_to_a_limit",
+    "test_logs_the_purge_of_an_expired_key",
 )
-class _ForgetsRequests(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        return await super().apply([replace(mutation, idempotency_digest=b"") for mutation in mutations])
+class _NeverPurgesTheExpiriesOfTransactions(_KnowsTheWriter):
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        super()._set_entry(key, entry, stored)
+        if self._in_transaction:
+            self._expiring.set(key, None)
 
 
-@breaks("test_a_repeated_request_gets_its_original_result")
-class _ForgetsConflicts(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        results = await super().apply(mutations)
-        for mutation, result in zip(mutations, results, strict=True):
-            if result.status is ApplyStatus.CONFLICT:
-                self._results.pop(mutation.idempotency_digest, None)
-        return results
+@breaks("test_purges_only_old_tombstones", "test_purges_up_to_a_limit")
+class _NeverPurgesTheTombstonesOfTransactions(_KnowsTheWriter):
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        super()._set_entry(key, entry, stored)
+        if self._in_transaction:
+            self._tombstones.set(key, None)
 
 
-@breaks(
-    "test_records_no_result_while_the_expected_version_is_on_its_way", "test_records_no_result_for_a_superseded_attempt"
-)
-class _RemembersPreliminaryResults(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        results = await super().apply(mutations)
-        for mutation, result in zip(mutations, results, strict=True):
-            if mutation.idempotency_digest:
-                self._results[mutation.idempotency_digest] = result
-        return results
+@breaks("test_purges_only_old_tombstones")
+class _PurgesTheTombstonesOfTransactionsEarly(_KnowsTheWriter):
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        super()._set_entry(key, entry, stored)
+        if self._in_transaction and entry.value is None:
+            self._tombstones.set(key, 0)
 
 
-@breaks("test_applies_one_of_many_overlapping_copies", "test_one_result_for_copies_in_overlapping_batches")
-class _RemembersOutsideTheTransaction(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        known = dict(self._results)
-        await asyncio.sleep(0)
-        new = [
-            replace(mutation, idempotency_digest=b"")
-            for mutation in mutations
-            if mutation.idempotency_digest not in known
-        ]
-        applied = dict(zip((mutation.key for mutation in new), await super().apply(new), strict=True))
-        for mutation in mutations:
-            if mutation.idempotency_digest and mutation.key in applied and is_final(mutation, applied[mutation.key]):
-                self._results[mutation.idempotency_digest] = applied[mutation.key]
-        return [
-            applied[mutation.key] if mutation.key in applied else known[mutation.idempotency_digest]
-            for mutation in mutations
-        ]
+@breaks("test_a_purge_spares_a_key_that_was_written_again", "test_a_write_replaces_the_expiry_of_the_one_before")
+class _PurgesAKeyThatATransactionRenewed(_KnowsTheWriter):
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        super()._set_entry(key, entry, stored)
+        if self._in_transaction and stored is not None and entry.value is not None:
+            self._expiring.set(key, stored.expires_at_ms)
 
 
-@breaks("test_compares_idempotency_digests_in_all_their_bytes")
-class _ShortensIdempotencyDigests(MemoryStore):
-    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        return await super().apply(
-            [replace(mutation, idempotency_digest=mutation.idempotency_digest[:31]) for mutation in mutations]
-        )
+@breaks("test_lists_live_keys_with_their_metadata", "test_lists_what_was_written_before_it")
+class _ListsNoKeysOfTransactions(_KnowsTheWriter):
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        super()._set_entry(key, entry, stored)
+        if self._in_transaction and stored is None:
+            self._keys.remove(key)
 
 
-@breaks("test_a_purge_removes_results_by_age")
-class _NeverForgetsResults(MemoryStore):
-    async def purge(self, before: Version, limit: int) -> PurgeResult:
-        results = dict(self._results)
-        purged = await super().purge(before, limit)
-        self._results = results
-        return purged
+@breaks("test_lists_live_keys_with_their_metadata", "test_lists_an_entry_until_it_expires")
+class _ListsTheExpiredKeysOfTransactions(_KnowsTheWriter):
+    _transacted: frozenset[str] = frozenset()
+
+    def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
+        super()._set_entry(key, entry, stored)
+        self._transacted = self._transacted | {key} if self._in_transaction else self._transacted - {key}
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        live = (await super().scan(key_range, limit)).items
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(self, "_now_ms", lambda: 0)
+            page = await super().scan(key_range, limit)
+        return replace(page, items=[item for item in page.items if item in live or item.key in self._transacted])
 
 
-@breaks("test_a_purge_removes_results_by_age", "test_a_purge_removes_results_up_to_a_limit")
-class _ForgetsAllResults(MemoryStore):
-    async def purge(self, before: Version, limit: int) -> PurgeResult:
-        for idempotency_digest in self._result_times.take(2**48, 1000):
-            del self._results[idempotency_digest]
-        return await super().purge(before, limit)
+@breaks("test_logs_every_kind_of_write", "test_logs_every_key_of_a_batch")
+class _LogsNoDeletionsOfTransactions(_KnowsTheWriter):
+    def _append(self, record: ChangeRecord) -> None:
+        deleted = {key for key in record if self._in_transaction and self._entries[key].value is None}
+        super()._append({key: record[key] for key in record.keys() - deleted})
+
+
+@breaks("test_a_write_replaces_the_expiry_of_the_one_before")
+class _KeepsOldExpiriesInTransactions(_KeepsOldExpiries):
+    in_apply = False
+
+
+@breaks("test_returns_media_type_and_expiry")
+class _LosesPastExpiriesInTransactions(_ChangesEntries):
+    in_apply = False
+
+    def change(self, entry: Entry, stored: Entry | None) -> Entry:
+        return replace(entry, expires_at_ms=entry.expires_at_ms or None)
 
 
 # --- stores that lose changes -----------------------------------------------------------------------------------------
+
+
+async def _apply_without_logging(store: MemoryStore, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(store, "_append", lambda record: None)
+        return await MemoryStore.apply(store, mutations)
 
 
 @breaks("test_a_reader_misses_no_concurrent_write")
@@ -597,14 +669,14 @@ class _NumbersRecordsWithASequence(MemoryStore):
             await asyncio.sleep(0)  # a large batch commits later
         self._log[number] = ChangeRecordHeader(0, 0), build_change_record(mutations)
         self._high_watermark = max(self._log)
-        return [self._apply(mutation, 0) for mutation in mutations]
+        return await _apply_without_logging(self, mutations)
 
 
 @breaks("test_logs_a_cancelled_write_that_was_applied")
 class _LogsAfterTheCommit(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         new = [mutation for mutation in mutations if mutation.key not in self._entries]
-        results = [self._apply(mutation, 0) for mutation in mutations]
+        results = await _apply_without_logging(self, mutations)
         await asyncio.sleep(0)
         self._append(build_change_record(new))
         return results
@@ -615,7 +687,7 @@ class _LogsBeforeTheCommit(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         self._append(build_change_record(mutations))
         await asyncio.sleep(0)
-        return [self._apply(mutation, 0) for mutation in mutations]
+        return await _apply_without_logging(self, mutations)
 
 
 @breaks("test_logs_every_kind_of_write", "test_logs_every_key_of_a_batch", "test_logs_the_purge_of_an_expired_key")
@@ -636,9 +708,9 @@ class _SortsRecords(MemoryStore):
         return await super().log_records(sorted(ids))
 
 
-@breaks("test_reports_warnings_if_declared", "test_nodes_share_the_log_if_declared")
+@breaks("test_returns_warnings_if_declared", "test_nodes_share_the_log_if_declared")
 class _DeclaresTooMuch(MemoryStore):
-    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.WARNINGS, Capability.SHARED}
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.STATUS, Capability.SHARED}
 
 
 @breaks("test_the_log_survives_reopening_or_gets_a_new_epoch", "test_a_store_that_lost_its_data_has_a_new_epoch")
@@ -652,14 +724,19 @@ class _KeepsItsEpoch(MemoryStore):
 
 
 class _LockingStore(MemoryStore):
-    """A correct store that locks keys, and pauses where a driver waits for its server."""
+    """A correct store that locks keys and digests, and pauses where a driver waits for its server."""
 
     def __init__(self) -> None:
         super().__init__()
         self._locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
-        async with self._lock([] if transaction.read_only else self._keys_to_lock(transaction, decide)):
+        names = (
+            []
+            if transaction.read_only
+            else [*self._digests_to_lock(transaction), *self._keys_to_lock(transaction, decide)]
+        )
+        async with self._lock(names):
             commit = decide(self._read_snapshot(transaction))
             for _ in range(3):
                 await asyncio.sleep(0)
@@ -671,13 +748,19 @@ class _LockingStore(MemoryStore):
 
     async def fence(self, prefix: str, version: Version) -> None:
         await super().fence(prefix, version)
-        async with self._lock(sorted(self._locks)):
+        async with self._lock(sorted(name for name in self._locks if not name.startswith("\0"))):
             pass
 
     def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
         return transaction.keys
 
+    def _digests_to_lock(self, transaction: Transaction) -> Sequence[str]:
+        return [f"\0{digest.hex()}" for digest in transaction.digests]  # no key has a NUL
+
     async def _send(self, commit: Commit) -> None:
+        for mutation in commit.writes:
+            if reason := self.limits.size_error(mutation):
+                raise RejectedError(reason)
         self._commit(commit)
 
     @asynccontextmanager
@@ -698,32 +781,32 @@ class _LockingStore(MemoryStore):
 class _CommitsKeyByKey(_LockingStore):
     async def _send(self, commit: Commit) -> None:
         for mutation in commit.writes[:-1]:
-            self._commit(Commit([mutation]))
+            await super()._send(Commit([mutation]))
             await asyncio.sleep(0)
-        self._commit(replace(commit, writes=commit.writes[-1:]))
+        await super()._send(replace(commit, writes=commit.writes[-1:]))
 
 
 @breaks("test_a_refused_write_aborts_the_transaction", "test_the_log_shows_all_of_a_commit_at_once")
 class _CommitsInChunks(_LockingStore):
     async def _send(self, commit: Commit) -> None:
-        self._commit(replace(commit, writes=commit.writes[:500]))
+        await super()._send(replace(commit, writes=commit.writes[:500]))
         await asyncio.sleep(0)
-        self._commit(Commit(commit.writes[500:]))
+        await super()._send(Commit(commit.writes[500:]))
 
 
 @breaks("test_a_cancelled_transaction_is_complete_or_absent", "test_a_snapshot_sees_all_of_a_commit_or_nothing")
 class _SavesResultsAfterTheCommit(_LockingStore):
     async def _send(self, commit: Commit) -> None:
-        self._commit(Commit(commit.writes))
+        await super()._send(Commit(commit.writes))
         await asyncio.sleep(0)
-        self._commit(Commit(results=commit.results))
+        await super()._send(Commit(results=commit.results))
 
 
 @breaks("test_a_refused_write_aborts_the_transaction")
-class _SavesResultsBeforeTheCommit(MemoryStore):
-    def _commit(self, commit: Commit) -> None:
-        super()._commit(Commit(results=commit.results))
-        super()._commit(Commit(commit.writes))
+class _SavesResultsBeforeTheCommit(_LockingStore):
+    async def _send(self, commit: Commit) -> None:
+        await super()._send(Commit(results=commit.results))
+        await super()._send(Commit(commit.writes))
 
 
 @breaks("test_a_snapshot_sees_all_of_a_commit_or_nothing")
@@ -736,8 +819,39 @@ class _ReadsValuesAfterTheSnapshot(MemoryStore):
         self._commit(decide(replace(snapshot, entries={**snapshot.entries, **values})))
 
 
+@breaks(
+    "test_transactions_on_different_keys_save_one_result",
+    "test_transactions_with_overlapping_digests_save_each_result_once",
+)
+class _LocksNoDigests(_LockingStore):
+    def _digests_to_lock(self, transaction: Transaction) -> Sequence[str]:
+        return []
+
+
+@breaks("test_transactions_on_different_keys_save_one_result")
+class _KeepsTheFirstResultButAllWrites(_LocksNoDigests):
+    async def _send(self, commit: Commit) -> None:
+        new = {digest: result for digest, result in commit.results.items() if digest not in self._results}
+        self._commit(Commit(commit.writes, new))
+
+
+@breaks("test_transactions_on_different_keys_save_one_result")
+class _StartsAgainWithoutARollback(MemoryStore):
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        commit = decide(self._read_snapshot(transaction))
+        await asyncio.sleep(0)
+        self._commit(Commit(commit.writes))
+        self._commit(Commit(results=decide(self._read_snapshot(transaction)).results))
+
+
+@breaks("test_transactions_with_overlapping_digests_save_each_result_once")
+class _LocksDigestsInAnyOrder(_LockingStore):
+    def _digests_to_lock(self, transaction: Transaction) -> Sequence[str]:
+        return sorted(super()._digests_to_lock(transaction), reverse=transaction.keys[0][-1] in "13579")
+
+
 @breaks("test_transactions_lose_no_update", "test_one_of_many_transactions_saves_a_result")
-class _LocksNothing(_LockingStore):
+class _LocksNothing(_LocksNoDigests):
     def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
         return []
 
@@ -747,7 +861,7 @@ class _LocksNothing(_LockingStore):
     "test_apply_changes_no_key_that_a_transaction_has_read",
     "test_one_of_many_transactions_saves_a_result",
 )
-class _LocksOnlyWrittenKeys(_LockingStore):
+class _LocksOnlyWrittenKeys(_LocksNoDigests):
     def _keys_to_lock(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> Sequence[str]:
         return sorted(mutation.key for mutation in decide(self._read_snapshot(transaction)).writes)
 
@@ -796,11 +910,27 @@ class _SavesResultsOnlyWithWrites(MemoryStore):
             super()._commit(commit)
 
 
+@breaks("test_a_snapshot_has_the_saved_results")
+class _ShortensDigests(MemoryStore):
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        saved = {digest[:31]: result for digest, result in self._results.items()}
+        results = {digest: saved[digest[:31]] for digest in transaction.digests if digest[:31] in saved}
+        return replace(super()._read_snapshot(transaction), results=results)
+
+
+@breaks("test_a_purge_removes_tombstones_and_results_up_to_one_limit")
+class _PurgesResultsBeyondTheLimit(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        for digest in self._result_times.take(version_ms(before), 1000):
+            del self._results[digest]
+        return await super().purge(before, limit)
+
+
 @breaks("test_a_purge_removes_saved_results_by_the_time_of_the_commit")
 class _NeverPurgesSavedResults(MemoryStore):
     def _commit(self, commit: Commit) -> None:
         super()._commit(Commit(commit.writes))
-        self._transaction_results.update(commit.results)
+        self._results.update(commit.results)
 
 
 @breaks("test_a_purge_removes_saved_results_by_the_time_of_the_commit")
@@ -808,7 +938,7 @@ class _PurgesSavedResultsEarly(MemoryStore):
     def _commit(self, commit: Commit) -> None:
         super()._commit(commit)
         for digest in commit.results:
-            self._transaction_times.set(digest, 0)
+            self._result_times.set(digest, 0)
 
 
 @breaks("test_a_snapshot_has_the_highest_fence_of_each_key")
@@ -827,11 +957,10 @@ class _OmitsTheFencesOfTombstones(MemoryStore):
 
 
 @breaks("test_a_transaction_writes_entries_as_they_are", "test_a_cancelled_transaction_is_complete_or_absent")
-class _LogsNoTransactions(MemoryStore):
-    def _commit(self, commit: Commit) -> None:
-        super()._commit(Commit(results=commit.results))
-        for mutation in commit.writes:
-            self._set_entry(mutation.key, mutation.entry, self._entries.get(mutation.key))
+class _LogsNoTransactions(_KnowsTheWriter):
+    def _append(self, record: ChangeRecord) -> None:
+        if not self._in_transaction:
+            super()._append(record)
 
 
 @breaks("test_keys_that_were_only_read_stay_as_they_are")
@@ -855,28 +984,29 @@ class _IgnoresMaxBytes(MemoryStore):
         return super()._read_snapshot(replace(transaction, max_bytes=1 << 40))
 
 
-# --- backends without optional capabilities --------------------------------------------------------------------------------
+# --- correct backends -------------------------------------------------------------------------------------------------
 
 
-class _WithoutListing(MemoryStore):
-    capabilities: ClassVar[frozenset[Capability]] = frozenset()
-
-    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        raise AssertionError("it must not be asked")
+class _RefusesAWholeCall(MemoryStore):
+    """Raises for a call with a mutation that it refuses, as the contract allows."""
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        assert not any(mutation.idempotency_digest for mutation in mutations)
+        for mutation in mutations:
+            if reason := self.limits.size_error(mutation):
+                raise RejectedError(reason)
         return await super().apply(mutations)
 
 
-class _WithoutDeadLetters(MemoryQueue):
-    capabilities: ClassVar[frozenset[Capability]] = frozenset()
+class _UsesTheDefaults(MemoryStore, Status):
+    """Has fences, a listing and a change log behind the `apply` of the contract, and overrides nothing of `Status`."""
 
-    def _dead_letter(self, mutation: Mutation, reason: str) -> None:
-        pass
+    capabilities: ClassVar[frozenset[Capability]] = MemoryStore.capabilities | {Capability.STATUS}
+    apply = Store.apply
 
 
 # --- the tests ----------------------------------------------------------------------------------------------------------
+
+FACTORIES: dict[type[Any], BackendFactory[Any]] = {Cache: CACHE, Queue: QUEUE, Store: STORE}
 
 SUITE = """
 class Test{name}({kind}Conformance):
@@ -887,11 +1017,15 @@ sys.modules[{module!r}].hide_other_tests(Test{name})
 """
 
 
+def contract_of(backend: type[Any]) -> type[Any]:
+    """Return `Cache`, `Queue` or `Store`."""
+    return next(base for base in backend.__mro__ if base in FACTORIES)
+
+
 def build_factory(name: str) -> BackendFactory[Any]:
     """Return the factory of one of the classes above."""
     backend = globals()[name]
     make: Callable[[Any], Any] = (lambda settings: backend()) if issubclass(backend, MemoryStore) else backend
-    base_factories: dict[type[Any], BackendFactory[Any]] = {MemoryCache: CACHE, MemoryQueue: QUEUE, MemoryStore: STORE}
 
     @asynccontextmanager
     async def open_backend(settings: Any) -> AsyncIterator[Any]:
@@ -901,7 +1035,7 @@ def build_factory(name: str) -> BackendFactory[Any]:
             instance.close()
 
     return BackendFactory(
-        name=name, backend=backend, settings=base_factories[backend.__mro__[-2]].settings, open=open_backend
+        name=name, backend=backend, settings=FACTORIES[contract_of(backend)].settings, open=open_backend
     )
 
 
@@ -916,8 +1050,7 @@ def hide_other_tests(suite: type[Any]) -> None:
 def run_suites(pytester: pytest.Pytester, backends: Iterable[type[Any]], *options: str) -> pytest.RunResult:
     """Run the conformance suites of backends in one session, without this repository's configuration."""
     suites = [
-        SUITE.format(name=backend.__name__, kind=backend.__mro__[-2].__name__.removeprefix("Memory"), module=__name__)
-        for backend in backends
+        SUITE.format(name=backend.__name__, kind=contract_of(backend).__name__, module=__name__) for backend in backends
     ]
     pytester.makepyfile(test_suites="import sys\nfrom kvcore.testing import *\n" + "".join(suites))
     with pytest.MonkeyPatch.context() as patch:
@@ -955,9 +1088,9 @@ def test_each_broken_backend_fails_the_tests_about_its_promise(
 
 
 @pytest.mark.slow
-def test_backends_without_optional_capabilities_pass(pytester: pytest.Pytester) -> None:
+def test_correct_backends_pass(pytester: pytest.Pytester) -> None:
     """The suites need no pytest configuration, and skip no test that they could run."""
-    results = run_suites(pytester, [_WithoutListing, _WithoutDeadLetters], "-W", "error").parseoutcomes()
+    results = run_suites(pytester, [_RefusesAWholeCall, _UsesTheDefaults], "-W", "error").parseoutcomes()
     assert set(results) == {"passed"}
 
 
@@ -969,7 +1102,7 @@ class TestLockingStore(TransactionTests):
 
 
 def test_a_setting_can_have_a_secret_as_its_default() -> None:
-    """The example in docs/plugins.md has one."""
+    """A plugin may give its URL a default."""
 
     class Settings(Struct):
         url: Annotated[Secret, Meta(description="URL of the server.")] = Secret("example://localhost")

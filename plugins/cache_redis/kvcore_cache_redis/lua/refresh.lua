@@ -1,6 +1,7 @@
 -- kvcore.backends.slots.refresh, for many slots.
 --
--- KEYS: the slots. ARGV: for each slot the version in the store, its entry or "", a lease id, and a TTL in milliseconds.
+-- KEYS: the slots. ARGV: for each slot the version in the store, its entry or "", a lease id, and a TTL in
+-- milliseconds.
 -- Returns for each slot 1 if it had an older entry, else 0.
 
 local ZERO = string.rep('0', 24)
