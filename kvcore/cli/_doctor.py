@@ -14,7 +14,7 @@ from kvcore.secret import redact_all
 
 if TYPE_CHECKING:
     from kvcore.cli._findings import NodeFindings
-    from kvcore.node.admin.doctor import TierReport
+    from kvcore.node.admin.doctor import TierFindings
 
 __all__ = ("doctor", "store")
 
@@ -28,7 +28,7 @@ def doctor(
             "--url",
             metavar="URL",
             callback=complete_urls,
-            help="A running node or worker to check. Can be repeated: name all of them.",
+            help="A running node or worker to check. Can be repeated. Settings are compared among those that you name.",
         ),
     ] = None,
     token_file: TokenFile = None,
@@ -46,43 +46,43 @@ def doctor(
     does not change any data, and no node has to run.
 
     With --url it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
-    writes reach the store. With a token of the scope admin it checks more. Add --store, --profile, --config or --set to check the
-    servers too.
+    writes reach the store. With a token of the scope admin it checks more, also the other processes of the cluster
+    view. Add --store, --profile, --config or --set to check the servers too.
 
     \b
     kvctl doctor --profile production
     kvctl doctor --config /etc/kvcore.toml --json | jq '.[].findings[] | select(.level != "ok")'
     kvctl doctor --url http://10.0.0.1:8000 --url http://10.0.0.2:8000 --url http://10.0.0.3:8001
     """
-    reports: list[TierReport | NodeFindings] = []
+    sections: list[TierFindings | NodeFindings] = []
     if not url or profile or config or overrides or store or cache or queue:
         from kvcore.node.admin.doctor import examine
 
         resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
         print_message("checking the servers of cache, queue and store")
-        reports += asyncio.run(examine(resolved, plugins))
+        sections += asyncio.run(examine(resolved, plugins))
     if url:
         from kvcore.cli._findings import diagnose
         from kvcore.cli._snapshots import take_snapshots
 
         print_message("checking nodes and workers")
-        reports += diagnose(asyncio.run(take_snapshots(url, read_token(token_file))))
-    reports = redact_all(reports)
-    show(reports, escape_controls("\n".join(map(_format_report, reports))), as_json=as_json)
-    errors = sum(finding.level == "error" for report in reports for finding in report.findings)
+        sections += diagnose(asyncio.run(take_snapshots(url, read_token(token_file))))
+    sections = redact_all(sections)
+    show(sections, escape_controls("\n".join(map(_format_section, sections))), as_json=as_json)
+    errors = sum(finding.level == "error" for section in sections for finding in section.findings)
     if errors:
         print_message(f"{errors} {'error' if errors == 1 else 'errors'} found")
         raise typer.Exit(ExitCode.FAILED)
 
 
-def _format_report(report: TierReport | NodeFindings) -> str:
-    from kvcore.node.admin.doctor import TierReport
+def _format_section(section: TierFindings | NodeFindings) -> str:
+    from kvcore.node.admin.doctor import TierFindings
 
-    if isinstance(report, TierReport):
-        lines = [f"{report.tier} ({report.backend})" if report.tier else "this machine"]
+    if isinstance(section, TierFindings):
+        lines = [f"{section.tier} ({section.backend})" if section.tier else "this machine"]
     else:
-        lines = [report.url or "all nodes and workers"]
-    for finding in report.findings:
+        lines = [section.url or "all nodes and workers"]
+    for finding in section.findings:
         lines.append(f"  {finding.level:8} {finding.subject}: {finding.summary}")
         lines += [f"           because: {finding.evidence}"] if finding.evidence else []
         lines += [f"           to do:   {finding.remedy}"] if finding.remedy else []

@@ -11,8 +11,8 @@ from typing import Final
 import msgspec
 
 from kvcore.backends import Finding
-from kvcore.cli._snapshots import NodeSnapshot, Samples
-from kvcore.client import Channel, Health, Plugins, QueueStats
+from kvcore.cli._snapshots import NodeSnapshot, find_processes
+from kvcore.client import Channel, ClusterProcess, Health, Plugins, ProcessMetrics, QueueStats
 from kvcore.environment import TOKEN_VARIABLE
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
 
@@ -40,10 +40,20 @@ class NodeFindings(msgspec.Struct, frozen=True):
 
 
 def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
-    """Return the findings about each node and worker, and about all of them together."""
-    reports = [NodeFindings(snapshot.url, list(_check_node(snapshot))) for snapshot in snapshots]
-    cluster_findings = list(_check_cluster(snapshots))
-    return [*reports, NodeFindings(None, cluster_findings)] if cluster_findings else reports
+    """Return the findings about each node and worker, also those that only the cluster view shows, and about all."""
+    asked = {snapshot.health.node for snapshot in snapshots if isinstance(snapshot.health, Health)}
+    urls = {snapshot.url for snapshot in snapshots}
+    others = {
+        url: process
+        for process in find_processes(snapshot.cluster for snapshot in snapshots).values()
+        if process.id not in asked and (url := f"http://{process.address}") not in urls
+    }
+    sections = [NodeFindings(snapshot.url, list(_check_node(snapshot))) for snapshot in snapshots]
+    max_ahead_s = min(snapshot.max_ahead_s for snapshot in snapshots)
+    sections += [NodeFindings(url, list(_check_report(process, max_ahead_s))) for url, process in others.items()]
+    running = {url: process for url, process in others.items() if process.metrics is not None}
+    cluster_findings = list(_check_cluster(snapshots, running))
+    return [*sections, NodeFindings(None, cluster_findings)] if cluster_findings else sections
 
 
 # --- one node or worker -----------------------------------------------------------------------------------------------
@@ -61,9 +71,31 @@ def _check_node(snapshot: NodeSnapshot) -> Iterator[Finding]:
         )
         return
     yield from _check_health(snapshot)
-    yield from _check_metrics(snapshot)
+    metrics = snapshot.metrics if isinstance(snapshot.metrics, ProcessMetrics) else ProcessMetrics(duration_s=0.0)
+    tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
+    open_tiers = {tier for tier, component in tiers.items() if component.breaker not in ("", "closed")}
+    yield from _check_breakers({*open_tiers, *metrics.open_breakers})
+    yield from _check_metrics(metrics, snapshot.max_ahead_s)
     yield from _check_lag(snapshot)
-    yield from _report_skipped_checks(snapshot)
+    yield from _list_skipped_checks(snapshot)
+
+
+def _check_report(process: ClusterProcess, max_ahead_s: float) -> Iterator[Finding]:
+    """Check a process that was not asked itself, from what the cluster view shows."""
+    summary = f"{process.role} {process.id}, kvcore {process.version}, is {process.status}"
+    if process.status in ("healthy", "starting", "draining"):
+        yield Finding(level="ok", subject="health", summary=summary)
+    else:
+        yield Finding(
+            level="error" if process.status == "unhealthy" else "warning",
+            subject="health",
+            summary=summary,
+            evidence=process.detail or "its last report says so",
+            remedy="check that it runs, read its log, and add its URL with --url for more checks",
+        )
+    if process.metrics is not None:
+        yield from _check_breakers(set(process.metrics.open_breakers))
+        yield from _check_metrics(process.metrics, max_ahead_s)
 
 
 def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
@@ -92,12 +124,7 @@ def _check_health(snapshot: NodeSnapshot) -> Iterator[Finding]:
     )
 
 
-def _check_metrics(snapshot: NodeSnapshot) -> Iterator[Finding]:
-    metrics = snapshot.metrics if isinstance(snapshot.metrics, Samples) else Samples({})
-    tiers = snapshot.health.components if isinstance(snapshot.health, Health) else {}
-    open_tiers = metrics.open_breakers() | {
-        tier for tier, component in tiers.items() if component.breaker not in ("", "closed")
-    }
+def _check_breakers(open_tiers: set[str]) -> Iterator[Finding]:
     if open_tiers:
         yield Finding(
             level="warning",
@@ -106,17 +133,20 @@ def _check_metrics(snapshot: NodeSnapshot) -> Iterator[Finding]:
             evidence="the last calls to the tier failed or took too long",
             remedy="check the servers of the tier; the breaker closes when they respond in time",
         )
-    ahead_s = metrics.total("kvcore_clock_ahead_seconds") or 0.0
+
+
+def _check_metrics(metrics: ProcessMetrics, max_ahead_s: float) -> Iterator[Finding]:
+    ahead_s = metrics.clock_ahead_s
     if ahead_s >= _HIGH_SKEW_S:
         yield Finding(
-            level="error" if ahead_s >= snapshot.max_ahead_s else "warning",
+            level="error" if ahead_s >= max_ahead_s else "warning",
             subject="clock",
             summary="versions are ahead of its clock",
             evidence=f"kvcore_clock_ahead_seconds is {ahead_s:.1f}",
             remedy="synchronize the clocks of all machines with NTP; above clock.max_ahead_s"
-            f" ({snapshot.max_ahead_s:g} s) writes are refused",
+            f" ({max_ahead_s:g} s) writes are refused",
         )
-    oldest_s = metrics.total("kvcore_lag_oldest_seconds") or 0.0
+    oldest_s = metrics.oldest_write_s
     if oldest_s >= _HIGH_LAG_S:
         yield Finding(
             level="warning",
@@ -141,9 +171,9 @@ def _check_lag(snapshot: NodeSnapshot) -> Iterator[Finding]:
         )
 
 
-def _report_skipped_checks(snapshot: NodeSnapshot) -> Iterator[Finding]:
-    """Report what could not be read. A worker has no settings and no /admin."""
-    responses: dict[str, object] = {"/health": snapshot.health, "/metrics": snapshot.metrics}
+def _list_skipped_checks(snapshot: NodeSnapshot) -> Iterator[Finding]:
+    """Say what could not be read. A worker has no settings and no /admin."""
+    responses: dict[str, object] = {"/health": snapshot.health, "/metrics/process": snapshot.metrics}
     if not snapshot.is_worker:
         responses |= {"/admin/config": snapshot.settings, "/admin/queue": snapshot.queue}
     for path, response in responses.items():
@@ -162,18 +192,19 @@ def _report_skipped_checks(snapshot: NodeSnapshot) -> Iterator[Finding]:
 # --- all of them ------------------------------------------------------------------------------------------------------
 
 
-def _check_cluster(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
-    yield from _check_versions(snapshots)
+def _check_cluster(snapshots: Sequence[NodeSnapshot], others: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
+    yield from _check_versions(snapshots, others)
     yield from _check_settings(snapshots)
     yield from _check_backends(snapshots)
     yield from _check_caches(snapshots)
-    yield from _check_workers(snapshots)
+    yield from _check_workers(snapshots, others)
     yield from _check_dead_letters(snapshots)
 
 
-def _check_versions(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
+def _check_versions(snapshots: Sequence[NodeSnapshot], others: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
     urls = _group_by_value(
         {snapshot.url: snapshot.health.version for snapshot in snapshots if isinstance(snapshot.health, Health)}
+        | {url: process.version for url, process in others.items()}
     )
     if len(urls) > 1:
         yield Finding(
@@ -246,10 +277,11 @@ def _check_caches(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
         )
 
 
-def _check_workers(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
+def _check_workers(snapshots: Sequence[NodeSnapshot], others: Mapping[str, ClusterProcess]) -> Iterator[Finding]:
     channels = {url: queue.channels.get("writes", Channel()) for url, queue in _get_queue_stats(snapshots).items()}
     consumers = [channel.consumers for channel in channels.values() if channel.consumers is not None]
     workers = [snapshot.url for snapshot in snapshots if _has_worker(snapshot)]
+    sees_worker = bool(workers) or any(process.role == "worker" for process in others.values())
     if consumers and not min(consumers):
         waiting = _format_groups(
             _group_by_value({url: f"{channel.waiting} messages waiting" for url, channel in channels.items()})
@@ -269,7 +301,7 @@ def _check_workers(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
             evidence=f"the queue has {max(consumers)} consumers, but there are {len(workers)} workers: {', '.join(workers)}",
             remedy="check the health of the workers, and that they have the same queue settings as the nodes",
         )
-    elif not consumers and not workers and _have_queue(snapshots):
+    elif not consumers and not sees_worker and _have_queue(snapshots):
         yield Finding(
             level="warning",
             subject="workers",
@@ -297,7 +329,7 @@ def _check_dead_letters(snapshots: Sequence[NodeSnapshot]) -> Iterator[Finding]:
 
 def _has_worker(snapshot: NodeSnapshot) -> bool:
     """Return True for a worker, and for a node that runs one. Only workers have the metric."""
-    has_metric = isinstance(snapshot.metrics, Samples) and snapshot.metrics.total("kvcore_queue_consumers") is not None
+    has_metric = isinstance(snapshot.metrics, ProcessMetrics) and snapshot.metrics.queue_messages is not None
     return snapshot.is_worker or has_metric or bool(snapshot.get_setting("worker.in_node"))
 
 

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import urlsplit
 
 import msgspec
@@ -15,23 +14,27 @@ from kvcore.cli._connection import TokenFile, complete_urls, read_token
 from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, show
 from kvcore.environment import LOCAL_URL, URL_VARIABLE
 from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.wire.cluster import ClusterProcess, ProcessMetrics, quantile
 
 if TYPE_CHECKING:
-    from kvcore.cli._snapshots import Samples
-    from kvcore.client import Health
+    from kvcore.client import Cluster, Health
 
 __all__ = ("NodeStats", "compute_stats", "top")
+
+_DEFAULT_INTERVAL_S: Final = 2.0
+_TIMEOUT_S: Final = 5.0
 
 
 class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     """What a node or worker did during the measurement. None: not known, or it does not apply.
 
-    `status` is "unreachable" without a response, and "refused" if the node does not show its health. `writes_per_s` are
-    writes that a node has accepted, or that a worker has applied. `hit_ratio` is 0 to 1, and `cpu` is in cores.
+    `status` is "unreachable" without a response, and "refused" if the node does not show its health. `requests_per_s`
+    and the latency are those of requests for keys. `writes_per_s` are writes that a node has accepted, or that a worker
+    has applied. `hit_ratio` is 0 to 1, and `cpu` is in cores.
     """
 
     url: str
-    kind: Literal["node", "worker"] | None = None
+    kind: str | None = None
     status: str
     detail: str = ""
     version: str | None = None
@@ -61,101 +64,120 @@ def top(
             help="A node or worker. Can be repeated.",
         ),
     ] = [LOCAL_URL],  # noqa: B006 - typer copies it
-    interval: Annotated[float, typer.Option(metavar="SECONDS", min=0.1, max=3600, help="How long to measure.")] = 2.0,
+    interval: Annotated[
+        float | None,
+        typer.Option(metavar="SECONDS", min=0.1, max=3600, help="Measure only the named processes, for so long."),
+    ] = None,
     _: Annotated[bool, typer.Option("--once", help="Print one measurement and exit. This is the default.")] = False,
     token_file: TokenFile = None,
     as_json: AsJson = False,
 ) -> None:
     """Measure what nodes and workers do: requests, latency, writes and queue. If one is unhealthy, the exit code is 1.
 
-    HITS is the share of reads that the cache served. LAG is the time from accepting a write to storing it, and OLDEST the
-    age of the oldest write that a worker has not stored yet. QUEUE and DEAD count messages and dead letters. OPEN lists the
-    tiers with an open circuit breaker. To watch charts, open the URL of a node in a browser.
+    With a token of the scope admin, one URL is enough: the cluster view has the last ten seconds of all processes. A
+    named process that it lacks is measured directly for two seconds. That needs no more access than /metrics.
+
+    REQ/S counts requests for keys. HITS is the share of reads that the cache served. LAG is the time from accepting a
+    write to storing it, and OLDEST the age of the oldest write that a worker has not stored yet. QUEUE and DEAD count
+    messages and dead letters. OPEN lists the tiers with an open circuit breaker. To watch charts, open the URL of a
+    node in a browser.
 
     \b
     kvctl top
     kvctl top --url http://10.0.0.1:8000 --url http://10.0.0.2:8000 --url http://10.0.0.3:8001
     kvctl top --interval 10 --json | jq '.[].requests_per_s'
     """
-
-    async def measure() -> list[NodeStats]:
-        return await asyncio.gather(*(_measure_node(node, read_token(token_file), interval) for node in url))
-
-    stats = asyncio.run(measure())
+    stats = asyncio.run(_collect(url, read_token(token_file), interval))
     rows = [tuple(_COLUMNS), *(tuple(format_cell(node) for format_cell in _COLUMNS.values()) for node in stats)]
     show(stats, format_table(rows), as_json=as_json)
     for node in stats:
         if node.detail:
             print_message(f"{node.url}: {node.status}: {node.detail}")
-    if any(node.status not in ("healthy", "degraded") for node in stats):
+    if any(node.status in ("unhealthy", "unreachable", "refused") for node in stats):
         raise typer.Exit(ExitCode.FAILED)
 
 
-async def _measure_node(url: str, token: str | None, interval_s: float) -> NodeStats:
-    from kvcore.cli._snapshots import fetch_metrics, no_retries, result_or_error
+async def _collect(urls: Sequence[str], token: str | None, interval_s: float | None) -> list[NodeStats]:
+    """Return the stats of the named processes in their order, and then of the others in the cluster view."""
+    from kvcore.cli._snapshots import find_processes, no_retries, result_or_error
     from kvcore.client import AsyncClient
 
-    async with AsyncClient(url, token=token, retries=no_retries(5.0)) as client:
-        before, started_at = await fetch_metrics(client), time.monotonic()
-        await asyncio.sleep(interval_s)  # the time that is measured
-        now, seconds = await fetch_metrics(client), time.monotonic() - started_at
-        return compute_stats(url, await result_or_error(client.health()), before, now, seconds)
+    def connect(url: str) -> AsyncClient:
+        return AsyncClient(url, token=token, retries=no_retries(_TIMEOUT_S))
+
+    async def read_view(url: str) -> Cluster | KvcoreError:
+        async with connect(url) as client:
+            return await result_or_error(client.admin.cluster())
+
+    views = await asyncio.gather(*map(read_view, urls)) if interval_s is None else []
+    reported = {process.id: process for process in find_processes(views).values() if process.metrics is not None}
+    named: set[str] = set()
+
+    async def read_named(url: str) -> NodeStats:
+        async with connect(url) as client:
+            health = await result_or_error(client.health())
+            if not isinstance(health, KvcoreError):
+                named.add(health.node)
+                process = reported.get(health.node)
+                if process is not None and process.metrics is not None:
+                    return compute_stats(url, health, process.metrics)
+            before = await result_or_error(client.process_metrics())
+            await asyncio.sleep(interval_s or _DEFAULT_INTERVAL_S)  # the time that is measured
+            metrics = _subtract(await result_or_error(client.process_metrics()), before)
+            return compute_stats(url, await result_or_error(client.health()), metrics)
+
+    stats = await asyncio.gather(*map(read_named, urls))
+    return [*stats, *(_describe_reported(process) for process in reported.values() if process.id not in named)]
 
 
-def compute_stats(
-    url: str, health: Health | KvcoreError, before: Samples | KvcoreError, now: Samples | KvcoreError, seconds: float
-) -> NodeStats:
-    """Return the stats of a node from its health, and its metrics before and after some seconds."""
+def _subtract(now: ProcessMetrics | KvcoreError, before: ProcessMetrics | KvcoreError) -> ProcessMetrics | KvcoreError:
+    if isinstance(now, KvcoreError):
+        return now
+    if isinstance(before, KvcoreError):
+        return before
+    return now.since(before) if now.duration_s > before.duration_s else now  # it has restarted
+
+
+def compute_stats(url: str, health: Health | KvcoreError, metrics: ProcessMetrics | KvcoreError) -> NodeStats:
+    """Return the stats of a node or worker from its health, and what it counted during the measurement."""
     if isinstance(health, KvcoreError):
         status = "unreachable" if isinstance(health, UnavailableError) else "refused"
         return NodeStats(url=url, status=status, detail=str(health))
     problems = [
         f"{tier} {component.detail}" for tier, component in health.components.items() if component.status != "up"
     ]
-    stats: dict[str, Any] = {}
-    if isinstance(now, KvcoreError) or isinstance(before, KvcoreError):
-        problems.append(f"no metrics: {now if isinstance(now, KvcoreError) else before}")
-    else:
-        stats = _compute_rates(now.since(before), seconds) | {
-            "lag_oldest_s": now.total("kvcore_lag_oldest_seconds"),
-            "queue_depth": _optional_int(now.total("kvcore_queue_messages")),
-            "dead_letters": _optional_int(now.total("kvcore_queue_dead_letters")),
-            "breakers_open": sorted(now.open_breakers()),
-            "connections": _optional_int(now.total("kvcore_http_connections")),
-            "memory_bytes": _optional_int(now.total("process_resident_memory_bytes")),
-        }
-    return NodeStats(
-        url=url,
-        kind="node" if health.limits else "worker",
-        status=health.status,
-        detail="; ".join(problems),
-        version=health.version,
-        **stats,
+    if isinstance(metrics, KvcoreError):
+        problems.append(f"no metrics: {metrics}")
+    kind = "node" if health.limits else "worker"
+    stats = NodeStats(url=url, kind=kind, status=health.status, detail="; ".join(problems), version=health.version)
+    return stats if isinstance(metrics, KvcoreError) else _add_figures(stats, metrics)
+
+
+def _describe_reported(process: ClusterProcess) -> NodeStats:
+    url = f"http://{process.address}"
+    stats = NodeStats(url=url, kind=process.role, status=process.status, detail=process.detail, version=process.version)
+    return stats if process.metrics is None else _add_figures(stats, process.metrics)
+
+
+def _add_figures(stats: NodeStats, metrics: ProcessMetrics) -> NodeStats:
+    hits = sum(metrics.cache_reads.get(result, 0) for result in ("hit", "negative"))
+    reads = hits + sum(metrics.cache_reads.get(result, 0) for result in ("miss", "stale"))
+    return msgspec.structs.replace(
+        stats,
+        requests_per_s=metrics.per_second(sum(metrics.requests.values())),
+        p50_s=quantile(metrics.latency, 0.5),
+        p99_s=quantile(metrics.latency, 0.99),
+        hit_ratio=hits / reads if reads else None,
+        writes_per_s=metrics.per_second(metrics.writes if stats.kind == "node" else sum(metrics.lag.values())),
+        lag_p99_s=quantile(metrics.lag, 0.99),
+        lag_oldest_s=metrics.oldest_write_s,
+        queue_depth=metrics.queue_messages,
+        dead_letters=metrics.dead_letters,
+        breakers_open=metrics.open_breakers,
+        connections=metrics.connections,
+        memory_bytes=metrics.memory_bytes,
+        cpu=metrics.per_second(metrics.cpu_s),
     )
-
-
-def _optional_int(number: float | None) -> int | None:
-    return None if number is None else int(number)
-
-
-def _compute_rates(deltas: Samples, seconds: float) -> dict[str, float | None]:
-    def rate(name: str) -> float | None:
-        count = deltas.total(name)
-        return None if count is None else count / seconds
-
-    requests = "kvcore_http_request_duration_seconds"
-    reads = deltas.total("kvcore_cache_reads_total", "hit", "negative", "miss", "stale")
-    hits = deltas.total("kvcore_cache_reads_total", "hit", "negative") or 0.0
-    accepted = rate("kvcore_writes_total")
-    return {
-        "requests_per_s": rate(f"{requests}_count"),
-        "p50_s": deltas.quantile(requests, 0.5),
-        "p99_s": deltas.quantile(requests, 0.99),
-        "hit_ratio": hits / reads if reads else None,
-        "writes_per_s": rate("kvcore_mutations_total") if accepted is None else accepted,
-        "lag_p99_s": deltas.quantile("kvcore_lag_seconds", 0.99),
-        "cpu": rate("process_cpu_seconds_total"),
-    }
 
 
 def _format_number(template: str, number: float | None, factor: float = 1) -> str:

@@ -33,7 +33,7 @@ from kvcore.client._retry import Retries
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
 from kvcore.wire.changes import Change, ChangePage
-from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier
+from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier, ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, NodeCacheStats
 from kvcore.wire.health import ComponentHealth as Tier
 from kvcore.wire.keys import KeyPage as Page
@@ -75,6 +75,7 @@ __all__ = (
     "Page",
     "Plugin",
     "Plugins",
+    "ProcessMetrics",
     "Put",
     "QueueStats",
     "RestoreOutcome",

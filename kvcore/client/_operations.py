@@ -58,6 +58,7 @@ from kvcore.client._watch import build_changes_call
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, unwrap
 from kvcore.model import JSON, Ack
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
+from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, Ready
 from kvcore.wire.keys import DeletedPage, KeyPage, ListedKey
 from kvcore.wire.kv import PatchResponse, Value, WriteResponse
@@ -467,6 +468,10 @@ class Operations:
             return response.body.decode(errors="replace")
 
         return self._retrier.run(Call(method="GET", target="/metrics", parse=parse))
+
+    def process_metrics(self) -> Steps[ProcessMetrics]:
+        """Return what the node or worker has counted since its start, such as requests and their latency."""
+        return self._retrier.run(Call(method="GET", target="/metrics/process", parse=json_parser(ProcessMetrics)))
 
     def cache_stats(self) -> Steps[CacheStats]:
         """Return the size and the hit rate of the cache."""

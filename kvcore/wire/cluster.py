@@ -1,18 +1,79 @@
-"""The state of the whole cluster: `/admin/cluster` and `/metrics/cluster`."""
+"""The state of the whole cluster: `/admin/cluster`, `/metrics/cluster` and `/metrics/process`."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Annotated
 
 import msgspec
 from msgspec import Meta
 
-__all__ = ("Cluster", "ClusterMetrics", "ClusterProcess", "ClusterServer", "ClusterTier")
+__all__ = ("Cluster", "ClusterMetrics", "ClusterProcess", "ClusterServer", "ClusterTier", "ProcessMetrics", "quantile")
 
 
 def _enum(*values: str) -> Meta:
     """Document the values of a string. Clients still accept those that a later version adds."""
     return Meta(extra_json_schema={"enum": list(values)})
+
+
+def quantile(buckets: Mapping[str, float], share: float) -> float | None:
+    """Estimate a quantile in seconds from counts by the upper bound of their bucket. Return None if all are 0."""
+    rest, lower = share * sum(buckets.values()), 0.0
+    for upper, count in sorted((float(bound), count) for bound, count in buckets.items()):
+        if count > 0 and rest <= count:
+            return round(lower + (upper - lower) * rest / count, 6)
+        rest, lower = rest - count, upper
+    return None
+
+
+class ProcessMetrics(msgspec.Struct, frozen=True, kw_only=True):
+    """What one node or worker counted in the last `duration_s` seconds, and its present state.
+
+    Counts: `requests` for keys by kind, their `errors` by status, `cache_reads` by result, the `writes` that a node
+    sent to the queue or the store, and the `cpu_s` used. `latency` counts the requests, and `lag` the writes that a
+    worker stored, by the upper bound of their bucket in seconds.
+
+    State: `oldest_write_s` is the age of the oldest write that a worker holds. `clock_ahead_s` is how far versions are
+    ahead of the clock. Only a process that runs a worker knows `queue_messages` and `dead_letters`.
+    """
+
+    duration_s: float
+    requests: dict[str, int] = {}
+    errors: dict[str, int] = {}
+    cache_reads: dict[str, int] = {}
+    latency: dict[str, int] = {}
+    lag: dict[str, int] = {}
+    writes: int = 0
+    cpu_s: float = 0.0
+    oldest_write_s: float = 0.0
+    clock_ahead_s: float = 0.0
+    open_breakers: list[str] = []
+    queue_messages: int | None = None
+    dead_letters: int | None = None
+    connections: int = 0
+    memory_bytes: int | None = None
+
+    def since(self, before: ProcessMetrics) -> ProcessMetrics:
+        """Return the counts since an earlier reading. Both must count from the start of the same process."""
+
+        def subtract(now: Mapping[str, int], old: Mapping[str, int]) -> dict[str, int]:
+            return {name: count - old.get(name, 0) for name, count in now.items()}
+
+        return msgspec.structs.replace(
+            self,
+            duration_s=round(self.duration_s - before.duration_s, 3),
+            requests=subtract(self.requests, before.requests),
+            errors=subtract(self.errors, before.errors),
+            cache_reads=subtract(self.cache_reads, before.cache_reads),
+            latency=subtract(self.latency, before.latency),
+            lag=subtract(self.lag, before.lag),
+            writes=self.writes - before.writes,
+            cpu_s=round(self.cpu_s - before.cpu_s, 3),
+        )
+
+    def per_second(self, count: float) -> float:
+        """Return the rate of one of these counts."""
+        return count / self.duration_s if self.duration_s > 0 else 0.0
 
 
 class ClusterMetrics(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,9 +103,10 @@ class ClusterMetrics(msgspec.Struct, frozen=True, kw_only=True):
 class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
     """A node or worker, as of its last report, which is `age_s` old.
 
-    `id` changes with each start. `address` is where it listens, or the name of its `host`. `status` is that of its `/health`, or
-    `starting`, `draining` or `stopped`. `gone`: it has stopped reporting. `unknown`: its reports cannot be read now. `applied_per_s`
-    counts the writes that it brings from the queue to the store.
+    `id` changes with each start. `address` is where it listens, or the name of its `host`. `status` is that of its
+    `/health`, or `starting`, `draining` or `stopped`. `gone`: it has stopped reporting. `unknown`: its reports cannot
+    be read now. `applied_per_s` counts the writes that it brings from the queue to the store. `metrics` covers about
+    ten seconds, and is null unless the process runs.
     """
 
     id: str
@@ -61,6 +123,7 @@ class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
     requests_per_s: float | None
     applied_per_s: float | None
     memory_bytes: int | None
+    metrics: ProcessMetrics | None = None
 
 
 class ClusterServer(msgspec.Struct, frozen=True, kw_only=True):

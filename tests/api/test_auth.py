@@ -141,7 +141,7 @@ def test_an_idempotency_key_belongs_to_its_token(auth_node: AuthNode) -> None:
 
 def test_every_operation_is_protected(auth_node: AuthNode) -> None:
     """Every described operation needs a token unless it is open on purpose, and administration needs `admin` for all keys."""
-    public_paths = {"/health", "/health/live", "/health/ready", "/metrics", "/metrics/cluster"}
+    public_paths = {"/health", "/health/live", "/health/ready", "/metrics", "/metrics/cluster", "/metrics/process"}
     for path, item in auth_node.client.get("/docs/openapi.json").json()["paths"].items():
         for method, operation in item.items():
             target = path.format(key="a", id="x")

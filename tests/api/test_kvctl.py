@@ -155,6 +155,8 @@ def test_top_measures_each_node(queue_node: PoisonNode, embedded: NodeProcess) -
     first, second = kvctl_json("top", *urls)
     assert (first["status"], second["status"]) == ("healthy", "healthy")
     assert (first["queue_depth"], second["queue_depth"]) == (0, None)
+    (reported,) = kvctl_json("top", "--url", queue_node.url)
+    assert (reported["url"], reported["status"], reported["queue_depth"]) == (queue_node.url, "healthy", 0)
     result = kvctl("top", *urls, "--url", "http://127.0.0.1:1")
     assert (result.exit_code, "unreachable" in result.stdout) == (1, True)
 

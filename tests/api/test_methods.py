@@ -14,6 +14,7 @@ VOLATILE_PATHS = (
     "/health",
     "/metrics",
     "/metrics/cluster",
+    "/metrics/process",
     "/admin/cluster",
     "/admin/config",
     "/admin/queue",

@@ -16,7 +16,7 @@ from kvcore.node.admin.cache_stats import get_read_counts
 from kvcore.node.admin.operations import Administration
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Instance, Node
-from kvcore.wire.cluster import ClusterMetrics
+from kvcore.wire.cluster import ClusterMetrics, ProcessMetrics
 from kvcore.wire.health import Alive, CacheStats, Health, NodeCacheStats, Ready
 
 __all__ = ("CacheStatsController", "ClusterMetricsController", "HealthController", "MetricsPage")
@@ -59,8 +59,8 @@ class HealthController(Controller):
 
         The status is 503 if the node is unhealthy.
         """
-        report = await instance.health()
-        return json_response(report, NO_STORE, status=503) if report.status == "unhealthy" else report
+        health = await instance.health()
+        return json_response(health, NO_STORE, status=503) if health.status == "unhealthy" else health
 
     @endpoint("GET", "/health/live", operation_id="getLiveness", access="open")
     async def live(self) -> Alive:
@@ -87,6 +87,11 @@ class HealthController(Controller):
     async def metrics(self, metrics_page: MetricsPage) -> Response:
         """Return the metrics in the Prometheus text format."""
         return make_response(metrics_page.render(), CONTENT_TYPE_LATEST.encode(), NO_STORE)
+
+    @endpoint("GET", "/metrics/process", operation_id="getProcessMetrics", access="token", open_if="open_metrics")
+    async def process_metrics(self, instance: Instance) -> ProcessMetrics:
+        """Return what this node or worker has counted since its start. The cluster view has the same for all."""
+        return instance.reporter.read_metrics()
 
 
 class ClusterMetricsController(Controller):

@@ -17,13 +17,13 @@ from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
 from kvcore.plugins import PluginRegistry
 
-__all__ = ("TierReport", "clock_findings", "examine")
+__all__ = ("TierFindings", "clock_findings", "examine")
 
 _TIMEOUT_S: Final = 20.0
 SKEW_WARNING_MS: Final = 1000
 
 
-class TierReport(msgspec.Struct, frozen=True, kw_only=True):
+class TierFindings(msgspec.Struct, frozen=True, kw_only=True):
     """The findings about one tier. None: about this machine and its plugins."""
 
     tier: Kind | None
@@ -31,19 +31,19 @@ class TierReport(msgspec.Struct, frozen=True, kw_only=True):
     findings: Sequence[Finding]
 
 
-async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[TierReport]:
+async def examine(resolved: ResolvedSettings, plugins: PluginRegistry) -> list[TierFindings]:
     """Examine all tiers at the same time."""
     settings = resolved.settings
     kinds = list(resolved.backends)
     names = [str(getattr(settings, kind).backend) for kind in kinds]
     diagnoses = await asyncio.gather(*(_examine_tier(resolved, plugins, kind) for kind in kinds))
-    reports = [
-        TierReport(tier=kind, backend=name, findings=diagnosis.findings)
+    sections = [
+        TierFindings(tier=kind, backend=name, findings=diagnosis.findings)
         for kind, name, diagnosis in zip(kinds, names, diagnoses, strict=True)
     ]
     ahead_ms = {name: ms for diagnosis in diagnoses for name, ms in diagnosis.ahead_ms.items()}
     local_findings = [*clock_findings(ahead_ms, int(settings.clock.max_ahead_s * 1000)), *_plugin_findings(plugins)]
-    return [*reports, TierReport(tier=None, backend="", findings=local_findings)] if local_findings else reports
+    return [*sections, TierFindings(tier=None, backend="", findings=local_findings)] if local_findings else sections
 
 
 async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kind: Kind) -> Diagnosis:

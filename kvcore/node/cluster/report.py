@@ -1,22 +1,25 @@
 """What a process reports about itself.
 
-It reports rates, which it measures with its own monotonic clock. So restarts and wrong clocks do not change the sums.
+It measures time with its own monotonic clock. So restarts and wrong clocks do not change the sums.
 """
 
 from __future__ import annotations
 
 import mmap
+import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
 from kvcore.node.metrics.families import Metrics
+from kvcore.wire.cluster import ProcessMetrics
 
-__all__ = ("REQUEST_KINDS", "Counts", "Rates", "Report", "add_up", "compute_rates", "quantile", "read_memory_bytes")
+__all__ = ("REQUEST_KINDS", "Report", "add_up", "read_metrics")
 
 K = TypeVar("K")
+N = TypeVar("N", int, float)
 
 REQUEST_KINDS: Final = {
     "reads": ("getValue", "getRawValue", "getRawValueByQuery"),
@@ -29,16 +32,6 @@ REQUEST_KINDS: Final = {
 _KIND_OF: Final = {operation: kind for kind, operations in REQUEST_KINDS.items() for operation in operations}
 _EXPECTED_STATUSES: Final = ("404", "412", "499")
 """The key does not exist, it has another version, or the client has cancelled its request."""
-
-
-class Rates(msgspec.Struct, frozen=True):
-    """Events per second: requests by kind, errors by status, reads by cache result, and durations by the bound of their bucket."""
-
-    requests: dict[str, float] = {}
-    errors: dict[str, float] = {}
-    cache_reads: dict[str, float] = {}
-    latency: dict[float, float] = {}
-    lag: dict[float, float] = {}
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -55,36 +48,42 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     status: str
     uptime_s: float
     detail: str = ""
-    rates: Rates = Rates()
-    oldest_write_s: float = 0.0
+    metrics: ProcessMetrics = ProcessMetrics(duration_s=0.0)
     cache_staleness_s: float | None = None
-    connections: int = 0
-    memory_bytes: int | None = None
 
 
-class Counts(NamedTuple):
-    """The events of `Rates` since the start of the process, at a time in seconds."""
+def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]) -> ProcessMetrics:
+    """Return the counts since the start of this process, and its present state."""
+    requests, errors, latency = [], [], []
+    for (operation, status), histogram in metrics.http.requests.items():
+        buckets = _name_buckets(histogram.buckets())
+        if operation in _KIND_OF:
+            requests.append({_KIND_OF[operation]: sum(buckets.values())})
+            latency.append(buckets)
+        if _is_error(operation, status):
+            errors.append({status: sum(buckets.values())})
+    queue = metrics.worker.queue_stats
+    return ProcessMetrics(
+        duration_s=round(uptime_s, 3),
+        requests=add_up(requests),
+        errors=add_up(errors),
+        cache_reads={result: int(counter.value) for result, counter in metrics.reads.results.items()},
+        latency=add_up(latency),
+        lag=_name_buckets(metrics.worker.lag.buckets()),
+        writes=int(sum(counter.value for counter in metrics.writes.by_destination.values())),
+        cpu_s=round(time.process_time(), 3),
+        oldest_write_s=round(metrics.worker.oldest_s(), 3),
+        clock_ahead_s=metrics.clock_ahead.value,
+        open_breakers=sorted(open_breakers),
+        queue_messages=None if queue is None else sum([*queue.waiting.values(), *(queue.unacked or {}).values()]),
+        dead_letters=None if queue is None else queue.dead_letters,
+        connections=int(metrics.http.connections.value),
+        memory_bytes=_read_memory_bytes(),
+    )
 
-    at_s: float
-    requests: dict[str, float]
-    errors: dict[str, float]
-    cache_reads: dict[str, float]
-    latency: dict[float, float]
-    lag: dict[float, float]
 
-    @classmethod
-    def read(cls, metrics: Metrics, at_s: float) -> Counts:
-        """Return the present counts."""
-        requests, errors, latency = [], [], []
-        for (operation, status), histogram in metrics.http.requests.items():
-            buckets = histogram.buckets()
-            if operation in _KIND_OF:
-                requests.append({_KIND_OF[operation]: sum(buckets.values())})
-                latency.append(buckets)
-            if _is_error(operation, status):
-                errors.append({status: sum(buckets.values())})
-        cache_reads: dict[str, float] = {result: counter.value for result, counter in metrics.reads.results.items()}
-        return cls(at_s, add_up(requests), add_up(errors), cache_reads, add_up(latency), metrics.worker.lag.buckets())
+def _name_buckets(buckets: Mapping[float, float]) -> dict[str, int]:
+    return {str(bound): int(count) for bound, count in buckets.items()}
 
 
 def _is_error(operation: str, status: str) -> bool:
@@ -94,42 +93,16 @@ def _is_error(operation: str, status: str) -> bool:
     return is_for_keys and status >= "400" and status not in _EXPECTED_STATUSES
 
 
-def compute_rates(before: Counts, now: Counts, min_duration_s: float) -> Rates:
-    """Return the rates between two moments."""
-    duration_s = max(min_duration_s, now.at_s - before.at_s)
-
-    def per_second(old: Mapping[K, float], new: Mapping[K, float]) -> dict[K, float]:
-        return {name: round((count - old.get(name, 0)) / duration_s, 3) for name, count in new.items()}
-
-    return Rates(
-        per_second(before.requests, now.requests),
-        per_second(before.errors, now.errors),
-        per_second(before.cache_reads, now.cache_reads),
-        per_second(before.latency, now.latency),
-        per_second(before.lag, now.lag),
-    )
-
-
-def add_up(tables: Iterable[Mapping[K, float]]) -> dict[K, float]:
+def add_up(tables: Iterable[Mapping[K, N]]) -> dict[K, N]:
     """Return the sum for each name."""
-    total: dict[K, float] = {}
+    total: dict[K, N] = {}
     for table in tables:
         for name, value in table.items():
             total[name] = total.get(name, 0) + value
     return total
 
 
-def quantile(buckets: Mapping[float, float], share: float) -> float | None:
-    """Estimate a quantile from the counts by upper bound. Return None if all are 0."""
-    rest, lower = share * sum(buckets.values()), 0.0
-    for upper, count in sorted(buckets.items()):
-        if count > 0 and rest <= count:
-            return round(lower + (upper - lower) * rest / count, 6)
-        rest, lower = rest - count, upper
-    return None
-
-
-def read_memory_bytes() -> int | None:
+def _read_memory_bytes() -> int | None:
     """Return the resident memory of this process, or None if the system is not Linux."""
     try:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE

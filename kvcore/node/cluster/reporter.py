@@ -16,11 +16,12 @@ import msgspec
 from kvcore import __version__
 from kvcore.backends import Capability, Kind, Reports, require
 from kvcore.errors import UnavailableError
-from kvcore.node.cluster.report import Counts, Report, compute_rates, read_memory_bytes
+from kvcore.node.cluster.report import Report, read_metrics
 from kvcore.node.cluster.shared_call import SharedCall
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
+from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import Health
 
 __all__ = ("FORGET_AFTER_S", "GONE_AFTER_S", "Reporter", "background_call")
@@ -31,7 +32,7 @@ GONE_AFTER_S: Final = 10.0
 FORGET_AFTER_S: Final = 300.0
 _INTERVAL_S: Final = 2.0
 _WINDOW_SAMPLES: Final = 6
-"""Rates are averages since the oldest of so many samples: about ten seconds."""
+"""A report has the counts since the oldest of so many samples: about ten seconds."""
 _HEALTH_INTERVAL_S: Final = 15.0
 """A health check writes to the store and the queue, so it is rare while nothing points to a problem."""
 _PURGE_INTERVAL_S: Final = 60.0
@@ -85,7 +86,7 @@ class Reporter:
         self._host = self._address = socket.gethostname()
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
-        self._samples = deque([Counts.read(metrics, self._started_at)], _WINDOW_SAMPLES)
+        self._samples = deque([self.read_metrics()], _WINDOW_SAMPLES)
         self._saving_since = dict.fromkeys(self.report_tiers, -math.inf)  # infinity while saving fails
 
     def set_address(self, host: str, port: int) -> None:
@@ -96,6 +97,11 @@ class Reporter:
     def is_reliable(self, kind: Kind) -> bool:
         """Return True if a tier has taken reports for so long that every running process has a recent one there."""
         return self._now_s() - self._saving_since[kind] > GONE_AFTER_S
+
+    def read_metrics(self) -> ProcessMetrics:
+        """Return the counts since the start of this process, and its present state."""
+        open_breakers = (kind for kind, tier in self._tiers.items() if tier.breaker.state is not BreakerState.CLOSED)
+        return read_metrics(self._metrics, self._now_s() - self._started_at, open_breakers)
 
     async def report(self) -> Report:
         """Return the present state of this process."""
@@ -113,7 +119,7 @@ class Reporter:
                 group.create_task(self._save_periodically(tier))
             while True:
                 await asyncio.sleep(_INTERVAL_S)
-                self._samples.append(Counts.read(self._metrics, self._now_s()))
+                self._samples.append(self.read_metrics())
 
     async def aclose(self) -> None:
         """Report that this process has stopped, after `run` was cancelled."""
@@ -161,7 +167,7 @@ class Reporter:
         )
 
     def _build_report(self, status: str, detail: str = "") -> Report:
-        metrics, now_s = self._metrics, self._now_s()
+        recent = self.read_metrics().since(self._samples[0])
         serves_cache = self._role == "node" and "cache" in self._tiers
         return Report(
             id=self.process_id,
@@ -171,12 +177,10 @@ class Reporter:
             version=__version__,
             status=status,
             detail=detail,
-            uptime_s=now_s - self._started_at,
-            rates=compute_rates(self._samples[0], Counts.read(metrics, now_s), _INTERVAL_S),
-            oldest_write_s=round(metrics.worker.oldest_s(), 3),
-            cache_staleness_s=round(metrics.invalidation.lag.value, 3) if serves_cache else None,
-            connections=int(metrics.http.connections.value),
-            memory_bytes=read_memory_bytes(),
+            uptime_s=self._now_s() - self._started_at,
+            # Just after the start, a few events would make a very high rate.
+            metrics=msgspec.structs.replace(recent, duration_s=max(_INTERVAL_S, recent.duration_s)),
+            cache_staleness_s=round(self._metrics.invalidation.lag.value, 3) if serves_cache else None,
         )
 
 

@@ -14,12 +14,20 @@ import msgspec
 
 from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerState
 from kvcore.errors import UnavailableError
-from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up, quantile
+from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
 from kvcore.node.cluster.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.secret import redact
-from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier
+from kvcore.wire.cluster import (
+    Cluster,
+    ClusterMetrics,
+    ClusterProcess,
+    ClusterServer,
+    ClusterTier,
+    ProcessMetrics,
+    quantile,
+)
 from kvcore.wire.health import Health
 
 __all__ = ("ClusterView",)
@@ -217,15 +225,22 @@ def _without_replaced(processes: Sequence[_Process]) -> list[_Process]:
 
 def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
     reports = [report for report, _, status in processes if status not in _NOT_RUNNING]
-    rates = [report.rates for report in reports]
-    requests, reads = add_up(rate.requests for rate in rates), add_up(rate.cache_reads for rate in rates)
-    latency, read_count = add_up(rate.latency for rate in rates), sum(reads.values())
-    lags = [quantile(add_up(rate.lag for rate in rates), 0.99), *(report.oldest_write_s for report in reports)]
+
+    def add_rates(get_counts: Callable[[ProcessMetrics], Mapping[str, int]]) -> dict[str, float]:
+        return add_up(
+            {name: report.metrics.per_second(count) for name, count in get_counts(report.metrics).items()}
+            for report in reports
+        )
+
+    requests, reads = add_rates(lambda metrics: metrics.requests), add_rates(lambda metrics: metrics.cache_reads)
+    latency, read_count = add_rates(lambda metrics: metrics.latency), sum(reads.values())
+    lag_s = quantile(add_rates(lambda metrics: metrics.lag), 0.99)
+    lags = [lag_s, *(report.metrics.oldest_write_s for report in reports)]
     return ClusterMetrics(
         nodes=sum(report.role == "node" for report in reports),
         workers=sum(report.role == "worker" for report in reports),
         requests_per_s={kind: round(requests.get(kind, 0.0), 3) for kind in REQUEST_KINDS},
-        errors_per_s={status: round(rate, 3) for status, rate in add_up(rate.errors for rate in rates).items()},
+        errors_per_s={status: round(rate, 3) for status, rate in add_rates(lambda metrics: metrics.errors).items()},
         latency_p50_s=quantile(latency, 0.5),
         latency_p99_s=quantile(latency, 0.99),
         hit_ratio=round((reads.get("hit", 0) + reads.get("negative", 0)) / read_count, 4) if read_count else None,
@@ -233,15 +248,15 @@ def _add_up(processes: Sequence[_Process], gap: str) -> ClusterMetrics:
         cache_staleness_s=max(
             (report.cache_staleness_s for report in reports if report.cache_staleness_s is not None), default=None
         ),
-        connections=sum(report.connections for report in reports if report.role == "node"),
-        memory_bytes=sum(report.memory_bytes or 0 for report in reports) or None,
+        connections=sum(report.metrics.connections for report in reports if report.role == "node"),
+        memory_bytes=sum(report.metrics.memory_bytes or 0 for report in reports) or None,
         detail=gap,
     )
 
 
 def _describe_process(process: _Process) -> ClusterProcess:
     report, age_s, status = process
-    is_running = status not in _NOT_RUNNING
+    is_running, metrics = status not in _NOT_RUNNING, report.metrics
     silence = "" if status == "stopped" else f"no report for {age_s:.0f} s"
     return ClusterProcess(
         id=report.id,
@@ -253,9 +268,10 @@ def _describe_process(process: _Process) -> ClusterProcess:
         detail=redact(report.detail) if is_running else silence,
         age_s=round(age_s, 1),
         uptime_s=round(report.uptime_s, 1),
-        requests_per_s=round(sum(report.rates.requests.values()), 3) if is_running else None,
-        applied_per_s=round(sum(report.rates.lag.values()), 3) if is_running else None,
-        memory_bytes=report.memory_bytes if is_running else None,
+        requests_per_s=round(metrics.per_second(sum(metrics.requests.values())), 3) if is_running else None,
+        applied_per_s=round(metrics.per_second(sum(metrics.lag.values())), 3) if is_running else None,
+        memory_bytes=metrics.memory_bytes if is_running else None,
+        metrics=metrics if is_running else None,
     )
 
 

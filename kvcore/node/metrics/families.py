@@ -350,7 +350,7 @@ class TierMetrics:
             self._pools[tier.kind] = require(tier.backend, Capability.STATUS), self._retries.labels(tier.kind)
 
     def has_disconnected_backend(self) -> bool:
-        """Return True if a backend that reports its connections has none."""
+        """Return True if a backend that counts its connections has none."""
         self._update_pools()
         return any(state == "open" and not gauge.value for (_, state), gauge in self._connections.items())
 
@@ -420,6 +420,7 @@ class WorkerMetrics:
             "kvcore_queue_dead_letters", "Writes that the store refused. NaN: not known."
         ).labels()
         self._dead_letters.set(math.nan)
+        self.queue_stats: QueueStats | None = None
 
     def set_oldest_unacked(self, oldest: Version | None) -> None:
         """Set the oldest mutation that was received and not applied yet. None: there is none."""
@@ -440,7 +441,8 @@ class WorkerMetrics:
         return self._retries.labels(operation)
 
     def set_queue_stats(self, stats: QueueStats | None) -> None:
-        """Show the state of the queue. None: it does not response."""
+        """Show the state of the queue. None: it does not respond."""
+        self.queue_stats = stats
         self._messages.clear()
         self._consumers.clear()
         self._dead_letters.set(math.nan)

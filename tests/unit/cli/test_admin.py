@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import httpx
+import msgspec
 import pytest
 
-from kvcore.cli._snapshots import Samples
 from kvcore.cli._top import compute_stats
-from kvcore.client import Health
+from kvcore.client import Health, Limits, ProcessMetrics
+from tests.support.cluster_views import make_process, make_view
 from tests.support.fake_node import FakeNode, connect_kvctl, data_response, failed_result, kvctl, problem, stored_result
 from tests.unit.transfer.memory_node import MemoryNode
 
@@ -92,41 +93,67 @@ def test_a_response_cannot_control_the_terminal(
     assert output.replace("\n", "").replace("\t", "").isprintable()
 
 
-def requests(count: int) -> str:
-    """Return the metrics of requests that each took up to 0.1 s."""
-    name, operation = "kvcore_http_request_duration_seconds", 'operation="getValue"'
-    buckets = "".join(f'{name}_bucket{{{operation},le="{bound}"}} {count}\n' for bound in ("0.1", "+Inf"))
-    return f"{buckets}{name}_count{{{operation}}} {count}\n"
-
-
-METRICS = """kvcore_http_request_duration_seconds_count{operation="getMetrics"} 100
-kvcore_writes_total{path="queue"} 116
-kvcore_writes_total{path="store"} 4
-kvcore_cache_reads_total{result="hit"} 5
-kvcore_cache_reads_total{result="negative"} 1
-kvcore_cache_reads_total{result="miss"} 2
-kvcore_cache_reads_total{result="bypass"} 50
-kvcore_queue_messages{state="waiting"} 3
-kvcore_queue_messages{state="unacked"} 2
-kvcore_queue_dead_letters NaN
-kvcore_breaker_open{tier="store"} 1
-kvcore_breaker_open{tier="cache"} 0
-kvcore_http_connections 7
-process_resident_memory_bytes 1000
-process_cpu_seconds_total 2
-"""
-
-
 def test_top_computes_the_statistics_of_an_interval() -> None:
-    """Requests of monitoring do not count, and a counter that was reset counts from zero."""
-    writes = 'kvcore_writes_total{path="queue"} 100\nkvcore_writes_total{path="store"} 100\n'
-    before, now = Samples.parse(requests(92) + writes), Samples.parse(requests(100) + METRICS)
-    health = Health(status="healthy", components={}, version="1.0", node="a1", profile="memory")
-    stats = compute_stats("http://a", health, before, now, 4)
+    """Only what was counted meanwhile makes the rates. A worker shows the writes that it has stored."""
+    before = ProcessMetrics(duration_s=60, requests={"reads": 92}, latency={"0.1": 92}, writes=100)
+    now = ProcessMetrics(
+        duration_s=64,
+        requests={"reads": 100},
+        latency={"0.1": 100},
+        lag={"0.5": 12},
+        cache_reads={"hit": 5, "negative": 1, "miss": 2, "bypass": 50},
+        writes=120,
+        cpu_s=2,
+        queue_messages=5,
+        open_breakers=["store"],
+        connections=7,
+        memory_bytes=1000,
+    )
+    worker = msgspec.convert(HEALTH, Health)
+    health = msgspec.structs.replace(worker, limits=Limits(max_key_bytes=1, max_value_bytes=1))
+    stats = compute_stats("http://a", health, now.since(before))
     assert (stats.requests_per_s, stats.writes_per_s, stats.hit_ratio) == (2.0, 5.0, 0.75)
     assert stats.p50_s == pytest.approx(0.05)
     assert (stats.queue_depth, stats.dead_letters, stats.breakers_open) == (5, None, ["store"])
     assert (stats.connections, stats.memory_bytes, stats.cpu) == (7, 1000, 0.5)
+    assert compute_stats("http://a", worker, now.since(before)).writes_per_s == 3.0
+
+
+VIEW = make_view(
+    make_process("a1", "10.0.0.1:8000", metrics=ProcessMetrics(duration_s=10, requests={"reads": 70})),
+    make_process("b1", "10.0.0.2:8000", metrics=ProcessMetrics(duration_s=10, requests={"reads": 30})),
+    make_process("c1", "10.0.0.3:8000", status="gone", metrics=None),
+)
+
+
+@pytest.mark.parametrize(
+    ("view", "options", "expected"),
+    [
+        (data_response(msgspec.to_builtins(VIEW)), (), {"http://a": 7.0, "http://10.0.0.2:8000": 3.0}),
+        (data_response(msgspec.to_builtins(VIEW)), ("--interval", "0.1"), {"http://a": 2.0}),
+        (problem(403, "forbidden"), (), {"http://a": 2.0}),
+    ],
+    ids=["view", "interval", "no scope"],
+)
+def test_top_asks_a_process_only_without_the_cluster_view(
+    node: FakeNode,
+    monkeypatch: pytest.MonkeyPatch,
+    view: httpx.Response,
+    options: tuple[str, ...],
+    expected: dict[str, float],
+) -> None:
+    """The view adds the other running processes. A process that restarts meanwhile counts from zero."""
+    monkeypatch.setattr("kvcore.cli._top._DEFAULT_INTERVAL_S", 0.1)
+    readings = iter([{"duration_s": 60, "requests": {"reads": 500}}, {"duration_s": 4, "requests": {"reads": 8}}])
+
+    def respond(request: httpx.Request) -> httpx.Response:
+        if request.url.path == "/admin/cluster":
+            return view
+        return httpx.Response(200, json=HEALTH if request.url.path == "/health" else next(readings))
+
+    node.respond_with(respond)
+    result = kvctl("top", "--json", "--url", "http://a", *options)
+    assert (result.exit_code, {row["url"]: row["requests_per_s"] for row in json.loads(result.stdout)}) == (0, expected)
 
 
 @pytest.mark.parametrize(

@@ -9,9 +9,10 @@ import msgspec
 import pytest
 
 from kvcore.cli._findings import diagnose
-from kvcore.cli._snapshots import NodeSnapshot, Samples
-from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, QueueStats, Setting, Tier
+from kvcore.cli._snapshots import NodeSnapshot
+from kvcore.client import Backend, Channel, Health, Limits, Plugin, Plugins, ProcessMetrics, QueueStats, Setting, Tier
 from kvcore.errors import RequestError, UnauthenticatedError, UnavailableError, UnsupportedError
+from tests.support.cluster_views import make_process, make_view
 from tests.support.fake_node import FakeNode, kvctl
 
 A, B, C = "http://a:8000", "http://b:8000", "http://c:8001"
@@ -47,11 +48,17 @@ def queue(waiting: int | None = 0, consumers: int | None = 1, dead_letters: int 
     return QueueStats(channels={"writes": Channel(waiting=waiting, consumers=consumers)}, dead_letters=dead_letters)
 
 
+def metrics(**members: Any) -> ProcessMetrics:
+    """Return the metrics of an idle process, except for these members."""
+    return ProcessMetrics(duration_s=10, **members)
+
+
 def make_snapshot(url: str = A, **members: Any) -> NodeSnapshot:
     """Return the responses of a healthy node, except for these members."""
     defaults: dict[str, Any] = {
         "health": health(),
-        "metrics": Samples({}),
+        "metrics": metrics(),
+        "cluster": make_view(make_process("a1", "a:8000")),
         "settings": settings(),
         "plugins": PLUGINS,
         "queue": queue(),
@@ -62,13 +69,18 @@ def make_snapshot(url: str = A, **members: Any) -> NodeSnapshot:
 
 def same_responses(response: object) -> dict[str, Any]:
     """Return the same response for each query."""
-    return dict.fromkeys(("health", "metrics", "settings", "plugins", "queue", "lag_s"), response)
+    return dict.fromkeys(("health", "metrics", "cluster", "settings", "plugins", "queue", "lag_s"), response)
 
 
 def worker(**members: Any) -> NodeSnapshot:
     """Return the responses of a healthy worker, which has only health and metrics."""
-    defaults = {"health": health(is_worker=True), "metrics": Samples({})}
+    defaults = {"health": health(is_worker=True), "metrics": metrics()}
     return make_snapshot(C, **{**same_responses(NOT_FOUND), **defaults, **members})
+
+
+def with_other_process(**members: Any) -> list[NodeSnapshot]:
+    """Return a healthy node whose cluster view has a process with these members."""
+    return [make_snapshot(cluster=make_view(make_process("a1", "a:8000"), make_process("d1", "d:8000", **members)))]
 
 
 def make_mismatched_nodes(setting: str) -> list[NodeSnapshot]:
@@ -77,7 +89,7 @@ def make_mismatched_nodes(setting: str) -> list[NodeSnapshot]:
 
 
 NO_QUEUE: dict[str, Any] = dict.fromkeys(("queue", "lag_s"), UnsupportedError("no queue"))
-NO_TOKEN: dict[str, Any] = dict.fromkeys(("settings", "plugins", "queue"), UnauthenticatedError("no token"))
+NO_TOKEN: dict[str, Any] = dict.fromkeys(("cluster", "settings", "plugins", "queue"), UnauthenticatedError("no token"))
 SQLITE_SETTINGS = settings(store__backend="sqlite")
 
 CASES = {
@@ -91,19 +103,19 @@ CASES = {
         ["warning circuit breakers"],
     ),
     "a process has an open breaker": (
-        [make_snapshot(metrics=Samples.parse('kvcore_breaker_open{tier="cache"} 1\n'))],
+        [make_snapshot(metrics=metrics(open_breakers=["cache"]))],
         ["warning circuit breakers"],
     ),
     "versions are ahead": (
-        [make_snapshot(metrics=Samples.parse("kvcore_clock_ahead_seconds 1.5\n"))],
+        [make_snapshot(metrics=metrics(clock_ahead_s=1.5))],
         ["warning clock"],
     ),
     "versions are too far ahead": (
-        [make_snapshot(metrics=Samples.parse("kvcore_clock_ahead_seconds 70\n"))],
+        [make_snapshot(metrics=metrics(clock_ahead_s=70))],
         ["error clock"],
     ),
     "a worker cannot store": (
-        [make_snapshot(), worker(metrics=Samples.parse("kvcore_lag_oldest_seconds 61\n"))],
+        [make_snapshot(), worker(metrics=metrics(oldest_write_s=61))],
         ["warning lag"],
     ),
     "writes do not reach the store": ([make_snapshot(lag_s=UNAVAILABLE)], ["error lag"]),
@@ -131,6 +143,15 @@ CASES = {
         ["warning workers"],
     ),
     "workers are not known": ([make_snapshot(queue=queue(consumers=None))], ["warning workers"]),
+    "only the view has a worker": (
+        [make_snapshot(queue=queue(consumers=None), cluster=make_view(make_process("d1", "d:8001", role="worker")))],
+        [],
+    ),
+    "another process is unhealthy": (with_other_process(status="unhealthy"), ["error health"]),
+    "another process is gone": (with_other_process(status="gone", version="0.9", metrics=None), ["warning health"]),
+    "another process was stopped": (with_other_process(status="stopped", version="0.9", metrics=None), []),
+    "another process has a wrong clock": (with_other_process(metrics=metrics(clock_ahead_s=70)), ["error clock"]),
+    "another process has another version": (with_other_process(version="1.1"), ["warning versions"]),
     "dead letters": ([make_snapshot(queue=queue(dead_letters=3))], ["warning dead letters"]),
     "different TTLs in the cache": (make_mismatched_nodes("cache__ttl_s"), ["warning setting cache.ttl_s"]),
     "different limits": (make_mismatched_nodes("limits__max_value_bytes"), ["warning setting limits.max_value_bytes"]),
@@ -149,7 +170,7 @@ CASES = {
 @pytest.mark.parametrize(("snapshots", "expected"), CASES.values(), ids=CASES)
 def test_the_findings_name_what_is_wrong(snapshots: list[NodeSnapshot], expected: list[str]) -> None:
     """Each problem is found once, with evidence and what to do."""
-    findings = [finding for report in diagnose(snapshots) for finding in report.findings if finding.level != "ok"]
+    findings = [finding for part in diagnose(snapshots) for finding in part.findings if finding.level != "ok"]
     assert [f"{finding.level} {finding.subject}" for finding in findings] == expected
     assert all(finding.evidence and finding.remedy for finding in findings)
 
