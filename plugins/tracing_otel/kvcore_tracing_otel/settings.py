@@ -38,9 +38,10 @@ class OtelSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         Meta(
             ge=0,
             le=1,
-            description="Fraction of requests to sample. Requests with a `traceparent` follow the caller's decision.",
+            description="Fraction of requests to sample. A sampled request leaves the fast path. Requests with a"
+            " `traceparent` follow the caller's decision.",
         ),
-    ] = 1.0
+    ] = 0.01
 
     def __post_init__(self) -> None:
         """Refuse an invalid endpoint early, so that a password in it is never shown."""

@@ -124,6 +124,12 @@ async def test_the_sample_ratio_applies_only_without_a_caller(collector: Collect
         assert [should_sample(tracer, traceparent) for traceparent in (SAMPLED, NOT_SAMPLED, "")] == [1, 0, ratio]
 
 
+async def test_few_requests_are_sampled_by_default(collector: Collector) -> None:
+    """Turning tracing on must not turn the fast path off."""
+    async with collector.tracer() as tracer:
+        assert 0 < sum(should_sample(tracer, "") for _ in range(5000)) < 150
+
+
 async def test_a_new_trace_is_sampled_once(collector: Collector) -> None:
     """The ratio is that of the exported spans, and each passes the decision on."""
     async with collector.tracer(sample_ratio=0.1) as tracer:
