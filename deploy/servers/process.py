@@ -14,6 +14,7 @@ import psutil
 
 from deploy.servers.ports import HOST
 from deploy.servers.process_tree import freeze, is_alive, kill_frozen, list_process_tree, thaw
+from kvcore.backoff import exponential_delays
 
 __all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "run_tool", "wait_until")
 
@@ -36,7 +37,7 @@ def wait_until(
         ServerError: `timeout_s` seconds have passed. The message includes `what` and the last error.
     """
     deadline_at = time.monotonic() + timeout_s
-    delay_s = 0.01
+    delays = exponential_delays(0.01, max_delay_s)
     while True:
         reason: Exception | None = None
         try:
@@ -46,8 +47,7 @@ def wait_until(
             reason = error
         if time.monotonic() > deadline_at:
             raise ServerError(f"{what}: not within {timeout_s:g} s" + (f" ({reason})" if reason else ""))
-        time.sleep(delay_s)  # some conditions are expensive: they start a program
-        delay_s = min(2 * delay_s, max_delay_s)
+        time.sleep(next(delays))  # some conditions are expensive: they start a program
 
 
 def clean_environment(folder: Path) -> dict[str, str]:
