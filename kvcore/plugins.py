@@ -158,7 +158,7 @@ class PluginRegistry:
             for name, plugin in sorted(self._manager.list_name_plugin())
         ]
 
-    def report(self, item: object, reason: str) -> None:
+    def mark_broken(self, item: object, reason: str) -> None:
         """List the plugin that provided a factory or a command group as broken."""
         self.add_broken(self._get_provider(item), reason)
 
@@ -254,8 +254,8 @@ class PluginRegistry:
                     plugins = " and ".join(sorted(repr(self._get_provider(item)) for item in (first, factory)))
                     reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
                     self._conflicts[section, factory.name] = reason
-                    self.report(first, reason)
-                    self.report(factory, reason)
+                    self.mark_broken(first, reason)
+                    self.mark_broken(factory, reason)
         return factories
 
     @contextmanager

@@ -81,7 +81,7 @@ def serve_commands(folder: Path, handle_command: Callable[[Request, ProgressCall
             thread.join()
 
 
-def send_command(folder: Path, request: Request, report: ProgressCallback = lambda _: None) -> Any:
+def send_command(folder: Path, request: Request, on_progress: ProgressCallback = lambda _: None) -> Any:
     """Send a request to the supervisor and return the result.
 
     Raises:
@@ -98,7 +98,7 @@ def send_command(folder: Path, request: Request, report: ProgressCallback = lamb
                 for line in stream:
                     match msgspec.json.decode(line, type=Reply):
                         case ProgressMessage(text):
-                            report(text)
+                            on_progress(text)
                         case Result(value):
                             return value
                         case Failure(reason):

@@ -35,7 +35,7 @@ def note(text: str) -> None:
 
 @contextmanager
 def timed_step(label: str) -> Iterator[None]:
-    """Report how long a step took. On a terminal, also show a running timer."""
+    """Print how long a step took. On a terminal, also show a running timer."""
     started_at = time.monotonic()
     with _show_timer(label) if Console(stderr=True).is_terminal else nullcontext():
         yield

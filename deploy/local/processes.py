@@ -16,7 +16,7 @@ from deploy.servers import ServerError, ServerProcess
 __all__ = ("ProcessInfo", "ProcessManager", "ProgressCallback", "UnknownNameError", "get_state", "resolve_names")
 
 ProgressCallback = Callable[[str], None]
-"""Reports progress to the user."""
+"""Shows progress to the user."""
 
 
 class UnknownNameError(Exception):
@@ -62,7 +62,7 @@ def get_state(process: ServerProcess) -> str:
 class ProcessManager:
     """The processes of a topology. Safe for concurrent use.
 
-    Each command takes process names or kinds, such as `nodes`, and reports each step through `report`. An unknown name raises
+    Each command takes process names or kinds, such as `nodes`, and passes each step to `on_progress`. An unknown name raises
     UnknownNameError.
     """
 
@@ -97,11 +97,11 @@ class ProcessManager:
             for process in processes
         ]
 
-    def kill(self, names: Sequence[str], report: ProgressCallback) -> None:
+    def kill(self, names: Sequence[str], on_progress: ProgressCallback) -> None:
         """Kill the processes. They stay down until restarted."""
-        self._for_each(ServerProcess.kill, names, report)
+        self._for_each(ServerProcess.kill, names, on_progress)
 
-    def pause(self, names: Sequence[str], report: ProgressCallback) -> None:
+    def pause(self, names: Sequence[str], on_progress: ProgressCallback) -> None:
         """Suspend the processes. Their connections stay open.
 
         Raises:
@@ -110,13 +110,13 @@ class ProcessManager:
         for process in self._select(names):
             if not process.is_running:
                 raise ServerError(f"{process.name} is {get_state(process)}: restart it first")
-        self._for_each(ServerProcess.pause, names, report)
+        self._for_each(ServerProcess.pause, names, on_progress)
 
-    def resume(self, names: Sequence[str], report: ProgressCallback) -> None:
+    def resume(self, names: Sequence[str], on_progress: ProgressCallback) -> None:
         """Resume the processes."""
-        self._for_each(ServerProcess.resume, names, report)
+        self._for_each(ServerProcess.resume, names, on_progress)
 
-    def restart(self, names: Sequence[str], report: ProgressCallback) -> None:
+    def restart(self, names: Sequence[str], on_progress: ProgressCallback) -> None:
         """Start dead processes together. Then restart the others one at a time, waiting for each to be ready.
 
         Raises:
@@ -125,27 +125,27 @@ class ProcessManager:
         processes = self._select(names)
         dead = [process for process in processes if not process.is_running]
         for process in dead:
-            report(f"{process.name} starts")
+            on_progress(f"{process.name} starts")
             self._start(process)
         for process in dead:
-            self._wait_until_ready(process, report)
+            self._wait_until_ready(process, on_progress)
         for process in processes:
             if process not in dead:
-                report(f"{process.name} stops")
+                on_progress(f"{process.name} stops")
                 process.stop()
                 self._start(process)
-                self._wait_until_ready(process, report)
+                self._wait_until_ready(process, on_progress)
 
     def _select(self, names: Sequence[str]) -> list[ServerProcess]:
         kinds = {kind: [process.name for process in processes] for kind, processes in self._topology.kinds.items()}
         return [self._topology.processes[name] for name in resolve_names(kinds, names)]
 
     def _for_each(
-        self, action: Callable[[ServerProcess], None], names: Sequence[str], report: ProgressCallback
+        self, action: Callable[[ServerProcess], None], names: Sequence[str], on_progress: ProgressCallback
     ) -> None:
         for process in self._select(names):
             action(process)
-            report(f"{process.name} is {get_state(process)}")
+            on_progress(f"{process.name} is {get_state(process)}")
 
     def _start(self, process: ServerProcess) -> None:
         with self._start_lock:
@@ -153,7 +153,7 @@ class ProcessManager:
                 raise ServerError("shutdown is in progress")
             process.start(wait=False)
 
-    def _wait_until_ready(self, process: ServerProcess, report: ProgressCallback) -> None:
+    def _wait_until_ready(self, process: ServerProcess, on_progress: ProgressCallback) -> None:
         """Wait until the process is ready. If its whole group is running, also wait until the group is healthy."""
         process.wait_until_ready()
         topology = self._topology
@@ -162,7 +162,7 @@ class ProcessManager:
                 member.is_running and not member.is_paused for member in group.processes
             ):
                 group.wait_until_healthy()
-        report(f"{process.name} is ready, process {process.pid}")
+        on_progress(f"{process.name} is ready, process {process.pid}")
 
     def _log_path(self, process: ServerProcess) -> Path:
         proxy = self._topology.proxy

@@ -71,7 +71,7 @@ class _Supervisor:
             processes=self._manager.entries(),
         )
 
-    def handle_command(self, request: Request, report: ProgressCallback) -> Any:
+    def handle_command(self, request: Request, on_progress: ProgressCallback) -> Any:
         manager = self._manager
         match request.command:
             case "status":
@@ -80,13 +80,13 @@ class _Supervisor:
                 os.kill(os.getpid(), signal.SIGTERM)
                 return os.getpid()
             case "kill":
-                manager.kill(request.names, report)
+                manager.kill(request.names, on_progress)
             case "pause":
-                manager.pause(request.names, report)
+                manager.pause(request.names, on_progress)
             case "resume":
-                manager.resume(request.names, report)
+                manager.resume(request.names, on_progress)
             case "restart":
-                manager.restart(request.names, report)
+                manager.restart(request.names, on_progress)
         return None
 
     def start(self) -> None:

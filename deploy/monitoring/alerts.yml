@@ -270,7 +270,7 @@ groups:
   - name: kvcore-queue
     rules:
       - alert: KvcoreNoWorker
-        # Nodes reach the queue, and no process reports a consumer.
+        # Nodes reach the queue, and no process sees a consumer.
         expr: >-
           count(kvcore_breaker_open{tier="queue"} == 0) > 0
           unless on () (max(kvcore_queue_consumers{channel="writes"}) > 0)

@@ -55,7 +55,7 @@ class NodeProcess(ServerProcess):
         command = [sys.executable, "-P", "-m", "kvcore.cli", *arguments]
         if port:
             command.append(f"--port={port}")
-        is_ready = self._probe_readiness if port else self._read_startup_message
+        is_ready = self._check_readiness if port else self._read_startup_message
         if coverage := os.environ.get(_COVERAGE):
             environment = {_COVERAGE: coverage, **(environment or {})}
         super().__init__(name, command, folder=folder, port=port, is_ready=is_ready, environment=environment)
@@ -100,7 +100,7 @@ class NodeProcess(ServerProcess):
             except http.client.HTTPException as error:
                 raise ServerError(f"{path}: {error!r}") from error
 
-    def _probe_readiness(self) -> bool:
+    def _check_readiness(self) -> bool:
         status, _ = self.get("/health/ready")
         return status == HTTPStatus.OK
 

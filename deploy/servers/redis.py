@@ -34,8 +34,8 @@ repl-diskless-sync-delay 0
 """
 
 # The down-after time must exceed one second, Sentinel's interval for PINGs and reconnects (`SENTINEL_PING_PERIOD`, sentinel.c).
-# Otherwise a Sentinel often marks a new master as down. It may then fail over again at once, because the other Sentinels' reports about
-# the old master stay valid for 5 s.
+# Otherwise a Sentinel often marks a new master as down. It may then fail over again at once, because the other
+# Sentinels' replies about the old master stay valid for 5 s.
 _SENTINEL_CONF = """\
 bind {host}
 port {port}

@@ -42,7 +42,7 @@ resource "aws_cloudwatch_metric_alarm" "this" {
   threshold           = try(each.value.below, each.value.above)
   period              = try(each.value.period_s, 60)
   evaluation_periods  = each.value.periods
-  treat_missing_data  = "breaching" # a service that is down reports nothing
+  treat_missing_data  = "breaching" # a service that is down sends nothing
   alarm_actions       = [aws_sns_topic.alarms.arn]
   ok_actions          = [aws_sns_topic.alarms.arn]
 }

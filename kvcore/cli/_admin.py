@@ -45,16 +45,16 @@ dead_letters = typer.Typer(
 def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Show the health of a node and its tiers. If it is unhealthy, the exit code is 1."""
     with open_client(url, token_file) as client:
-        report = client.health()
-    heading = escape_line(f"{report.status}: node {report.node}, profile {report.profile}, kvcore {report.version}")
+        state = client.health()
+    heading = escape_line(f"{state.status}: node {state.node}, profile {state.profile}, kvcore {state.version}")
     rows = [
         (kind, tier.status, tier.backend, f"{tier.ping_ms:g} ms", tier.detail)
-        for kind, tier in report.components.items()
+        for kind, tier in state.components.items()
     ]
-    remarks = [f"warning: {kind}: {text}" for kind, tier in report.components.items() for text in tier.warnings]
-    remarks += [report.detail] if report.detail else []
-    show(report, "\n".join([heading, format_table(rows), *map(escape_line, remarks)]), as_json=as_json)
-    if report.status == "unhealthy":
+    remarks = [f"warning: {kind}: {text}" for kind, tier in state.components.items() for text in tier.warnings]
+    remarks += [state.detail] if state.detail else []
+    show(state, "\n".join([heading, format_table(rows), *map(escape_line, remarks)]), as_json=as_json)
+    if state.status == "unhealthy":
         raise typer.Exit(ExitCode.FAILED)
 
 

@@ -111,7 +111,7 @@ class RootGroup(TyperGroup):
                 ctx.fail(f"No such command {name!r}. {COMMAND_HINTS[name]}")
             else:
                 break
-        # A group has none of these options. Without them, typer reports the unknown or missing command.
+        # A group has none of these options. Without them, typer names the unknown or missing command.
         return [*names, *args] if _only_selects(command) else [*names, *options, *args]
 
     def invoke(self, ctx: Any) -> Any:

@@ -62,7 +62,7 @@ class FreeTextCommand(TyperCommand):
         """Move all arguments behind `--`, where typer does not look for options."""
         options, positionals, text = self._split(ctx, args)
         if options[-1:] == [_MISSING_VALUE]:
-            return super().parse_args(ctx, options[:-1])  # which reports it
+            return super().parse_args(ctx, options[:-1])  # which raises the error
         if not ctx.resilient_parsing:
             if len(positionals) + len(text) > 1:
                 self._refuse_short_options(ctx, positionals)

@@ -392,7 +392,7 @@ def _get_several(client: Client, keys: list[str], *, from_store: bool, as_json: 
     else:
         _show_values(values.items())
     for key in missing:
-        _report_missing(key)
+        _print_missing(key)
     _exit_if_failed(failed)
     if missing:
         raise typer.Exit(ExitCode.NOT_FOUND)
@@ -477,14 +477,14 @@ def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> 
     return "", READ_FIRST_HINT if is_needed else RETRY_HINT
 
 
-def _report_missing(key: str) -> None:
+def _print_missing(key: str) -> None:
     print_message(f"the key {key!r} does not exist")
     hint_at_pattern(key)
 
 
 def _exit_if_missing(key: str, result: T | None) -> T:
     if result is None:
-        _report_missing(key)
+        _print_missing(key)
         raise typer.Exit(ExitCode.NOT_FOUND)
     return result
 

@@ -122,13 +122,13 @@ def _iter_pages(client: Client, prefix: str, after: str, *, values: bool) -> Ite
     """Yield the pages, and say when an outage begins and ends."""
     is_down = False
 
-    def report(error: UnavailableError) -> None:
+    def print_retry(error: UnavailableError) -> None:
         nonlocal is_down
         if not is_down:
             print_message(f"reconnecting: {error}")
         is_down = True
 
-    for page in client.watch_pages(prefix, after=after, values=values, on_retry=report):
+    for page in client.watch_pages(prefix, after=after, values=values, on_retry=print_retry):
         if is_down:
             print_message("reconnected")
         is_down = False

@@ -44,18 +44,18 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
 
 
 def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
-    """Return the tree. A factory whose settings cannot be added is reported, and removed from `plugins`."""
+    """Return the tree. A factory whose settings cannot be added is marked as broken and leaves `plugins`."""
     tree = _table(Settings)
     built_in = {("cache", NO_CACHE), ("queue", NO_QUEUE), ("auth", AUTH_NONE), ("auth", AUTH_TOKENS)}
     for section, factories in plugins.factories.items():
         for name, factory in sorted(factories.items()):
             if name in tree[section] or (section, name) in built_in:
-                plugins.report(factories.pop(name), f"the name {name!r} is reserved in [{section}]")
+                plugins.mark_broken(factories.pop(name), f"the name {name!r} is reserved in [{section}]")
                 continue
             try:
                 tree[section][name] = _table(factory.settings)
             except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
-                plugins.report(factories.pop(name), f"the settings class of {name!r} is invalid: {error}")
+                plugins.mark_broken(factories.pop(name), f"the settings class of {name!r} is invalid: {error}")
     return tree
 
 
