@@ -32,8 +32,8 @@ from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
-from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.worker import Worker
 from kvcore.plugins import PluginRegistry
@@ -84,9 +84,7 @@ class Instance:
         self.phase: Phase = "starting"
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.
-        self._health: Batcher[str, Health] = Batcher(
-            self._check_health, name="the health check", in_flight=1, batch=1, waiting=1000, coalesce=True
-        )
+        self._health = SharedCall(self._check_health)
         self.reporter = Reporter(
             tag,
             self.role,
@@ -98,7 +96,7 @@ class Instance:
 
     async def health(self) -> Health:
         """Ping every tier, and return the result."""
-        return await self._health("health")
+        return await self._health.fresh()
 
     async def store_error(self) -> str:
         """Return what is wrong with a store that only this process uses, or an empty string.
@@ -124,7 +122,7 @@ class Instance:
         """The largest key and value."""
         return None
 
-    async def _check_health(self, requests: Sequence[str]) -> Sequence[Health]:
+    async def _check_health(self) -> Health:
         pings = await asyncio.gather(*map(ping, self.tiers.values()))
         components: dict[str, ComponentHealth] = dict(zip(self.tiers, pings, strict=True))
         up = {kind for kind, component in zip(self.tiers, pings, strict=True) if component.status == "up"}
@@ -137,7 +135,7 @@ class Instance:
             component.status == "up" and component.breaker == BreakerState.CLOSED and not component.warnings
             for component in components.values()
         )
-        health = Health(
+        return Health(
             status="healthy" if is_healthy else "degraded" if is_operational else "unhealthy",
             components=redact_all(components),
             version=__version__,
@@ -146,7 +144,6 @@ class Instance:
             limits=self.limits,
             detail=redact(detail),
         )
-        return [health] * len(requests)
 
 
 class Node(Instance):

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvcore.backends import (
     Cache,
@@ -30,15 +30,12 @@ from kvcore.model import version_at
 from kvcore.node.admin.cache_stats import CacheStatistics
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import PROBE
+from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
 __all__ = ("Administration",)
-
-T = TypeVar("T")
-U = TypeVar("U")
 
 _MAX_PURGE_ROWS: Final = 1000
 """The maximum number of rows that one purge removes."""
@@ -46,8 +43,6 @@ _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
 _NO_CACHE_MESSAGE: Final = "this node has no cache (cache.backend): it reads straight from the store"
 _PROBE_TIMEOUT_S: Final = 5.0
-_MAX_WAITING: Final = 1000
-"""The maximum number of requests that may wait for the same operation."""
 
 
 class Administration:
@@ -68,8 +63,9 @@ class Administration:
             "purge", _SLOW_OPERATION_TIMEOUT_S, partial(store.backend.purge, limit=_MAX_PURGE_ROWS)
         )
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
-        self._probe_batcher = _single_flight("the lag probe", self._probe)
-        self._dead_letter_batcher = _single_flight("the dead letters", self._list_dead_letters)
+        self._lag = SharedCall(self._probe)
+        self._letters = SharedCall(self._list_dead_letters)
+        self._letters_wanted = 0  # the highest limit of the callers that wait for the next list
 
     # --- cache and store ----------------------------------------------------------------------------------------------
 
@@ -130,19 +126,19 @@ class Administration:
         with read_only_call():
             try:
                 async with asyncio.timeout(_PROBE_TIMEOUT_S):
-                    return await self._probe_batcher(None)
+                    return await self._lag.fresh()
             except TimeoutError:
                 raise UnavailableError(
                     f"no worker replied within {_PROBE_TIMEOUT_S:g} s: check that workers run"
                 ) from None
 
-    async def _probe(self, requests: Sequence[None]) -> Sequence[float]:
+    async def _probe(self) -> float:
         queue = self._require_queue()
         probes = require(queue.backend, Capability.PROBES)
         send = queue.guarded("probe", probes.probe, deadline_s=_PROBE_TIMEOUT_S, slow_is_failure=False)
         started_at = time.perf_counter()
         await send(PROBE)
-        return [time.perf_counter() - started_at] * len(requests)
+        return time.perf_counter() - started_at
 
     # --- dead letters -------------------------------------------------------------------------------------------------
 
@@ -154,8 +150,9 @@ class Administration:
             UnavailableError: the queue does not respond.
         """
         self._require_dead_letters()
+        self._letters_wanted = max(self._letters_wanted, limit)
         with read_only_call():
-            return await self._dead_letter_batcher(limit)
+            return (await self._letters.fresh())[:limit]
 
     async def dead_letter(self, id: str) -> DeadLetter | None:  # noqa: A002 - matches DeadLetter.id
         """Return a dead letter if it is among the first `MAX_DEAD_LETTERS`. Raises the errors of `dead_letters`."""
@@ -176,10 +173,10 @@ class Administration:
         queue, letters = self._require_dead_letters()
         return await queue.guarded_slow("discard", _SLOW_OPERATION_TIMEOUT_S, letters.discard)(ids)
 
-    async def _list_dead_letters(self, limits: Sequence[int]) -> Sequence[Sequence[DeadLetter]]:
+    async def _list_dead_letters(self) -> Sequence[DeadLetter]:
+        limit, self._letters_wanted = self._letters_wanted, 0
         queue, letters = self._require_dead_letters()
-        list_letters = queue.guarded_slow("dead-letters", _SLOW_OPERATION_TIMEOUT_S, letters.dead_letters)
-        return [await list_letters(limit) for limit in limits]
+        return await queue.guarded_slow("dead-letters", _SLOW_OPERATION_TIMEOUT_S, letters.dead_letters)(limit)
 
     def _require_dead_letters(self) -> tuple[Tier[Queue], DeadLetters]:
         queue = self._require_queue()
@@ -189,7 +186,3 @@ class Administration:
         if self._queue is None:
             raise UnsupportedError("this node has no queue (queue.backend): it writes straight to the store")
         return self._queue
-
-
-def _single_flight(name: str, call: Callable[[Sequence[T]], Awaitable[Sequence[U]]]) -> Batcher[T, U]:
-    return Batcher(call, name=name, in_flight=1, batch=1, waiting=_MAX_WAITING, coalesce=True)

@@ -17,9 +17,9 @@ from kvcore import __version__
 from kvcore.backends import Capability, Kind, Reports, require
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import Report, read_metrics
-from kvcore.node.cluster.shared_call import SharedCall
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.circuit_breaker import BreakerState
+from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import Health
@@ -105,7 +105,7 @@ class Reporter:
 
     async def report(self) -> Report:
         """Return the present state of this process."""
-        health = await self.health.get(_INTERVAL_S / 2 if self._suspects_problem() else _HEALTH_INTERVAL_S)
+        health = await self.health.latest(_INTERVAL_S / 2 if self._suspects_problem() else _HEALTH_INTERVAL_S)
         if (phase := self._get_phase()) != "ready":
             return self._build_report(phase)
         if isinstance(health, UnavailableError):

@@ -6,9 +6,9 @@ It calls backends only while somebody asks, and all requests share these calls.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -16,7 +16,7 @@ from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerSta
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
-from kvcore.node.cluster.shared_call import SharedCall
+from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
 from kvcore.secret import redact
 from kvcore.wire.cluster import (
@@ -31,8 +31,6 @@ from kvcore.wire.cluster import (
 from kvcore.wire.health import Health
 
 __all__ = ("ClusterView",)
-
-T = TypeVar("T")
 
 _INTERVAL_S: Final = 1.0
 _SERVER_INTERVALS_S: Final[dict[Kind, float]] = {"cache": _INTERVAL_S, "queue": 5.0, "store": 5.0}
@@ -71,42 +69,29 @@ class ClusterView:
         if (queue := tiers.get("queue")) is not None:
             self._queue_stats = SharedCall(background_call(queue, "stats", queue.backend.stats))
         self._versions: dict[tuple[Kind, str], str] = {}  # for servers that are down
-        self._results: dict[object, tuple[float, asyncio.Task[Any]]] = {}
+        self._metrics = SharedCall(self._read_metrics)
+        self._cluster = SharedCall(self._read_cluster)
 
     async def metrics(self) -> ClusterMetrics:
         """Return the sums of all running processes."""
-        return await self._share(self._read_metrics)
+        return await self._metrics.recent(_RESULT_INTERVAL_S)
 
     async def read(self) -> Cluster:
         """Return all processes and servers. It takes at most about three seconds, also while servers hang."""
-        return await self._share(self._read_cluster)
+        return await self._cluster.recent(_RESULT_INTERVAL_S)
 
     async def aclose(self) -> None:
         """Cancel the calls in progress."""
-        tasks = [task for _, task in self._results.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
-        for call in (*self._reports.values(), *self._servers.values(), self._queue_stats):
+        for call in (self._metrics, self._cluster, *self._reports.values(), *self._servers.values(), self._queue_stats):
             if call is not None:
                 await call.aclose()
-
-    async def _share(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Return the result of `read`, which all requests within a short time share."""
-        now_s = asyncio.get_running_loop().time()
-        started_at, task = self._results.get(read, (now_s, None))
-        if task is None or (task.done() and now_s - started_at >= _RESULT_INTERVAL_S):
-            task = asyncio.create_task(read())
-            self._results[read] = now_s, task
-        result: T = await asyncio.shield(task)
-        return result
 
     async def _read_metrics(self) -> ClusterMetrics:
         return _add_up(*await self._read_processes())
 
     async def _read_cluster(self) -> Cluster:
         health, (processes, gap), queue, servers = await asyncio.gather(
-            self._reporter.health.get(_INTERVAL_S),  # first, so that the report of this node has its result
+            self._reporter.health.latest(_INTERVAL_S),  # first, so that the report of this node has its result
             self._read_processes(),
             self._read_queue_stats(),
             asyncio.gather(*map(self._read_servers, self._tiers)),
@@ -135,7 +120,7 @@ class ClusterView:
     async def _read_processes(self) -> tuple[list[_Process], str]:
         """Return all processes, and why some may be missing."""
         own_report, results = await asyncio.gather(
-            self._reporter.report(), asyncio.gather(*(call.get(_INTERVAL_S) for call in self._reports.values()))
+            self._reporter.report(), asyncio.gather(*(call.latest(_INTERVAL_S) for call in self._reports.values()))
         )
         readable = [
             kind
@@ -165,13 +150,13 @@ class ClusterView:
                         yield msgspec.json.decode(saved.data, type=Report), age_s
 
     async def _read_queue_stats(self) -> QueueStats | None:
-        stats = None if self._queue_stats is None else await self._queue_stats.get(_INTERVAL_S)
+        stats = None if self._queue_stats is None else await self._queue_stats.latest(_INTERVAL_S)
         return None if isinstance(stats, UnavailableError) else stats
 
     async def _read_servers(self, kind: Kind) -> Sequence[ServerState]:
         if (call := self._servers.get(kind)) is None:
             return ()
-        result = await call.get(_SERVER_INTERVALS_S[kind])
+        result = await call.latest(_SERVER_INTERVALS_S[kind])
         if isinstance(result, UnavailableError):
             return [msgspec.structs.replace(state, status="down", detail=str(result)) for state in call.last or ()]
         return result

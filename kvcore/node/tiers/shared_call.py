@@ -1,0 +1,105 @@
+"""A call whose result any number of callers share."""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final, Generic, TypeVar
+
+from kvcore.errors import UnavailableError, copy_error
+
+__all__ = ("SharedCall",)
+
+T = TypeVar("T")
+
+_WAIT_S: Final = 0.5
+"""How long `latest` waits for a call if the previous result is recent."""
+_MAX_WAIT_S: Final = 3.0
+_RECENT_S: Final = 5.0
+"""For how long after its interval a result is recent."""
+
+
+class SharedCall(Generic[T]):
+    """Runs a call on demand, one at a time. The methods differ in how old a result may be.
+
+    A caller that stops waiting does not cancel the call: a backend may then drop connections that requests use.
+
+    Attributes:
+        last: The result of the last successful call of `recent` or `latest`, however old, or None.
+        last_at: When that call ended, by the clock of the event loop.
+    """
+
+    def __init__(self, call: Callable[[], Awaitable[T]]) -> None:
+        self._call = call
+        self._now_s = asyncio.get_running_loop().time
+        self._task: asyncio.Task[T | UnavailableError] | None = None
+        self._has_begun = False
+        self._started_at = self._ended_at = self.last_at = -math.inf
+        self._error: UnavailableError | None = None
+        self.last: T | None = None
+
+    async def fresh(self) -> T:
+        """Return the result of a call that begins after now, or raise its error. The result is not kept."""
+        if (earlier := self._task) is not None and self._has_begun:
+            await asyncio.wait([earlier])
+            if self._task is earlier:
+                self._task = None
+        task = self._task or self._start(keep=False)
+        result = await asyncio.shield(task)
+        if self._task is task:
+            self._task = None  # the result may be large
+        return _unwrap(result)
+
+    async def recent(self, interval_s: float) -> T:
+        """Return the result of a call that runs or began within `interval_s`, or else of a new one. Raise its error."""
+        return _unwrap(await asyncio.shield(self._join(interval_s)))
+
+    async def latest(self, interval_s: float) -> T | UnavailableError:
+        """Like `recent`, but if the call is slow, return the result before it. Return an error instead of raising it."""
+        task = self._join(interval_s)
+        if not task.done():
+            wait_s = _WAIT_S if self._is_recent(interval_s) else _MAX_WAIT_S
+            await asyncio.wait([task], timeout=max(0, self._started_at + wait_s - self._now_s()))
+        if self._is_recent(interval_s) and (result := self._error or self.last) is not None:
+            return result
+        return UnavailableError(f"no response within {_MAX_WAIT_S:g} s")
+
+    async def aclose(self) -> None:
+        """Cancel the call in progress."""
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    def _join(self, interval_s: float) -> asyncio.Task[T | UnavailableError]:
+        if self._task is None or (self._task.done() and self._now_s() - self._started_at >= interval_s):
+            return self._start(keep=True)
+        return self._task
+
+    def _start(self, *, keep: bool) -> asyncio.Task[T | UnavailableError]:
+        self._started_at, self._has_begun = self._now_s(), False
+        # The call serves many requests, so it must not have the trace of the first.
+        self._task = asyncio.create_task(self._run(keep=keep), context=contextvars.Context())
+        return self._task
+
+    def _is_recent(self, interval_s: float) -> bool:
+        return self._now_s() - self._ended_at < interval_s + _RECENT_S
+
+    async def _run(self, *, keep: bool) -> T | UnavailableError:
+        self._has_begun = True
+        try:
+            result = await self._call()
+        except UnavailableError as error:
+            self._error, self._ended_at = error, self._now_s()
+            return error
+        if keep:
+            self.last, self._error = result, None
+            self.last_at = self._ended_at = self._now_s()
+        return result
+
+
+def _unwrap(result: T | UnavailableError) -> T:
+    if isinstance(result, UnavailableError):
+        raise copy_error(result)  # each `raise` adds to the traceback of an error
+    return result
