@@ -81,7 +81,7 @@ class Service(ServerGroup):
         """Do nothing: the service uses the current interpreter."""
 
     def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
-        wait_until(self._is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what="every node reports all tiers as healthy")
+        wait_until(self._is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what="all tiers of every node are healthy")
 
     def _is_healthy(self) -> bool:
         for node in self.nodes:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
+from kvcore.backoff import exponential_delays
 from kvcore.errors import ClockSkewError, UnavailableError
 from kvcore.model import Version, version_ms
 from kvcore_store_cockroach.pool import Database
@@ -36,8 +37,7 @@ async def fence(database: Database, prefix: str, version: Version) -> None:
 async def _wait_for_writers(database: Database) -> None:
     """Wait for the running writes, whose snapshots may lack a new fence. A lock would make all later writes wait too."""
     writers = set(await database.run("writers"))
-    delay_s = 0.002
+    delays = exponential_delays(0.002, _MAX_POLL_S)
     while writers:
-        await asyncio.sleep(delay_s)  # the database does not announce their end, so poll
-        delay_s = min(delay_s * 2, _MAX_POLL_S)
+        await asyncio.sleep(next(delays))  # the database does not announce their end, so poll
         writers.intersection_update(await database.run("writers"))
