@@ -61,7 +61,7 @@ def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
 def purge(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Remove expired values and old tombstones from the store.
 
-    Nodes also do this every store.purge_interval_s. A deleted or expired key leaves a tombstone, which is kept for
+    Nodes also do this every second. A deleted or expired key leaves a tombstone, which is kept for
     store.tombstone_retention_s. The token needs the scope admin.
     """
     with open_client(url, token_file) as client, progress_bar("values and tombstones removed") as update_progress:

@@ -22,7 +22,7 @@ _HIGH_LAG_S: Final = 10.0
 _HIGH_SKEW_S: Final = 1.0
 _CLUSTER_WIDE_SETTINGS: Final = re.compile(
     r"limits\.(max_key_bytes|max_value_bytes|batch_operations|batch_bytes)"
-    r"|cache\.(\w+_)?ttl_s|store\.\w+_retention_s|clock\.max_ahead_s|auth\.mode"
+    r"|cache\.(missing_)?ttl_s|store\.\w+_retention_s|clock\.max_ahead_s|auth\.mode"
 )
 """Settings that must be the same on all nodes, because otherwise the response depends on which node is asked."""
 _DATA_LOCATION_SETTINGS: Final = re.compile(

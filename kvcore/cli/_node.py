@@ -77,7 +77,7 @@ def worker(
 
     \b
     kvctl worker --profile production
-    kvctl worker --config /etc/kvcore.toml --port 0 --set worker.batch=500
+    kvctl worker --config /etc/kvcore.toml --port 0 --set worker.deadline_s=60
     """
     resolved, plugins = load_settings(
         profile,

@@ -99,8 +99,3 @@ def _find_value_conflicts(settings: Settings) -> Iterator[Conflict]:
         if getattr(limits, rate) is None and getattr(limits, burst) is not None:
             reason = "a burst needs a rate"
             yield reason, (f"limits.{burst}", f"limits.{rate}")
-    if settings.store.tombstone_retention_s < settings.cache.pending_ttl_s:
-        yield (
-            "the store must remember deletes for longer than accepted entries stay in the cache",
-            ("store.tombstone_retention_s", "cache.pending_ttl_s"),
-        )

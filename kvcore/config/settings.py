@@ -88,7 +88,6 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     ] = 1 << 20
     batch_operations: Annotated[Count, Meta(description="Maximum number of operations in a batch.")] = 1000
     batch_bytes: Annotated[Count, Meta(description="Maximum size of a batch, in bytes.")] = 8 << 20
-    page_keys: Annotated[int, Meta(ge=1, le=1000, description="Maximum number of keys in a page of a listing.")] = 1000
     page_bytes: Annotated[
         Count,
         Meta(
@@ -297,29 +296,16 @@ class TierSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     backend: Annotated[str, Meta(min_length=1, description="Name of the backend. `kvctl plugins` lists them.")]
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.8
-    failures: Annotated[Count, Meta(description="Failed calls in a row that open the circuit breaker.")] = 3
-    recovery_s: Annotated[
-        Seconds, Meta(description="Time after which an open circuit breaker allows a trial call.")
-    ] = 0.5
-    in_flight: Annotated[Count, Meta(description="Calls of one operation that can run at once.")] = 2
-    batch: Annotated[Count, Meta(description="Maximum number of items in a call.")] = 1000
-    batch_bytes: Annotated[
-        Count, Meta(description="Maximum number of bytes in a call. A single item may be larger.")
-    ] = 1 << 20
-    waiting: Annotated[
-        Count, Meta(description="Maximum number of items that wait for a call of one operation. Further ones get 503.")
-    ] = 10_000
-    waiting_bytes: Annotated[
-        Count, Meta(description="Maximum number of bytes that wait for a call of one operation. Further ones get 503.")
-    ] = 64 << 20
 
 
 class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The cache. With the backend "none", every read goes to the store."""
 
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.1
-    failures: Annotated[Count, Meta(description="Failed calls in a row that open the circuit breaker.")] = 1
-    ttl_s: Annotated[Seconds, Meta(description="TTL of an entry in the cache.")] = 3600.0
+    ttl_s: Annotated[
+        Seconds,
+        Meta(description="TTL of an entry in the cache, but at most half of `store.tombstone_retention_s`."),
+    ] = 3600.0
     max_staleness_s: Annotated[
         Seconds,
         Meta(
@@ -327,17 +313,9 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
             " within this time, it checks each read with the store."
         ),
     ] = 5.0
-    pending_ttl_s: Annotated[Seconds, Meta(description="TTL of an accepted entry that the store may not have yet.")] = (
-        86_400.0
-    )
     missing_ttl_s: Annotated[Seconds, Meta(description="How long the cache remembers that a key does not exist.")] = (
         30.0
     )
-    lease_ttl_s: Annotated[Seconds, Meta(description="TTL of a lease. A fill of the cache must be faster.")] = 10.0
-    ttl_jitter: Annotated[
-        float,
-        Meta(ge=0, le=0.5, description="Random part of TTLs, so that entries do not all expire at once."),
-    ] = 0.1
 
 
 class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -355,6 +333,7 @@ class QueueSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The store."""
 
+    in_flight: Annotated[Count, Meta(description="Calls of one operation that can run at once.")] = 2
     auto_migrate: Annotated[
         bool,
         Meta(
@@ -375,9 +354,6 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
             " further behind gets 410."
         ),
     ] = 86_400.0
-    purge_interval_s: Annotated[
-        Seconds, Meta(description="Time between two purges, which free expired values and remove old deletes.")
-    ] = 1.0
 
 
 class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -390,12 +366,7 @@ class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
     port: Annotated[int, Meta(ge=0, le=65_535, description="Port for these. 0: any free port.")] = 8001
 
     in_node: Annotated[bool, Meta(description="Run a worker in the node (`kvctl serve --with-worker`).")] = False
-    batch: Annotated[Count, Meta(description="Maximum number of writes in one call to the store.")] = 1000
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a worker's call to a backend.")] = 30.0
-    backoff_s: Annotated[
-        Seconds,
-        Meta(description="First pause after a failed call. It doubles with each further failure, up to 16 times."),
-    ] = 0.1
     shutdown_s: Annotated[Seconds, Meta(description="How long a worker may finish its work after SIGTERM.")] = 10.0
 
 

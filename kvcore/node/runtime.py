@@ -26,6 +26,7 @@ from kvcore.node.background import BackgroundTasks
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.cache.no_cache import NoCache
+from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.cluster.reporter import Reporter
@@ -35,6 +36,7 @@ from kvcore.node.service import KeyValueService
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier, ping
+from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
 from kvcore.plugins import PluginRegistry
 from kvcore.secret import redact, redact_all
@@ -209,7 +211,7 @@ class WorkerInstance(Instance):
 
 @asynccontextmanager
 async def open_node(
-    resolved: ResolvedSettings, plugins: PluginRegistry, *, clock: HybridClock | None = None
+    resolved: ResolvedSettings, plugins: PluginRegistry, *, clock: HybridClock | None = None, tuning: Tuning = TUNING
 ) -> AsyncIterator[Node]:
     """Open a node, yield it, and close it.
 
@@ -225,7 +227,7 @@ async def open_node(
         is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
     async with AsyncExitStack() as stack:
-        components = await _open_components(stack, resolved, plugins, clock.tag)
+        components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
         tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
         cache, queue, store = components.cache, tiers.get("queue"), tiers["store"]
         feed = None
@@ -245,14 +247,16 @@ async def open_node(
         )
         stack.push_async_callback(service.aclose)
         if queue is not None and (settings.worker.in_node or "cache" in tiers):
-            worker = Worker(settings, cache=cache, queue=queue, store=store, metrics=metrics, on_applied=on_applied)
+            worker = Worker(
+                settings, cache=cache, queue=queue, store=store, metrics=metrics, tuning=tuning, on_applied=on_applied
+            )
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
         administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
         if administration.cache_statistics and Capability.READ_COUNTS in tiers["cache"].backend.capabilities:
             stack.push_async_callback(administration.cache_statistics.send)
             await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
-        purge = partial(_purge_periodically, administration, settings.store.purge_interval_s)
+        purge = partial(_purge_periodically, administration, tuning.purge_interval_s)
         await stack.enter_async_context(run_task("purge", purge))
         node = Node(resolved, components, clock=clock, service=service, administration=administration, feed=feed)
         await _start_reporting(stack, node)
@@ -261,7 +265,9 @@ async def open_node(
 
 
 @asynccontextmanager
-async def open_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> AsyncIterator[WorkerInstance]:
+async def open_worker(
+    resolved: ResolvedSettings, plugins: PluginRegistry, *, tuning: Tuning = TUNING
+) -> AsyncIterator[WorkerInstance]:
     """Open a worker, yield it without running it, and close it.
 
     Raises:
@@ -274,7 +280,7 @@ async def open_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> As
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
     async with AsyncExitStack() as stack:
         tag = secrets.token_hex(4)
-        components = await _open_components(stack, resolved, plugins, tag)
+        components = await _open_components(stack, resolved, plugins, tag, tuning)
         tiers = components.tiers
         worker = Worker(
             settings,
@@ -282,6 +288,7 @@ async def open_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> As
             queue=tiers["queue"],
             store=tiers["store"],
             metrics=components.metrics,
+            tuning=tuning,
             on_applied=_build_on_applied(resolved, plugins),
         )
         instance = WorkerInstance(resolved, tag, components, worker)
@@ -295,7 +302,7 @@ async def _start_reporting(stack: AsyncExitStack, instance: Instance) -> None:
 
 
 async def _open_components(
-    stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry, tag: str
+    stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry, tag: str, tuning: Tuning
 ) -> Components:
     plugins.start_logging()
     metrics = Metrics()
@@ -328,6 +335,7 @@ async def _open_components(
             kind,
             backend,
             tier,
+            tuning=tuning,
             call_observer=partial(metrics.tiers.call_observer, kind),
             on_state_change=partial(metrics.tiers.count_breaker_transition, kind),
             on_refused=metrics.tiers.refusal_counter(kind),
@@ -342,7 +350,9 @@ async def _open_components(
     with suppress(TimeoutError):
         async with asyncio.timeout(_INVALIDATOR_START_TIMEOUT_S):
             await invalidator.started.wait()  # so that the first requests can use the cache
-    coordinator = CacheCoordinator(settings.cache, cache, invalidator=invalidator, metrics=metrics, tag=tag)
+    coordinator = CacheCoordinator(
+        TtlPolicy(settings, tuning=tuning), cache, invalidator=invalidator, metrics=metrics, tag=tag
+    )
     stack.push_async_callback(coordinator.aclose)
     return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, coordinator)
 

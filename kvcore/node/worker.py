@@ -24,6 +24,7 @@ from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
 from kvcore.node.tiers.poison import PROBE, isolated_apply
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.writes.apply import WriteObserver, apply_all, build_trace_context, mutation_log_fields
 from kvcore.tracing import REQUEST_CONTEXT, should_sample, start_span
 
@@ -32,6 +33,8 @@ __all__ = ("Worker",)
 logger = logging.getLogger(__name__)
 
 _STATS_INTERVAL_S: Final = 5.0
+_FIRST_DELAY_S: Final = 0.1
+_MAX_DELAY_S: Final = 1.6
 
 T = TypeVar("T")
 DeliveryHandler = Callable[[Delivery], Awaitable[None]]
@@ -40,15 +43,14 @@ DeliveryHandler = Callable[[Delivery], Awaitable[None]]
 class _Backoff:
     """Waits between the attempts of one operation. Logs a failure once, and when it is over."""
 
-    def __init__(self, description: str, backoff_s: float, counter: Counter) -> None:
+    def __init__(self, description: str, counter: Counter) -> None:
         self._description = description
         self._counter = counter
-        self._initial_delay_s = backoff_s
         self._last_logged_error = ""
         self.reset()
 
     async def sleep(self, error: Exception) -> None:
-        """Wait before the next try: twice as long each time, up to 16 times the first delay."""
+        """Wait before the next try: twice as long each time, up to a limit."""
         is_logged = str(error) == self._last_logged_error or (
             self._last_logged_error and isinstance(error, CircuitOpenError)
         )
@@ -60,7 +62,7 @@ class _Backoff:
 
     def reset(self) -> None:
         """Start again with a short delay."""
-        self._delays: Iterator[float] = exponential_delays(self._initial_delay_s, 16 * self._initial_delay_s)
+        self._delays: Iterator[float] = exponential_delays(_FIRST_DELAY_S, _MAX_DELAY_S)
         if self._last_logged_error:
             logger.info("%s works again", self._description)
             self._last_logged_error = ""
@@ -77,10 +79,12 @@ class Worker:
         queue: Tier[Queue],
         store: Tier[Store],
         metrics: Metrics,
+        tuning: Tuning = TUNING,
         on_applied: Callable[[Sequence[Mutation]], None] = lambda mutations: None,
         now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         self._settings = settings.worker
+        self._batch = tuning.worker_batch
         self._now_ms = now_ms
         self._queue = queue.backend
         self._cache = cache
@@ -124,10 +128,10 @@ class Worker:
 
     async def _consume(self, channel: Channel, handle: DeliveryHandler) -> None:
         counter = self._metrics.retries("consume-writes" if channel == "writes" else "consume-refreshes")
-        backoff = _Backoff(f"consuming {channel}", self._settings.backoff_s, counter)
+        backoff = _Backoff(f"consuming {channel}", counter)
         while True:
             try:
-                async with self._queue.consume(channel, self._settings.batch) as deliveries:
+                async with self._queue.consume(channel, self._batch) as deliveries:
                     async for delivery in deliveries:
                         await self._run_shielded(self._handle_traced(channel, handle, delivery))
                         backoff.reset()
@@ -171,7 +175,7 @@ class Worker:
 
     async def _retry_until_available(self, call: Callable[[], Awaitable[T]], name: str, operation: RetryOperation) -> T:
         """Repeat a call until it does not raise `UnavailableError`."""
-        backoff = _Backoff(name, self._settings.backoff_s, self._metrics.retries(operation))
+        backoff = _Backoff(name, self._metrics.retries(operation))
         while True:
             try:
                 result = await call()
@@ -210,7 +214,7 @@ class Worker:
             self._last_deferred_key = mutation.key
             logger.warning("the store is unavailable for this key only, retrying", extra=mutation_log_fields(mutation))
         self._metrics.retries("apply").inc()
-        await asyncio.sleep(self._settings.backoff_s)  # a queue with only this mutation would bring it back at once
+        await asyncio.sleep(_FIRST_DELAY_S)  # a queue with only this mutation would bring it back at once
         await self._publish_write([mutation])
 
     async def _refresh_or_defer(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:

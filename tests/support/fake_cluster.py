@@ -7,15 +7,19 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
+import msgspec
+
 from kvcore.config.settings import CacheSettings, QueueSettings, Settings, StoreSettings, WorkerSettings
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import Ack, Entry
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
 from tests.support.fakes import FakeCache, FakeQueue, FakeStore, Fault, loop_ms
 
@@ -28,7 +32,7 @@ T = TypeVar("T")
 def make_settings(**overrides: Any) -> Settings:
     """Return the default settings of a node on fakes, with changes."""
     defaults = {
-        "cache": CacheSettings(backend="fake", ttl_jitter=0),
+        "cache": CacheSettings(backend="fake"),
         "queue": QueueSettings(backend="fake"),
         "store": StoreSettings(backend="fake"),
         "worker": WorkerSettings(deadline_s=1.0),
@@ -76,9 +80,15 @@ class FakeCluster:
     """Three fake tiers, and the nodes and workers on them, each with its own circuit breakers."""
 
     def __init__(
-        self, *, with_queue: bool = True, settings: Settings | None = None, store: FakeStore | None = None
+        self,
+        *,
+        with_queue: bool = True,
+        settings: Settings | None = None,
+        tuning: Tuning = TUNING,
+        store: FakeStore | None = None,
     ) -> None:
         self.settings = settings or make_settings()
+        self.tuning = msgspec.structs.replace(tuning, ttl_jitter=0)
         self.cache = FakeCache()
         self.queue = FakeQueue()
         self.store = store or FakeStore()
@@ -100,18 +110,22 @@ class FakeCluster:
 
     def worker(self, **overrides: Any) -> Worker:
         """Return a worker that is not running."""
-        arguments = {"metrics": Metrics()} | self._tiers() | overrides
+        arguments = {"metrics": Metrics(), "tuning": self.tuning} | self._tiers() | overrides
         arguments["cache"] = self._coordinator(arguments, arguments["metrics"], "worker")
         return Worker(self.settings, **arguments)
 
     def _coordinator(self, tiers: dict[str, Any], metrics: Metrics, tag: str) -> CacheCoordinator:
         invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)
-        return CacheCoordinator(self.settings.cache, tiers["cache"], invalidator=invalidator, metrics=metrics, tag=tag)
+        ttl_policy = TtlPolicy(self.settings, tuning=self.tuning)
+        return CacheCoordinator(ttl_policy, tiers["cache"], invalidator=invalidator, metrics=metrics, tag=tag)
 
     def _tiers(self, **backends: Any) -> dict[str, Any]:
         by_kind = {"cache": self.cache, "queue": self.queue, "store": self.store} | backends
         clock = asyncio.get_running_loop().time
-        return {kind: Tier(kind, by_kind[kind], getattr(self.settings, kind), clock=clock) for kind in by_kind}  # type: ignore[arg-type]  # the keys are kinds
+        return {
+            kind: Tier(kind, by_kind[kind], getattr(self.settings, kind), tuning=self.tuning, clock=clock)
+            for kind in by_kind
+        }  # type: ignore[arg-type]  # the keys are kinds
 
     @asynccontextmanager
     async def run_worker(self, **overrides: Any) -> AsyncIterator[asyncio.Task[None]]:

@@ -57,7 +57,7 @@ class KeysController(Controller):
 
     @endpoint("DELETE", "/keys", operation_id="deleteKeys", access="token", cache_control=NO_CACHE)
     async def delete_keys(
-        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant, limits: LimitSettings
+        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant
     ) -> DeletedPage:
         """Delete the keys that begin with a prefix.
 
@@ -66,14 +66,13 @@ class KeysController(Controller):
         """
         parse_write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
         grant.check("write", query.prefix)
-        limit = min(query.limit, limits.page_keys)
-        page = await service.delete_prefix(query.prefix, after=_parse_position(query), limit=limit, ack=query.ack)
+        page = await service.delete_prefix(query.prefix, after=_parse_position(query), limit=query.limit, ack=query.ack)
         return DeletedPage(DeletedCount(len(page.items)), _build_cursor(query, page.after))
 
 
 async def _list_range(service: KeyValueService, query: ListQuery, limits: LimitSettings) -> KeyPage:
-    key_range, limit = KeyRange(query.start, query.end, query.reverse), min(query.limit, limits.page_keys)
-    page = await service.scan(query.prefix, key_range=key_range, after=_parse_position(query), limit=limit)
+    key_range = KeyRange(query.start, query.end, query.reverse)
+    page = await service.scan(query.prefix, key_range=key_range, after=_parse_position(query), limit=query.limit)
     page = truncate_page(page, limits.page_bytes, with_values=query.values)
     return KeyPage(await _build_items(service, query, page.items), _build_cursor(query, page.after))
 
@@ -88,7 +87,7 @@ async def _list_folder(
         prefix=query.prefix,
         delimiters=delimiters,
         key_range=key_range,
-        limit=min(query.limit, limits.page_keys),
+        limit=query.limit,
         max_bytes=limits.page_bytes,
         with_values=query.values,
     )

@@ -16,7 +16,7 @@ from typing import Any, Final, Self
 
 from kvcore.backends import Cache, Capability, InstallRequest, RefreshRequest, ReserveRequest, require
 from kvcore.backends.slots import Reservation
-from kvcore.config.settings import NO_CACHE, CacheSettings
+from kvcore.config.settings import NO_CACHE
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor
 from kvcore.node.cache.invalidator import Invalidator
@@ -92,16 +92,16 @@ class CacheCoordinator:
     """
 
     def __init__(
-        self, settings: CacheSettings, cache: Tier[Cache], *, invalidator: Invalidator, metrics: Metrics, tag: str
+        self, ttl_policy: TtlPolicy, cache: Tier[Cache], *, invalidator: Invalidator, metrics: Metrics, tag: str
     ) -> None:
         backend, observer = cache.backend, metrics.tiers.batch_observer
-        self.exists = settings.backend != NO_CACHE
+        self.exists = cache.settings.backend != NO_CACHE
         self.is_in_process = backend.in_process
         self.is_shared = Capability.SHARED in backend.capabilities
         self.shows_accepted_writes = Capability.ACCEPTED_WRITES in backend.capabilities
         self.invalidator = invalidator
         self._cache = cache
-        self._ttl_policy = TtlPolicy(settings)
+        self._ttl_policy = ttl_policy
         self._new_lease_id = map(f"{tag}%x".__mod__, itertools.count()).__next__
         self._leases_refused = metrics.reads.leases_refused
         read = check_result_count(backend.read, may_end_early=True)
@@ -130,7 +130,7 @@ class CacheCoordinator:
         )
         self._refresh = isolated_refresh(cache, bypass_breaker=True)
 
-        self._timeout_s = timeout_s = max(_BACKGROUND_TIMEOUT_S, settings.deadline_s)
+        self._timeout_s = timeout_s = max(_BACKGROUND_TIMEOUT_S, cache.settings.deadline_s)
         self._refresh_for_worker = isolated_refresh(cache, deadline_s=timeout_s)
         self._invalidate = isolated_refresh(cache, deadline_s=timeout_s, bypass_breaker=True)
         self._send_releases = isolated_refresh(cache.without_breaker(), deadline_s=timeout_s)

@@ -4,29 +4,46 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from typing import Final
 
-from kvcore.config.settings import CacheSettings
+from kvcore.config.settings import Settings
 from kvcore.model import ZERO, Entry
+from kvcore.node.tuning import TUNING, Tuning
 
 __all__ = ("TtlPolicy",)
 
+_LEASE_MS: Final = 10_000
+"""A fill of the cache must be faster."""
+_PENDING_TTL_S: Final = 86_400.0
+
 
 class TtlPolicy:
-    """TTLs of slots in the cache, in milliseconds, with jitter."""
+    """TTLs of slots in the cache, in milliseconds, with jitter.
 
-    def __init__(self, settings: CacheSettings, *, rng: Callable[[], float] = random.random) -> None:
-        self._settings = settings
+    A full cache may evict the entries with the shortest TTL first, and an accepted entry is the only readable copy of
+    its write. So it lives for a day, or twice as long as any other entry if that is more. But it must not outlive the
+    tombstone of a later delete, or it would look like a write that is still on its way. If the store's retention is
+    too short for both rules, the other entries get shorter TTLs.
+    """
+
+    def __init__(
+        self, settings: Settings, *, tuning: Tuning = TUNING, rng: Callable[[], float] = random.random
+    ) -> None:
+        cache = settings.cache
+        wanted_s = max(_PENDING_TTL_S, 2 * cache.ttl_s, 2 * cache.missing_ttl_s)
+        pending_s = min(wanted_s, settings.store.tombstone_retention_s)
+        self._pending_ms = int(1000 * pending_s) or 1
+        self._ttl_s = min(cache.ttl_s, pending_s / 2)
+        self._missing_ttl_s = min(cache.missing_ttl_s, pending_s / 2)
+        self._jitter = tuning.ttl_jitter
         self._random = rng
-        self.lease_ms = int(1000 * settings.lease_ttl_s) or 1
+        self.lease_ms = _LEASE_MS
 
     def entry_ms(self, entry: Entry | None) -> int:
         """Return the TTL of an entry from the store. Keys that were never written get a short one."""
-        is_missing = entry is not None and entry.version == ZERO
-        return self._add_jitter(self._settings.missing_ttl_s if is_missing else self._settings.ttl_s)
+        ttl_s = self._missing_ttl_s if entry is not None and entry.version == ZERO else self._ttl_s
+        return int(1000 * ttl_s * (1.0 + self._jitter * self._random())) or 1
 
     def pending_ms(self) -> int:
         """Return the TTL of an accepted entry that the store may not have yet."""
-        return self._add_jitter(self._settings.pending_ttl_s)
-
-    def _add_jitter(self, seconds: float) -> int:
-        return int(1000 * seconds * (1.0 + self._settings.ttl_jitter * self._random())) or 1
+        return self._pending_ms

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
 from kvcore.backends import Capability, Kind, require
-from kvcore.config.settings import TierSettings
+from kvcore.config.settings import StoreSettings, TierSettings
 from kvcore.errors import (
     BackendError,
     CircuitOpenError,
@@ -29,6 +29,7 @@ from kvcore.errors import (
 )
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
+from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.tracing import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.wire.health import ComponentHealth
 
@@ -59,7 +60,8 @@ class Tier(Generic[B]):
     Args:
         kind: "cache", "queue" or "store".
         backend: The open backend.
-        settings: The limits of its calls.
+        settings: The name of the backend, and the deadline of its calls.
+        tuning: The other limits of its calls.
         clock: Returns seconds, for the circuit breaker.
         call_observer: Returns the function that is called with the outcome of each call, given the name of the operation.
         on_state_change: Called with each new state of the circuit breaker.
@@ -73,6 +75,7 @@ class Tier(Generic[B]):
         backend: B,
         settings: TierSettings,
         *,
+        tuning: Tuning = TUNING,
         clock: Callable[[], float] = time.monotonic,
         call_observer: Callable[[str], CallObserver] = _null_observer,
         on_state_change: Callable[[BreakerState], None] = lambda state: None,
@@ -82,11 +85,12 @@ class Tier(Generic[B]):
         self.kind = kind
         self.backend = backend
         self.settings = settings
+        self.tuning: TierTuning = getattr(tuning, kind)
         self.name = f"the {kind} ({settings.backend})"
         self.breaker = CircuitBreaker(
             self.name,
-            failures=settings.failures,
-            recovery_s=settings.recovery_s,
+            failures=self.tuning.failures,
+            recovery_s=self.tuning.recovery_s,
             clock=clock,
             on_state_change=on_state_change,
         )
@@ -168,7 +172,7 @@ class Tier(Generic[B]):
         """Return the tier with another circuit breaker, for calls that say nothing about the others."""
         tier = copy.copy(self)
         tier.breaker = CircuitBreaker(
-            name, failures=self.settings.failures, recovery_s=self.settings.recovery_s, clock=self._clock
+            name, failures=self.tuning.failures, recovery_s=self.tuning.recovery_s, clock=self._clock
         )
         return tier
 
@@ -221,11 +225,11 @@ class Tier(Generic[B]):
         return Batcher(
             call,
             name=self.name,
-            in_flight=self.settings.in_flight,
-            batch=self.settings.batch,
-            waiting=self.settings.waiting,
-            batch_bytes=self.settings.batch_bytes,
-            waiting_bytes=self.settings.waiting_bytes,
+            in_flight=self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight,
+            batch=self.tuning.batch,
+            waiting=self.tuning.waiting,
+            batch_bytes=self.tuning.batch_bytes,
+            waiting_bytes=self.tuning.waiting_bytes,
             item_size=item_size,
             coalesce=coalesce,
             observe=observe,

@@ -89,8 +89,8 @@ class TransactionPath:
         self._transact = store.guarded(
             "transact", store.backend.transact, refusals=(ResponseTooLargeError, RejectedError)
         )
-        # With this min size, the limit on the bytes of a group also keeps it within `store.batch` operations.
-        operation_bytes = max(1, store.settings.batch_bytes // store.settings.batch)
+        # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
+        operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
         def build_batcher() -> Batcher[PendingTransaction, TransactionResult | Deferral]:
             return store.batcher(

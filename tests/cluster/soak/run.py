@@ -52,7 +52,7 @@ def retention_s(minutes: float) -> int:
 
 def _settings(minutes: float) -> dict[str, float]:
     # The change log keeps half of the tombstone retention.
-    retentions = ("store.tombstone_retention_s", "cache.pending_ttl_s", "cache.ttl_s")
+    retentions = ("store.tombstone_retention_s", "cache.ttl_s")
     deadlines = {name: value for name, value in SETTINGS.items() if isinstance(value, float)}
     return deadlines | dict.fromkeys(retentions, retention_s(minutes)) | {"cache.missing_ttl_s": 5}
 

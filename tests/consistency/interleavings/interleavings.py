@@ -20,7 +20,6 @@ from typing import Literal, NamedTuple, TypeVar
 
 from kvcore.backends import RefreshRequest, slots
 from kvcore.backends.slots import Reservation, Slot
-from kvcore.config.settings import CacheSettings
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -34,6 +33,7 @@ from kvcore.model import (
     version_ms,
 )
 from kvcore.node.writes.apply import TtlPolicy, build_refreshes
+from tests.support.fake_cluster import make_settings
 
 __all__ = (
     "ACCEPTED",
@@ -171,7 +171,7 @@ class State(NamedTuple):
 
 Step = tuple[str, State]
 
-_TTL_POLICY = TtlPolicy(CacheSettings(backend="none"))
+_TTL_POLICY = TtlPolicy(make_settings())
 
 
 def _version(number: int) -> Version:

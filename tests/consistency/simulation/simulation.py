@@ -41,6 +41,7 @@ from kvcore.node.runtime import open_node, open_worker
 from kvcore.node.service import ABSENT, PRESENT, Condition, KeyValueService, ReadResult, WriteResult
 from kvcore.node.tiers import tier
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
+from kvcore.node.tuning import Tuning
 from kvcore.plugins import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
@@ -112,15 +113,13 @@ _PLUGINS = load_plugins((), extra=[("simulation", _Plugin())])
 
 
 @cache
-def _settings(batch: int) -> ResolvedSettings:
+def _settings() -> ResolvedSettings:
     flags = {f"{kind}.backend": "link" for kind in KINDS} | {
         "cache.max_staleness_s": str(MAX_STALENESS_S),
-        "cache.ttl_jitter": "0",
         "store.deadline_s": "0.3",
         "queue.deadline_s": "0.3",
         "worker.deadline_s": "0.5",
         "worker.shutdown_s": "0.001",
-        "worker.batch": str(batch),
     }
     return resolve(_PLUGINS, environment={}, flags=flags)
 
@@ -174,7 +173,8 @@ class _Cluster:
         self.now = asyncio.get_running_loop().time
         self.keys = ["a/1", "a/2", "b/1", "b/2"][: rng.randint(1, 4)]
         self.skew_ms = rng.choice((5, 50, 300)) if "skew" in run.faults else 0
-        self.settings = _settings(rng.choice((1, 3, 1000)))
+        self.settings = _settings()
+        self.tuning = Tuning(worker_batch=rng.choice((1, 3, 1000)), ttl_jitter=0)
         self.cache = MemoryCache(
             MemoryCacheSettings(max_keys=0 if "full cache" in run.faults else 99), clock_s=self.now
         )
@@ -225,13 +225,13 @@ class _Cluster:
     async def _serve(self, process: _Process) -> None:
         _LINKS.set(process.links)
         if process.name.startswith("worker"):
-            async with open_worker(self.settings, _PLUGINS) as instance:
+            async with open_worker(self.settings, _PLUGINS, tuning=self.tuning) as instance:
                 process.ready.set()
                 await instance.worker.run()
         else:
             now_ms = partial(self._now_ms, self.rng.choice((0, self.skew_ms // 2, self.skew_ms)))
             clock = HybridClock(max_ahead_ms=60_000, now_ms=now_ms, tag=self.rng.randbytes(4).hex())
-            async with open_node(self.settings, _PLUGINS, clock=clock) as node:
+            async with open_node(self.settings, _PLUGINS, clock=clock, tuning=self.tuning) as node:
                 process.service = node.service
                 process.ready.set()
                 await asyncio.Future()

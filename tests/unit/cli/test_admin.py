@@ -93,6 +93,12 @@ def test_a_response_cannot_control_the_terminal(
     assert output.replace("\n", "").replace("\t", "").isprintable()
 
 
+def test_purge_continues_until_nothing_is_left(node: FakeNode) -> None:
+    """It prints the sum of all batches."""
+    node.respond_with(data_response({"removed": 1000, "more": True}), data_response({"removed": 200, "more": False}))
+    assert json.loads(kvctl("purge", "--json").stdout) == {"removed": 1200}
+
+
 def test_top_computes_the_statistics_of_an_interval() -> None:
     """Only what was counted meanwhile makes the rates. A worker shows the writes that it has stored."""
     before = ProcessMetrics(duration_s=60, requests={"reads": 92}, latency={"0.1": 92}, writes=100)

@@ -36,12 +36,12 @@ def test_serve_passes_its_options_to_the_node(monkeypatch: pytest.MonkeyPatch) -
     """An option has precedence over --set, and --set over the file."""
     calls: list[ResolvedSettings] = []
     monkeypatch.setattr(server, "run_node", lambda resolved, plugins: calls.append(resolved))
-    Path("my.toml").write_text("[cache]\nttl_s = 7\nlease_ttl_s = 8\n", encoding="utf-8")
+    Path("my.toml").write_text("[cache]\nttl_s = 7\nmissing_ttl_s = 8\n", encoding="utf-8")
     options = "--host ::1 --port 0 --profile memory --config my.toml --with-worker"
-    assert kvctl("serve", *options.split(), "--set", "cache.lease_ttl_s=3", "--set", "http.port=1").exit_code == 0
+    assert kvctl("serve", *options.split(), "--set", "cache.missing_ttl_s=3", "--set", "http.port=1").exit_code == 0
     settings = calls[0].settings
     assert (settings.http.host, settings.http.port, settings.profile) == ("::1", 0, "memory")
-    assert (settings.worker.in_node, settings.cache.ttl_s, settings.cache.lease_ttl_s) == (True, 7, 3)
+    assert (settings.worker.in_node, settings.cache.ttl_s, settings.cache.missing_ttl_s) == (True, 7, 3)
 
 
 @pytest.mark.parametrize(

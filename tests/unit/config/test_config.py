@@ -212,7 +212,6 @@ def test_a_mistake_in_a_variable_or_flag_is_refused(path: str, text: str) -> Non
         ({"queue.backend": "volatile"}, r"queue\.backend.*worker\.in_node"),
         ({"worker.in_node": "true"}, r"queue\.backend.*worker\.in_node"),
         ({"limits.address_burst": "9", "limits.token_burst": "9"}, r"token_rate_per_s.*address_rate_per_s"),
-        ({"store.tombstone_retention_s": "60"}, r"tombstone_retention_s.*cache\.pending_ttl_s"),
     ],
     ids=str,
 )

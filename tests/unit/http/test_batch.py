@@ -11,6 +11,7 @@ import pytest
 
 from kvcore.model import Entry, Version
 from kvcore.node.runtime import Node
+from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin
 from tests.unit.http.nodes import serve_node
 
@@ -158,7 +159,7 @@ async def test_a_page_ends_before_it_is_too_large(
 )
 async def test_a_deletion_that_fails_says_what_happened(faults: list[Any], outcome: str) -> None:
     """If some keys of a page may have been deleted, the outcome is unknown."""
-    async with serve_node(FakePlugin(), store__batch="1") as (node, client):
+    async with serve_node(FakePlugin(), tuning=Tuning(store=TierTuning(batch=1))) as (node, client):
         store(node, make_keys(3))
         await asyncio.sleep(0.01)  # virtual time: the purge at startup must not take a fault
         node.tiers["store"].backend.faults.planned.extend(faults)

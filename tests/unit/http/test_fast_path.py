@@ -29,6 +29,7 @@ from kvcore.logs import LineHandler
 from kvcore.model import Entry, Version, version_at
 from kvcore.node.cache.invalidator import Invalidator
 from kvcore.node.runtime import Node
+from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.tracing import TracerFactory
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 from tests.support.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms
@@ -93,14 +94,14 @@ class TracerPlugin(FakePlugin):
 
 @asynccontextmanager
 async def open_server(
-    *, fast_path: bool = True, in_process: bool = False, tracer: Any = None, **settings: str
+    *, fast_path: bool = True, in_process: bool = False, tracer: Any = None, tuning: Tuning = TUNING, **settings: str
 ) -> AsyncIterator[Server]:
     """Yield a server. With `in_process`, its cache is inside the process. At the end, nothing may count as in progress."""
     plugin = FakePlugin() if tracer is None else TracerPlugin(tracer)
     settings |= {} if tracer is None else {"tracing__exporter": "fake"}
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(FakeCache, "in_process", in_process))
-        node, app = await stack.enter_async_context(open_app(plugin, **settings))
+        node, app = await stack.enter_async_context(open_app(plugin, tuning=tuning, **settings))
         harness = ProtocolHarness(app=app, connections=1000, buffered_bytes=1 << 28)
         if fast_path:
             harness.connections.fast_path = FastPath(app, node, harness.connections.tasks)
@@ -290,7 +291,7 @@ async def run_scripts(
         tracer=None,
         http__cors_origins='["https://app.example"]',
         limits__max_value_bytes="80000",
-        store__failures="1000",
+        tuning=Tuning(store=TierTuning(failures=1000)),
         **settings,
     ) as server:
         if "queue__backend" not in settings:  # a worker would race with the next request
@@ -754,7 +755,7 @@ async def test_a_read_does_not_wait_for_the_lease_on_another_key() -> None:
 
 async def test_a_key_that_is_read_twice_gets_one_response_for_each_request() -> None:
     """A second response would be taken for that of the next request. Here the cache fails between two parts of a group."""
-    async with open_server(cache__batch="1", cache__in_flight="1") as server:
+    async with open_server(tuning=Tuning(cache=TierTuning(failures=1, batch=1, in_flight=1))) as server:
         await server.statuses(request("PUT /kv/a", b"1"))
         server.cache.faults.planned += (None, None, "before")
         assert await server.statuses(*(request(f"GET /kv/{key}") for key in "aba")) == [200, 404, 200]

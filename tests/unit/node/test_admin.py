@@ -124,7 +124,7 @@ async def test_the_lag_probe_gives_up_after_five_seconds() -> None:
     """Missing workers do not open the circuit breaker of the queue."""
     cluster = FakeCluster()
     admin = InspectableAdministration(cluster)
-    for _ in range(cluster.settings.queue.failures + 1):
+    for _ in range(cluster.tuning.queue.failures + 1):
         started_at = asyncio.get_running_loop().time()
         with pytest.raises(UnavailableError) as exc_info:
             await admin.lag_s()

@@ -6,10 +6,10 @@ import asyncio
 
 import pytest
 
-from kvcore.config.settings import StoreSettings
 from kvcore.errors import RejectedError, UnavailableError
 from kvcore.node.service import PRESENT
-from tests.support.fake_cluster import FakeCluster, make_settings, write_status
+from kvcore.node.tuning import TierTuning, Tuning
+from tests.support.fake_cluster import FakeCluster, write_status
 from tests.support.fakes import Fault
 
 FAULTS: list[Fault] = ["before", "after", "hang", "bug"]
@@ -136,8 +136,7 @@ async def test_a_direct_write_of_unknown_outcome_leaves_nothing_stale_in_the_cac
 
 def make_cluster_without_breaker() -> FakeCluster:
     """Return a cluster without a queue, whose store may fail at any rate."""
-    store = StoreSettings(backend="fake", failures=1_000_000)
-    return FakeCluster(with_queue=False, settings=make_settings(store=store))
+    return FakeCluster(with_queue=False, tuning=Tuning(store=TierTuning(failures=1_000_000)))
 
 
 @pytest.mark.parametrize("bug", [KeyError(), SystemExit(), asyncio.CancelledError()], ids=repr)

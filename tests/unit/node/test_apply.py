@@ -13,11 +13,10 @@ from kvcore.node.cache.coordinator import build_refreshes
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.tiers.poison import PROBE, result_of_repeat
 from kvcore.node.writes.apply import apply_all
+from tests.support.fake_cluster import make_settings
 from tests.support.fakes import FakeStore
 
-TTL_POLICY = TtlPolicy(
-    CacheSettings(backend="fake", ttl_s=10, missing_ttl_s=2, pending_ttl_s=100, lease_ttl_s=1), rng=lambda: 1.0
-)
+TTL_POLICY = TtlPolicy(make_settings(cache=CacheSettings(backend="fake", ttl_s=10, missing_ttl_s=2)), rng=lambda: 1.0)
 APPLIED, SUPERSEDED, REJECTED = (
     ApplyStatus.APPLIED,
     ApplyStatus.SUPERSEDED,
@@ -136,11 +135,11 @@ def test_the_cache_learns_the_highest_version_that_the_store_holds(
 
 
 def test_ttls_depend_on_what_is_cached() -> None:
-    """A key that was never written is cached for a shorter time, an accepted write for a longer one; all with jitter."""
+    """A key that was never written is cached for a shorter time, with jitter. An accepted write stays for a day."""
     assert TTL_POLICY.entry_ms(Entry(make_version(1))) == 11_000
     assert TTL_POLICY.entry_ms(Entry(ZERO)) == 2_200
-    assert TTL_POLICY.pending_ms() == 110_000
-    assert TTL_POLICY.lease_ms == 1_000
+    assert TTL_POLICY.pending_ms() == 86_400_000
+    assert TTL_POLICY.lease_ms == 10_000
 
 
 def test_a_repeated_write_that_loses_is_unknown() -> None:

@@ -220,7 +220,7 @@ async def test_a_process_is_healthy_within_seconds_after_its_own_problem_ends() 
     """Its tiers are up all the time, as they are while a worker confirms the cache after a failover."""
     async with running({"store": Server()}) as (first, second):
         second.problem = "the cache was not confirmed"
-        await second.reporter.health.get(0)
+        await second.reporter.health.latest(0)
         await asyncio.sleep(3)  # virtual time: one report, but no routine health check
         assert (await first.statuses())["b"] == "degraded"
         second.problem = ""

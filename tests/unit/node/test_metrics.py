@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 from typing import Any, ClassVar
 
 import pytest
+from msgspec.structs import replace
 
 from kvcore.backends import Capability, Message, PoolStats, QueueStats, ReserveRequest, Status
 from kvcore.config import resolve
@@ -21,21 +22,24 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.runtime import Node, open_node
 from kvcore.node.service import PRESENT
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
 from tests.support.fake_plugins import fake_plugins
 from tests.support.fakes import FakeStore, Fault, loop_ms
 
+# Circuit breakers read the real clock, which does not advance with the virtual time of these tests.
+QUICK_TIER = TierTuning(recovery_s=0.000001)
+QUICK_RECOVERY = Tuning(cache=replace(QUICK_TIER, failures=1), queue=QUICK_TIER, store=QUICK_TIER)
+
 
 @asynccontextmanager
-async def running_node(**settings: str) -> AsyncIterator[Node]:
-    """Open a node on fake tiers, by default without a queue: `running_node(store__purge_interval_s="5")`."""
+async def running_node(*, tuning: Tuning = QUICK_RECOVERY, **settings: str) -> AsyncIterator[Node]:
+    """Open a node on fake tiers, by default without a queue: `running_node(cache__ttl_s="5")`."""
     defaults = {"cache__backend": "fake", "queue__backend": "none", "store__backend": "fake"}
-    # Circuit breakers read the real clock, which does not advance with the virtual time of these tests.
-    defaults |= {f"{kind}__recovery_s": "0.000001" for kind in ("cache", "queue", "store")}
     environment = {f"KVCORE_{name.upper()}": value for name, value in (defaults | settings).items()}
     plugins = fake_plugins()
     clock = HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
-    async with open_node(resolve(plugins, environment=environment), plugins, clock=clock) as node:
+    async with open_node(resolve(plugins, environment=environment), plugins, clock=clock, tuning=tuning) as node:
         yield node
 
 
@@ -113,7 +117,7 @@ async def test_a_version_from_the_future_shows_the_clock_skew(ahead_s: int, show
 
 async def test_a_node_purges_its_store_at_every_interval() -> None:
     """The counter is the sum of all purges."""
-    async with running_node(store__purge_interval_s="5") as node:
+    async with running_node(tuning=replace(QUICK_RECOVERY, purge_interval_s=5)) as node:
         for total in (7, 14):
             get_backend(node, "store").purgeable_rows = 7
             await wait_until(lambda: get_value(node.metrics, "purged_total") == total)  # noqa: B023 - it is awaited here
@@ -200,7 +204,7 @@ async def test_concurrent_reads_are_one_call_of_many_items() -> None:
 )
 async def test_a_failed_call_is_counted_by_its_outcome(fault: Fault, outcome: str, reads: dict[str, float]) -> None:
     """A cache that is down opens the circuit breaker, so that the next read bypasses it."""
-    async with running_node(cache__recovery_s="1000", cache__failures="1") as node:
+    async with running_node(tuning=replace(QUICK_RECOVERY, cache=TierTuning(failures=1, recovery_s=1000))) as node:
         get_backend(node, "cache").faults.always = fault
         await SingleKeyService(node.service).get("key")
         await SingleKeyService(node.service).get("key")

@@ -65,7 +65,7 @@ async def test_long_keys_are_sent_in_several_calls(monkeypatch: pytest.MonkeyPat
     service = cluster.node()
     keys = [f"{number:060000}" for number in range(100)]
     await asyncio.gather(*map(service.get, keys), *(service.put(key, b"value") for key in keys))
-    assert max(sizes) <= cluster.settings.store.batch_bytes
+    assert max(sizes) <= cluster.tuning.store.batch_bytes
 
 
 async def test_a_reader_asks_the_store_if_nobody_fills_the_cache() -> None:

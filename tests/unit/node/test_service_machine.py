@@ -18,6 +18,7 @@ from kvcore.config.settings import WorkerSettings
 from kvcore.errors import ConditionFailedError, UnavailableError
 from kvcore.model import ZERO, Ack, Entry, Version, version_at, version_stamp
 from kvcore.node.service import ABSENT, PRESENT, Condition
+from kvcore.node.tuning import Tuning
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import EPOCH_MS, Fault
 from tests.support.virtual_time import VirtualTimeLoop
@@ -68,8 +69,10 @@ class ServiceMachine(RuleBasedStateMachine):
 
     async def _start(self, with_queue: bool) -> None:
         # A stopped worker drops its messages, as in a crash.
-        worker = WorkerSettings(deadline_s=1.0, shutdown_s=0.0001, batch=3)
-        self.cluster = FakeCluster(with_queue=with_queue, settings=make_settings(worker=worker))
+        worker = WorkerSettings(deadline_s=1.0, shutdown_s=0.0001)
+        self.cluster = FakeCluster(
+            with_queue=with_queue, settings=make_settings(worker=worker), tuning=Tuning(worker_batch=3)
+        )
         self.nodes = [self.cluster.service, self.cluster.node(ahead_ms=3000)]
 
     def run(self, coroutine: Coroutine[Any, Any, T]) -> T:

@@ -13,6 +13,7 @@ from kvcore.config.settings import TierSettings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fakes import FakeStore, Fault
 
 CLOSED, OPEN, HALF_OPEN = BreakerState.CLOSED, BreakerState.OPEN, BreakerState.HALF_OPEN
@@ -75,8 +76,9 @@ def test_a_breaker_logs_the_start_and_the_end_of_an_outage(caplog: pytest.LogCap
 
 def make_tier(store: FakeStore) -> Tier[FakeStore]:
     """Return a tier whose breaker opens after one failure."""
-    settings = TierSettings(backend="fake", deadline_s=0.5, failures=1, recovery_s=2.0)
-    return Tier("store", store, settings, clock=asyncio.get_running_loop().time)
+    settings = TierSettings(backend="fake", deadline_s=0.5)
+    tuning = Tuning(store=TierTuning(failures=1, recovery_s=2.0))
+    return Tier("store", store, settings, tuning=tuning, clock=asyncio.get_running_loop().time)
 
 
 @pytest.mark.parametrize(
