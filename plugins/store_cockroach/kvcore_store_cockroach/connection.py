@@ -14,7 +14,8 @@ import msgspec
 import psycopg
 from psycopg import AsyncClientCursor, AsyncConnection, generators, waiting
 from psycopg.abc import PQGen
-from psycopg.pq import TransactionStatus
+from psycopg.adapt import Transformer
+from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
@@ -38,7 +39,7 @@ _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
     "default_transaction_isolation = 'serializable'",  # fences and the purge depend on it
     "default_transaction_use_follower_reads = off",  # they are seconds old
 )
-_PARAMETER: Final = re.compile(r"%\(\w+\)b(::[\w\[\]]+)")
+_PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")
 _FULL_RETRY_DELAY_S: Final = 0.25
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings below
@@ -99,8 +100,9 @@ class Connection(AsyncConnection[TupleRow]):
     refuses_wal_functions = False
     limit: int | None = None
     """How many connections the role and the database allow."""
-    execute_commands: dict[str, str]
-    """The EXECUTE command for each statement that `render` has prepared."""
+    templates: dict[str, tuple[bytes, Sequence[str]]]
+    """The text and the parameter names of each statement that `render` has seen."""
+    quoter: Transformer
 
     @property
     def was_dropped(self) -> bool:
@@ -150,23 +152,46 @@ class Connection(AsyncConnection[TupleRow]):
         cursor = await AsyncClientCursor(self).execute(text, parameters)
         return [await cursor.fetchall() async for _ in cursor.results() if cursor.rownumber is not None]
 
-    async def render(self, name: str, parameters: dict[str, Any]) -> str:
-        """Return the statement `<name>.sql` as a part of a script. Unless there is a pooler, prepare it on its first use."""
-        text = statement(name, self.server.kind)
-        if not self.is_behind_pooler and name not in self.execute_commands:
-            arguments = sorted({match[0] for match in _PARAMETER.finditer(text)})
-            numbered = _PARAMETER.sub(lambda match: f"${arguments.index(match[0]) + 1}{match[1]}", text)
-            await self.run_script(f"PREPARE kvcore_{name} AS\n{numbered}")
-            self.execute_commands[name] = f"EXECUTE kvcore_{name}({', '.join(arguments)});"
-        return AsyncClientCursor(self).mogrify(self.execute_commands.get(name, text), parameters)
+    async def send(self, script: bytes) -> list[TupleRow]:
+        """Run statements of `render` in one round trip, and return the rows of the last one.
 
-    async def render_begin(self, idle_timeout_ms: int) -> str:
+        A cursor would cost more CPU time than the server needs for a small transaction.
+        """
+        self.pgconn.send_query(script)
+        *_, last = results = await self.wait(generators.execute(self.pgconn))
+        for result in results:
+            if result.status == ExecStatus.FATAL_ERROR:
+                raise psycopg.errors.error_from_result(result)
+        if not last.ntuples:
+            return []
+        transformer = Transformer(self)  # a new one, because it keeps the result
+        transformer.set_pgresult(last)
+        return transformer.load_rows(0, last.ntuples, tuple)
+
+    async def render(self, name: str, parameters: dict[str, Any]) -> bytes:
+        """Return the statement `<name>.sql` as a part of a script. Without a pooler, prepare it on its first use."""
+        if name not in self.templates:
+            self.templates[name] = await self._make_template(name)
+        template, names = self.templates[name]
+        return template % {name.encode(): self.quoter.as_literal(parameters[name]) for name in names}
+
+    async def _make_template(self, name: str) -> tuple[bytes, Sequence[str]]:
+        text = statement(name, self.server.kind)
+        types = dict(_PARAMETER.findall(text))
+        names = list(types)
+        if not self.is_behind_pooler:
+            numbered = _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}{match[2]}", text)
+            await self.send(f"PREPARE kvcore_{name} AS\n{numbered}".encode())
+            text = f"EXECUTE kvcore_{name}({', '.join(f'%({each})b{types[each]}' for each in names)});"
+        return text.encode(), names
+
+    async def render_begin(self, idle_timeout_ms: int) -> bytes:
         """Return a script that begins a transaction. The server rolls it back if this process is silent for the timeout."""
         if self.server.kind == "CockroachDB":
-            return f"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '{idle_timeout_ms}ms';"
-        script = "BEGIN;"
+            return b"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '%dms';" % idle_timeout_ms
+        script = b"BEGIN;"
         if self.is_behind_pooler:
-            script += _BEGIN + await self.render("session", {"schema": self.schema, "is_local": True})
+            script += _BEGIN.encode() + await self.render("session", {"schema": self.schema, "is_local": True})
         return script + await self.render("transaction_setup", {"timeout_ms": str(idle_timeout_ms)})
 
     async def release_locks(self) -> None:
@@ -174,8 +199,7 @@ class Connection(AsyncConnection[TupleRow]):
         if self.closed or self.pgconn.transaction_status == TransactionStatus.IDLE:
             return
         try:
-            self.pgconn.send_query(b"ROLLBACK")  # the driver's own rollback drops all prepared statements
-            await self.wait(generators.execute(self.pgconn))
+            await self.send(b"ROLLBACK")  # the driver's own rollback drops all prepared statements
         except psycopg.Error:
             await self.close()
 
@@ -213,7 +237,7 @@ async def connect(settings: PgwireSettings, host: str, check: ConnectionCheck = 
         async with asyncio.timeout(target.timeout_s):
             connection = await Connection.connect(autocommit=True, context=ADAPTERS, **target.parameters_for(host))
             connection.host, connection.opened_at = host, time.monotonic()
-            connection.execute_commands = {}
+            connection.templates, connection.quoter = {}, Transformer(connection)
             try:
                 await _prepare(connection, settings.schema)
                 if check is not None:

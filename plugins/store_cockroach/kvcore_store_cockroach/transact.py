@@ -92,15 +92,15 @@ class TransactionRunner:
         for mutation in commit.writes:
             if reason := connection.server.limits.size_error(mutation):
                 raise RejectedError(reason)
-        script = ""
+        script = b""
         for name, parameters in self._build_statements(snapshot, commit):
             script += await connection.render(name, parameters)
             # A dropped connection fails here, where a new attempt is still safe.
             if len(script) > _MESSAGE_BYTES or connection.was_dropped:
                 await _send(connection, script)
-                script = ""
+                script = b""
         self._has_sent_commit = True
-        await _send(connection, script + "COMMIT")
+        await _send(connection, script + b"COMMIT")
 
     def _build_statements(self, snapshot: Snapshot, commit: Commit) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield the names and parameters of the statements of a commit.
@@ -122,9 +122,8 @@ class TransactionRunner:
             yield "write_locked", build_entry_parameters(writes, partition)
 
 
-async def _send(connection: Connection, script: str) -> Sequence[TupleRow]:
-    """Run a script, and return the rows of its last query."""
-    if connection.server.kind == "CockroachDB" and len(script.encode()) > _MAX_COCKROACH_MESSAGE_BYTES:
+async def _send(connection: Connection, script: bytes) -> Sequence[TupleRow]:
+    """Run a script, and return the rows of its last statement."""
+    if connection.server.kind == "CockroachDB" and len(script) > _MAX_COCKROACH_MESSAGE_BYTES:
         raise RejectedError("the keys or the saved result of the transaction are too large for CockroachDB")
-    results = await connection.run_script(script)
-    return results[-1] if results else []
+    return await connection.send(script)

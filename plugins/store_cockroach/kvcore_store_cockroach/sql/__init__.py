@@ -10,6 +10,7 @@ or of NULLs only, would not have the type of the column.
 from __future__ import annotations
 
 from base64 import b64encode
+from binascii import hexlify
 from functools import cache
 from importlib import resources
 from typing import Final, LiteralString
@@ -21,6 +22,8 @@ from psycopg.pq import Format
 __all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "statement")
 
 _FOLDER: Final = resources.files(__package__)
+_MAX_HEX_BYTES: Final = 1024
+"""The server parses a constant in hex faster than a call of `decode`. For larger values, the shorter base64 wins."""
 _FRAGMENTS: Final = {
     # Text that sorts by its bytes.
     "text": {"PostgreSQL": 'TEXT COLLATE "C"', "CockroachDB": "STRING"},
@@ -62,22 +65,44 @@ class Int8Array(list[int | None]):
     """A parameter of type `int8[]`."""
 
 
-class _ByteaArrayDumper(Dumper):
-    """Writes a `ByteaArray` into a script as an expression.
+# These write the arrays into scripts. The driver's own dumpers inspect each item, which takes many times as long.
 
-    The driver's literal is slow for large values, and escapes them twice if standard_conforming_strings is off.
-    """
+
+class _TextArrayDumper(Dumper):
+    def dump(self, obj: TextArray) -> bytes:
+        items = ['"' + item.replace("\\", "\\\\").replace('"', '\\"') + '"' for item in obj]
+        if "\0" in (text := ",".join(items)):  # quoting would cut the text off there
+            raise psycopg.DataError("text cannot contain NUL")
+        return b"{%b}" % text.encode()
+
+
+class _Int8ArrayDumper(Dumper):
+    def dump(self, obj: Int8Array) -> bytes:
+        return b"{%b}" % b",".join([b"NULL" if item is None else b"%d" % item for item in obj])
+
+
+class _ByteaArrayDumper(Dumper):
+    """Writes an expression. In the literal of an array, each value would be escaped twice."""
 
     def dump(self, obj: ByteaArray) -> bytes:
-        items = (b"NULL::bytea" if item is None else b"decode('%b', 'base64')" % b64encode(item) for item in obj)
-        return b"ARRAY[%b]" % b",".join(items)
+        return b"ARRAY[%b]::bytea[]" % b",".join(map(_quote_bytes, obj))
 
     def quote(self, obj: ByteaArray) -> bytes:
         return self.dump(obj)
 
 
+def _quote_bytes(value: bytes | None) -> bytes:
+    if value is None:
+        return b"NULL"
+    if len(value) <= _MAX_HEX_BYTES:
+        return rb"E'\\x%b'" % hexlify(value)  # with E, standard_conforming_strings does not matter
+    return b"decode('%b', 'base64')" % b64encode(value)
+
+
 ADAPTERS: Final = AdaptersMap(psycopg.adapters)
 """The adapters of the driver, and those for the types above."""
+ADAPTERS.register_dumper(TextArray, _TextArrayDumper)
+ADAPTERS.register_dumper(Int8Array, _Int8ArrayDumper)
 ADAPTERS.register_dumper(ByteaArray, _ByteaArrayDumper)
 for _type, _oid in (
     (TextArray, 1009),

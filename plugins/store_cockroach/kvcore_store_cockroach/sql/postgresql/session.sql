@@ -1,8 +1,8 @@
 -- Sets the variables for the session, or for the transaction. Returns whether the server is a standby.
-SELECT pg_is_in_recovery(), count(set_config(name, value, %(is_local)s))
+SELECT pg_is_in_recovery(), count(set_config(name, value, %(is_local)b::bool))
 FROM (
     VALUES
-        ('search_path', quote_ident(%(schema)s) || ', pg_temp'),
+        ('search_path', quote_ident(%(schema)b::text) || ', pg_temp'),
         ('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END),
         -- After it has locked a partition, the trigger must see the newest record there. A write must also see the newest fences.
         ('default_transaction_isolation', 'read committed'),
