@@ -194,11 +194,22 @@ def cli_page() -> str:
 
 
 def settings_page() -> str:
-    """Return the page about the settings: a table for each group."""
+    """Return the page about the settings: a table for each group. Of a group like an earlier one, only what differs."""
     sections = []
-    for table, settings in groupby(describe(load_plugins()), lambda setting: setting.path.rpartition(".")[0]):
-        rows = "\n".join(_format_setting(setting) for setting in settings)
+    originals: dict[tuple[tuple[str, str], ...], tuple[str, list[Setting]]] = {}
+    for table, group in groupby(describe(load_plugins()), lambda setting: setting.path.rpartition(".")[0]):
+        settings = list(group)
         title = f"## `[{table}]`" if table else "## At the top"
+        meanings = tuple(
+            (setting.path.rpartition(".")[2], setting.description.replace(table, "")) for setting in settings
+        )
+        original, twins = originals.setdefault(meanings, (table, settings))
+        if original != table:
+            title += f"\n\nIt has the settings of `[{original}]`, with these other defaults."
+            settings = [
+                setting for setting, twin in zip(settings, twins, strict=True) if setting.default != twin.default
+            ]
+        rows = "\n".join(_format_setting(setting) for setting in settings)
         sections.append(f"{title}\n\n| setting | type | default | meaning |\n| --- | --- | --- | --- |\n{rows}\n")
     return SETTINGS_INTRO + "\n".join(sections)
 

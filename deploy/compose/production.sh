@@ -49,7 +49,7 @@ find_docker() {
 
 refuse_previous_layout() {
     [ ! -e secrets/database_password ] || fail "$PWD/secrets/database_password belongs to an earlier installation, whose data this stack would not see.
-Export and import it: see \"Earlier installations\" in docs/deployment/compose.md"
+Export its keys with the version that made it, move the folder secrets away, and import them with --keep-versions"
 }
 
 # Save the choice. Otherwise the next start without the option would switch to an empty CockroachDB.

@@ -1,58 +1,70 @@
-"""Writes that the server refuses, replies that are lost, and requests that are repeated."""
+"""Writes that the server refuses, probes, and replies that are lost."""
 
 from __future__ import annotations
 
-import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from hashlib import sha256
 from typing import Any
 
 import msgspec
 import psycopg
 import pytest
 
-from kvcore.errors import UnavailableError
-from kvcore.model import PRESENT, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.testing import eventually
+from kvcore.backends import Commit
+from kvcore.errors import RejectedError, UnavailableError
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, pool
-from kvcore_store_cockroach.connection import Connection, connect
+from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.store import PgwireStore, open_store
-from tests.plugins.store_cockroach.calls import put
+from tests.plugins.store_cockroach.calls import locking, postgresql_only, put, query
 
 KEY = "marked"
-APPLIED = ApplyResult(ApplyStatus.APPLIED, version(2), True)
+PROBE = Mutation("probe", Entry(ZERO))
+Execute = Callable[[str], Awaitable[None]]
 
 
-def request(number: int, expected: Version, key: str = KEY) -> Mutation:
-    """Return one attempt of a request: a conditional write that may be repeated with a new version."""
-    return Mutation(key, Entry(version(number), b"value"), expected, sha256(f"{expected} {key}".encode()).digest())
-
-
-@pytest.mark.parametrize("expected", [None, ZERO, PRESENT])
-async def test_rejects_only_the_mutations_that_the_server_refuses(
-    store: PgwireStore, execute: Callable[[str], Awaitable[None]], expected: Version | None
+@pytest.mark.parametrize(
+    ("entry", "reason"),
+    [
+        (Entry(version(1), bytes(200)), "small"),
+        (Entry(version(1), b"", "text/\ud800"), "UTF-8"),
+        (Entry(version(1), b"", "a\0b"), "NUL|0x00"),
+    ],
+    ids=["constraint", "surrogate", "NUL"],
+)
+async def test_a_refused_mutation_rejects_its_call(
+    store: PgwireStore, execute: Execute, entry: Entry, reason: str
 ) -> None:
-    """Of a batch with invalid mutations, those are rejected with the reason, and all others are applied."""
-    keys = [f"key {number}" for number in range(10)]
-    if expected == PRESENT:
-        await store.apply([put(key) for key in keys])
+    """The error has the reason, and nothing is written. The core finds the mutation."""
     await execute("ALTER TABLE kvcore_entries ADD CONSTRAINT small CHECK (octet_length(value) < 100)")
-    mutations = [put(key, 2, expected) for key in keys]
-    reasons = {0: "small", 4: "small", 5: "UTF-8", 9: "small"}
-    for number, reason in reasons.items():
-        media_type = "text/\ud800" if reason == "UTF-8" else "text/plain"
-        entry = Entry(version(2), b"" if reason == "UTF-8" else bytes(200), media_type)
-        mutations[number] = Mutation(keys[number], entry, expected)
-    stored = version(1) if expected == PRESENT else ZERO
-    for number, result in enumerate(await store.apply(mutations)):
-        if number in reasons:
-            assert (result.status, result.version, result.exists) == (ApplyStatus.REJECTED, stored, stored != ZERO)
-            assert reasons[number] in result.reason
-        else:
-            assert result == APPLIED
+    mutations = [put("a"), Mutation("b", entry), put("c")]
+    with pytest.raises(RejectedError, match=reason):
+        await store.apply(mutations)
+    with pytest.raises(RejectedError, match=reason):
+        await store.transact(locking("a", "b", "c"), lambda _: Commit(mutations))
+    assert await store.get(["a", "b", "c"]) == [None] * 3
+
+
+async def test_a_probe_leaves_no_trace(
+    store: PgwireStore, test_db: CockroachSettings, lost_replies: dict[str, Any]
+) -> None:
+    """It is superseded, even if its reply is lost."""
+    lost_replies["upsert"] = noop
+    assert await store.apply([PROBE]) == [ApplyResult(ApplyStatus.SUPERSEDED)]
+    assert not lost_replies
+    assert await query(test_db, "SELECT key FROM kvcore_entries WHERE key > ''") == []
+    assert not any((await store.log_watermarks()).numbers)
+
+
+@postgresql_only
+async def test_a_probe_fails_if_the_server_cannot_write(test_db: CockroachSettings, execute: Execute) -> None:
+    """It runs the statement of a real write."""
+    await execute(f"ALTER DATABASE {test_db.database} SET default_transaction_read_only = on")
+    async with open_store(test_db) as store:
+        with pytest.raises(UnavailableError, match="read-only"):
+            await store.apply([PROBE])
 
 
 @pytest.mark.slow
@@ -84,47 +96,35 @@ def lost_replies(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], Awai
     return lost_replies
 
 
+def restore(key: str) -> Mutation:
+    """Return a restored write. It gets another statement than the other writes of its batch."""
+    return Mutation(key, Entry(version(1), b"value"), restored=True)
+
+
 async def noop() -> None:
     """Do nothing."""
 
 
-@pytest.mark.parametrize("expected", [None, ZERO, PRESENT, version(1)], ids=["always", "create", "present", "update"])
-@pytest.mark.parametrize("case", ["write", "overwritten write", "overwritten request"])
-@pytest.mark.sampled
+@pytest.mark.parametrize("is_overwritten", [False, True])
 async def test_a_write_is_repeated_when_its_reply_is_lost(
-    store: PgwireStore, lost_replies: dict[str, Any], expected: Version | None, case: str
+    store: PgwireStore, lost_replies: dict[str, Any], is_overwritten: bool
 ) -> None:
-    """The repeat recognises the first attempt by its version; only if that was overwritten is the outcome unknown.
-
-    The result of a request is stored with its write, so it is never unknown.
-    """
-    if expected not in (None, ZERO):
-        await store.apply([put(KEY)])
-    mutation = request(2, expected) if expected and case == "overwritten request" else put(KEY, 2, expected)
-    statement = "upsert" if expected is None else "create" if expected == ZERO else "update"
-    statement += "_once" if mutation.idempotency_digest else ""
-    lost_replies[statement] = noop if case == "write" else partial(store.apply, [put(KEY, 9, value=None)])
-    (result,) = await store.apply([mutation])
+    """The repeat recognises the first attempt by its version; only if that was overwritten is the outcome unknown."""
+    lost_replies["upsert"] = partial(store.apply, [put(KEY, 9, value=None)]) if is_overwritten else noop
+    (result,) = await store.apply([put(KEY, 2)])
     assert not lost_replies
-    is_known = case == "write" or mutation.idempotency_digest
-    assert result == (APPLIED if is_known else ApplyResult(ApplyStatus.UNKNOWN, version(9), False))
-
-
-async def test_a_conflict_is_unknown_if_a_lost_statement_may_still_run(
-    store: PgwireStore, lost_replies: dict[str, Any]
-) -> None:
-    """The expected version may yet arrive, and no stored result would stop the first attempt."""
-    lost_replies["update_once"] = noop
-    assert await store.apply([request(3, version(2))]) == [ApplyResult(ApplyStatus.UNKNOWN, ZERO, False)]
+    assert result == (
+        ApplyResult(ApplyStatus.UNKNOWN, version(9)) if is_overwritten else ApplyResult(ApplyStatus.APPLIED, version(2))
+    )
 
 
 async def test_a_lost_reply_does_not_affect_other_mutations(store: PgwireStore, lost_replies: dict[str, Any]) -> None:
-    """A conflict is reported as such, although the reply to another statement of its batch was lost."""
+    """A superseded mutation is reported as such, although the reply to another statement of its batch was lost."""
     await store.apply([put("held", 5)])
     lost_replies["upsert"] = noop
-    results = await store.apply([put(KEY, 2), put("held", 6, version(4))])
+    results = await store.apply([put(KEY, 2), restore("held")])
     assert not lost_replies
-    assert [result.status for result in results] == [ApplyStatus.APPLIED, ApplyStatus.CONFLICT]
+    assert [result.status for result in results] == [ApplyStatus.APPLIED, ApplyStatus.SUPERSEDED]
 
 
 async def test_the_outcome_is_unknown_if_the_repeat_reaches_no_server(
@@ -150,13 +150,12 @@ async def test_the_outcome_is_unknown_if_the_repeat_reaches_no_server(
         assert list(await store.get([KEY])) == [put(KEY).entry]
 
 
-@pytest.mark.parametrize("second", [put("new", expected=ZERO), request(2, ZERO)], ids=["create", "request"])
 async def test_the_outcome_of_a_partly_applied_batch_is_unknown(
-    store: PgwireStore, monkeypatch: pytest.MonkeyPatch, second: Mutation
+    store: PgwireStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If only the first statement of a batch reaches a server, the error does not say that nothing was applied."""
-    run = store._database.run
-    for mutations, expected_outcome in (([second], "not-applied"), ([put("plain"), second], "unknown")):
+    run, second = store._database.run, restore("second")
+    for mutations, expected_outcome in (([second], "not-applied"), ([put("first"), second], "unknown")):
         reachable = iter(mutations[1:])
 
         async def run_while_reachable(
@@ -170,48 +169,3 @@ async def test_the_outcome_of_a_partly_applied_batch_is_unknown(
         with pytest.raises(UnavailableError) as caught:
             await store.apply(mutations)
         assert caught.value.outcome == expected_outcome
-
-
-async def test_a_request_keeps_its_first_result(store: PgwireStore, lost_replies: dict[str, Any]) -> None:
-    """Another node's result, and a conflict whose storing was interrupted, remain the result of every repeat."""
-    lost_replies["insert_results"] = noop
-    assert [result.status for result in await store.apply([request(2, PRESENT)])] == [ApplyStatus.CONFLICT]
-    await store.apply([put(KEY, 3)])
-    assert [result.status for result in await store.apply([request(4, PRESENT)])] == [ApplyStatus.CONFLICT]
-    applied = await store.apply([request(6, version(3))])
-    lost_replies["update_once"] = noop
-    assert await store.apply([request(7, version(3))]) == applied
-    assert not lost_replies
-    assert list(await store.get([KEY])) == [request(6, ZERO).entry]
-
-
-WAITING = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("expected", [ZERO, PRESENT], ids=["create", "present"])
-@pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
-async def test_one_of_two_concurrent_results_counts(
-    test_db: CockroachSettings, store: PgwireStore, expected: Version, end: str
-) -> None:
-    """If another node is storing a result for the same request, that result counts if it is committed."""
-    first = ApplyResult(ApplyStatus.CONFLICT, version(3), False)
-    mutation, neighbour = request(4, expected), request(4, ZERO, "neighbour")
-    await store.apply([put(KEY)] if expected == PRESENT else [])
-    async with await connect(test_db, test_db.hosts[0]) as other, await connect(test_db, test_db.hosts[0]) as observer:
-        if other.server.kind == "CockroachDB":
-            pytest.skip("CockroachDB has no view of the statements that wait for a lock")
-        await other.execute("BEGIN")
-        row = (mutation.idempotency_digest, msgspec.json.encode(first).decode())
-        await other.execute("INSERT INTO kvcore_results VALUES (%s, 1, %s)", row)
-        apply = asyncio.create_task(store.apply([mutation, neighbour]))
-
-        async def is_waiting() -> bool:
-            return await (await observer.execute(WAITING)).fetchall() != [(0,)]
-
-        await eventually(is_waiting, timeout_s=60, what="the second result")
-        await other.execute(end.encode())
-        applied = ApplyResult(ApplyStatus.APPLIED, version(4), True)
-        assert list(await apply) == [first if end == "COMMIT" else applied, applied]
-        (stored,) = await store.get([KEY])
-        assert (stored == mutation.entry) == (end == "ROLLBACK")

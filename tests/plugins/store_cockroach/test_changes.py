@@ -24,7 +24,7 @@ from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
 from tests.support.fixtures import required
 
 Execute = Callable[[str], Awaitable[None]]
-PLAIN_WRITE = "INSERT INTO kvcore_entries VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
+FOREIGN_WRITE = "INSERT INTO kvcore_entries VALUES (%s, '000000000000000000000001', 'x', '', NULL)"
 """A write of a program that does not know of the log."""
 
 
@@ -51,7 +51,7 @@ async def test_an_open_transaction_delays_no_other_write(
     """Later writes appear at once. Its own write appears when it commits, and leaves no gap otherwise."""
     async with await connect(test_db, test_db.hosts[0]) as slow:
         await slow.execute("BEGIN")
-        await slow.execute(PLAIN_WRITE, ["slow"])
+        await slow.execute(FOREIGN_WRITE, ["slow"])
         await store.apply([put("fast")])
         assert await logged_keys(store) == {"fast"}
         await slow.execute(end)
@@ -132,7 +132,7 @@ class TestStatementsForCockroach(ChangeLogTests):
     ) -> msgspec.Struct:
         """Return the settings of a database with partitions in a table, and without triggers."""
         scripts = migrations(Server("CockroachDB", (21, 2)))
-        await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0006_lanes']} {scripts['0007_lane_rows']}")
+        await execute(f"DROP FUNCTION kvcore_log_changes CASCADE; {scripts['0001_partitions']}")
         monkeypatch.setattr(
             "kvcore_store_cockroach.connection.statement",
             lambda name, *_: statement(name, "PostgreSQL" if _is_postgresql_only(name) else "CockroachDB"),
@@ -150,6 +150,6 @@ class TestStatementsForCockroach(ChangeLogTests):
         await self.factory.migrate(settings)
         scripts = migrations(Server("CockroachDB", (21, 2)))
         async with await connect(settings, settings.hosts[0]) as connection:
-            await connection.execute(scripts["0006_lanes"] + scripts["0007_lane_rows"])
+            await connection.execute(scripts["0001_partitions"])
         yield lambda: settings
         database.drop_database(name)

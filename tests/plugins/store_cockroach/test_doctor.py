@@ -84,7 +84,8 @@ async def test_finds_missing_migrations_and_privileges(
         )
         assert "GRANT" in (await problem(reader)).remedy
         await execute(
-            "GRANT SELECT ON TABLE kvcore_entries, kvcore_results, kvcore_changes, kvcore_fences, kvcore_reports, kvcore_migrations TO kvcore_test_reader"
+            "GRANT SELECT ON TABLE kvcore_entries, kvcore_results, kvcore_changes, kvcore_fences, kvcore_reports, "
+            "kvcore_migrations TO kvcore_test_reader"
         )
         finding = await problem(reader)
         assert "GRANT" in finding.remedy
@@ -168,6 +169,9 @@ async def test_connects_only_to_trusted_servers(tls_settings: CockroachSettings,
         )
         async with await connect(by_url, tls_settings.hosts[0]) as connection:
             assert connection.pgconn.ssl_in_use
+    by_hosts = msgspec.structs.replace(tls_settings, tls=None, tls_ca_file=None)
+    async with await connect(by_hosts, by_hosts.hosts[0]) as connection:
+        assert connection.pgconn.ssl_in_use
     trusted = tmp_path / "trusted.crt"
     shutil.copy(Path(tls_settings.tls_ca_file or "").with_name("other.crt"), trusted)
     other_authority = msgspec.structs.replace(tls_settings, tls_ca_file=str(trusted))

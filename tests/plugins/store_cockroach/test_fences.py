@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import KeyRange
+from kvcore.backends import Commit, KeyRange
 from kvcore.errors import ClockSkewError
-from kvcore.model import FENCED, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
+from kvcore.model import FENCED, ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.store import PgwireStore
-from tests.plugins.store_cockroach.calls import postgresql_only, put
+from tests.plugins.store_cockroach.calls import locking, postgresql_only, put
 
 BLOCKED = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY (pg_blocking_pids(pid))"
 
@@ -61,27 +61,27 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
 
 
 @pytest.mark.parametrize("concurrent_change", ["deletion", "write"])
-async def test_a_write_passes_a_fence_only_in_the_state_that_was_evaluated(
+async def test_a_write_passes_a_fence_only_while_its_key_exists(
     store: PgwireStore, monkeypatch: pytest.MonkeyPatch, concurrent_change: str
 ) -> None:
-    """It is evaluated again if the key changes before it is written. Only a deletion stops it."""
+    """The key may change after the first statement has met the fence. Only a deletion stops the write."""
     stored, newer = successor(version(1), version(6)), successor(version(1), version(9))
-    await store.apply([Mutation("key", Entry(stored, b""), ZERO)])
+    await store.apply([Mutation("key", Entry(stored, b""))])
     await store.fence("k", version(8))
-    run = Connection.run
+    transact = store.transact
+    changes = [Mutation("key", Entry(newer, b"" if concurrent_change == "write" else None))]
 
-    async def run_after_change(connection: Connection, name: str, parameters: Any = None) -> Any:
-        if name == "update":
-            monkeypatch.setattr(Connection, "run", run)
-            await store.apply([Mutation("key", Entry(newer, b"" if concurrent_change == "write" else None), stored)])
-        return await run(connection, name, parameters)
+    async def transact_after_change(*arguments: Any) -> None:
+        await transact(locking("key"), lambda _: Commit([changes.pop()]))
+        await transact(*arguments)
 
-    monkeypatch.setattr(Connection, "run", run_after_change)
+    monkeypatch.setattr(store, "transact", transact_after_change)
     assert await store.apply([put("key", 2)]) == [
-        ApplyResult(ApplyStatus.SUPERSEDED, version(8), False, FENCED)
+        ApplyResult(ApplyStatus.SUPERSEDED, version(8), FENCED)
         if concurrent_change == "deletion"
-        else ApplyResult(ApplyStatus.APPLIED, version(2), True)
+        else ApplyResult(ApplyStatus.APPLIED, version(2))
     ]
+    assert not changes
 
 
 async def test_a_fence_from_the_future_is_refused(store: PgwireStore) -> None:

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 
+import msgspec
 import pytest
+from psycopg.types.numeric import Int8
 
-from kvcore.backends import PurgeResult
-from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_at
+from kvcore.backends import Commit, PurgeResult, Snapshot
+from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore_store_cockroach import CockroachSettings, purge
+from kvcore_store_cockroach import CockroachSettings, purge, transact
+from kvcore_store_cockroach.apply import build_entry_parameters
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.store import PgwireStore
-from tests.plugins.store_cockroach.calls import postgresql_only, put
+from tests.plugins.store_cockroach.calls import locking, postgresql_only, put
 
 EXPIRED = Entry(version(1), bytes(1000), expires_at_ms=1)
 
@@ -29,16 +32,23 @@ async def test_a_call_frees_a_limited_number_of_bytes(store: PgwireStore, monkey
     ]
 
 
-async def test_purges_forget_old_requests(store: PgwireStore) -> None:
-    """Results whose last timestamp is before the bound are removed, up to the limit of each call."""
+async def test_purges_remove_old_results(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Results that were committed before the bound are removed, up to the limit of each call."""
+    digests = [bytes([number]) * 32 for number in range(20)]
+    transaction = msgspec.structs.replace(locking("key"), digests=digests)
 
-    def create(number: int, at_ms: int) -> Mutation:
-        return Mutation(f"new {number}", Entry(successor(ZERO, version_at(at_ms)), b""), ZERO, bytes([number]) * 32)
+    async def save(saved: list[bytes], at_ms: int) -> None:
+        monkeypatch.setattr(transact, "time", SimpleNamespace(time_ns=lambda: at_ms * 1_000_000))
+        await store.transact(transaction, lambda _: Commit(results=dict.fromkeys(saved, b"")))
 
-    await store.apply([create(number, 99 + number % 2) for number in range(20)])
+    def check(snapshot: Snapshot) -> Commit:
+        assert sorted(snapshot.results) == digests[1::2]
+        return Commit()
+
+    await save(digests[::2], 99)
+    await save(digests[1::2], 100)
     assert [(await store.purge(version_at(100), 4)).removed for _ in range(4)] == [4, 4, 2, 0]
-    results = await store.apply([create(number, 200) for number in range(20)])
-    assert [result.status for result in results] == [ApplyStatus.CONFLICT, ApplyStatus.APPLIED] * 10
+    await store.transact(transaction, check)
 
 
 @pytest.mark.parametrize(("node_ms", "expires_at_ms"), [(1 << 47, 1 << 46), (1, 2)], ids=["ahead", "behind"])
@@ -64,11 +74,11 @@ async def test_a_purge_skips_locked_rows(test_db: CockroachSettings, store: Pgwi
 async def test_an_overwrite_changes_no_index(
     test_db: CockroachSettings, store: PgwireStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Plain and conditional overwrites are HOT updates."""
+    """Overwrites are HOT updates, also those of a transaction."""
     await store.apply([put("key")])
     async with await connect(test_db, test_db.hosts[0]) as connection, connection.transaction():
         monkeypatch.setattr(store._database, "run", lambda name, parameters, **_: connection.run(name, parameters))
         await store.apply([put("key", 2, value=b"second")])
-        await store.apply([put("key", 3, version(2), b"third")])
+        await connection.run("write_locked", build_entry_parameters([put("key", 3, b"third")], Int8(0)))
         cursor = await connection.execute("SELECT pg_stat_get_xact_tuples_hot_updated('kvcore_entries'::regclass)")
         assert await cursor.fetchall() == [(2,)]

@@ -3,62 +3,36 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Awaitable, Callable
+from pathlib import Path
 
 import pytest
 from psycopg.rows import TupleRow
 
-from deploy.servers import Database
-from kvcore.backends import RecordId
 from kvcore.errors import UnavailableError
-from kvcore.model import ApplyStatus, Entry, version_at
-from kvcore_store_cockroach import CockroachSettings
+from kvcore.model import ApplyStatus
+from kvcore_store_cockroach import CockroachSettings, schema
 from kvcore_store_cockroach.connection import Server, connect
+from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate, migrations
-from kvcore_store_cockroach.sql import statement
 from kvcore_store_cockroach.store import open_store
-from tests.plugins.store_cockroach.calls import assert_unavailable, put
+from tests.plugins.store_cockroach.calls import assert_unavailable, put, query
+from tests.plugins.store_cockroach.external import database_kind
 
 Execute = Callable[[str], Awaitable[None]]
 
-COLUMNS = """
-SELECT table_name, column_name, data_type, is_nullable, column_default, collation_name
-FROM information_schema.columns WHERE table_schema = 'public' AND table_name <> 'kvcore_partitions' ORDER BY table_name, ordinal_position
-"""
-INDEXES = """
-SELECT indexname, split_part(indexdef, ' USING ', 2) FROM pg_indexes
-WHERE schemaname = 'public' AND tablename <> 'kvcore_partitions' ORDER BY 1, 2
-"""
-OLD_TRIGGERS = """
-CREATE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE division_by_zero; END';
-CREATE TRIGGER kvcore_log_inserts AFTER INSERT ON kvcore_entries EXECUTE FUNCTION kvcore_log_changes();
-CREATE TRIGGER kvcore_log_updates AFTER UPDATE ON kvcore_entries EXECUTE FUNCTION kvcore_log_changes();
-INSERT INTO kvcore_migrations (name) VALUES ('0006_triggers');
-"""
-KEYS = """
-SELECT table_name, column_name FROM information_schema.key_column_usage
-WHERE table_schema = 'public' AND table_name <> 'kvcore_partitions' ORDER BY table_name
-"""
+DEVELOPMENT = (Path(__file__).parent / "development.sql").read_text("utf-8")
+TABLES = "SELECT tablename::text FROM pg_tables WHERE schemaname = 'public'"
 
 
-@pytest.mark.slow
-async def test_the_migrations_produce_the_documented_schema(
-    database: Database, test_db: CockroachSettings, make_settings: Callable[[str], CockroachSettings]
-) -> None:
-    """A new database has the schema that `schema.sql` documents, with keys that sort by their bytes."""
-
-    async def describe(settings: CockroachSettings, *statements: str) -> list[TupleRow]:
-        async with await connect(settings, settings.hosts[0]) as connection:
-            for sql in statements:
-                await connection.execute(sql.encode())
-            return [
-                row for query in (COLUMNS, KEYS, INDEXES) for row in await (await connection.execute(query)).fetchall()
-            ]
-
-    documented = statement("schema", {"cockroachdb": "CockroachDB", "postgresql": "PostgreSQL"}[database.kind]).split(
-        ";\n"
-    )[:-1]
-    assert await describe(test_db) == await describe(make_settings(database.create_database()), *documented)
+async def dump(settings: CockroachSettings) -> dict[str, list[TupleRow]]:
+    """Return all tables with their rows."""
+    scans = "SET disallow_full_table_scans = off;" if database_kind() == "cockroachdb" else ""
+    return {
+        table: await query(settings, f"{scans} SELECT * FROM {table}")  # noqa: S608 - names from the catalog
+        for (table,) in await query(settings, TABLES)
+    }
 
 
 async def test_migrations_for_cockroachdb_can_run_twice(empty_db: CockroachSettings) -> None:
@@ -69,15 +43,16 @@ async def test_migrations_for_cockroachdb_can_run_twice(empty_db: CockroachSetti
             "CREATE DOMAIN string AS text" if is_postgresql else "SET disallow_full_table_scans = off"
         )
         for script in migrations(Server("CockroachDB", (21, 2))).values():
-            await connection.execute(script)
-            await connection.execute(script)
+            for statement in schema._split_statements(script) * 2:
+                assert ";" not in re.sub("--.*", "", statement)
+                await connection.execute(statement)
 
 
 def test_keys_sort_by_their_bytes() -> None:
     """This holds on both kinds of server."""
     for server, text in ((Server("PostgreSQL", (15,)), 'TEXT COLLATE "C"'), (Server("CockroachDB", (21, 2)), "STRING")):
         scripts = migrations(server)
-        assert f"key {text} PRIMARY KEY" in scripts["0002_kv"]
+        assert f"key {text} CONSTRAINT kvcore_entries_pkey PRIMARY KEY" in scripts["0001_initial"]
 
 
 @pytest.mark.slow
@@ -87,51 +62,70 @@ async def test_a_waiting_store_works_after_concurrent_migrations(empty_db: Cockr
         await assert_unavailable(store, "kvctl store migrate")
         runs = await asyncio.gather(*(migrate(empty_db) for _ in range(6)))
         names = [name for run in runs for name in run]
-        assert len(names) == len(set(names)) >= 3
+        assert len(names) == len(set(names)) == 2
         assert list(await migrate(empty_db)) == []
         assert [result.status for result in await store.apply([put("key")])] == [ApplyStatus.APPLIED]
 
 
 @pytest.mark.slow
-async def test_an_older_schema_is_updated_and_keeps_its_data(empty_db: CockroachSettings) -> None:
-    """It is refused until it was migrated; then its rows are read and purged, and its log has another epoch."""
-    entries = {
-        "live": Entry(version_at(5), b"value"),
-        "deleted": Entry(version_at(0xABCDEF01234)),
-        "expired": Entry(version_at(5), b"value", expires_at_ms=6),
-    }
-    async with await connect(empty_db, empty_db.hosts[0]) as old:
-        for name, script in migrations(old.server).items():
-            if name < "0008":
-                await old.execute(script)
-                await old.run("record_migration", {"name": name})
-        for key, entry in entries.items():
-            await old.execute(
-                "INSERT INTO kvcore_entries VALUES (%s, %s, %s, %s, %s)",
-                (key, entry.version, entry.value, entry.media_type, entry.expires_at_ms),
-            )
-        await old.execute("INSERT INTO kvcore_changes VALUES (1, 1, 4, '{live}', '{NULL}')")
-        if old.server.kind == "CockroachDB":
-            await old.execute("UPDATE kvcore_partitions SET last_id = 1 WHERE lane = 0")
-        else:
-            await old.execute(OLD_TRIGGERS)
-        ((epoch,),) = await (await old.execute("SELECT 'changes'::regclass::oid::int8")).fetchall()
-    async with open_store(empty_db) as store:
-        await assert_unavailable(store, "kvctl store migrate")
+async def test_a_later_migration_is_applied_and_keeps_the_data(
+    test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The database is refused until it was migrated."""
+    async with open_store(test_db) as store:
+        await store.apply([put("key")])
+    later = {"0002_later": "CREATE TABLE kvcore_later (id INT8 PRIMARY KEY);\n"}
+    monkeypatch.setattr(schema, "migrations", lambda server: migrations(server) | later)
+    async with open_store(test_db) as store:
+        await assert_unavailable(store, "lacks 0002_later: run `kvctl store migrate`")
+        assert await migrate(test_db) == ["0002_later"]
+        assert await store.get(["key"]) == [put("key").entry]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("origin", ["no checksums", "edited", "renamed"])
+async def test_a_development_database_is_refused_untouched(
+    empty_db: CockroachSettings, execute: Execute, monkeypatch: pytest.MonkeyPatch, origin: str
+) -> None:
+    """The migration, the store and the doctor all explain export and import."""
+
+    def earlier(server: Server) -> dict[str, str]:
+        if origin == "renamed":
+            return {name.replace("initial", "begin"): script for name, script in migrations(server).items()}
+        return {name: script.replace("at_us INT8", "at_us FLOAT8") for name, script in migrations(server).items()}
+
+    if origin == "no checksums":
+        for statement in schema._split_statements(DEVELOPMENT):
+            await execute(statement)
+    else:
+        with monkeypatch.context() as patch:
+            patch.setattr(schema, "migrations", earlier)
+            await migrate(empty_db)
+    before, remedy = await dump(empty_db), "`kvctl export` with that version.*`kvctl import.* new database"
+    with pytest.raises(UnavailableError, match=remedy):
         await migrate(empty_db)
-        assert await store.get(list(entries)) == list(entries.values())
-        assert (await store.log_watermarks()).epoch != epoch
-        assert await store.log_records([RecordId(0, 1)]) == [None]
-        await store.purge(entries["deleted"].version, 10)
-        assert await store.get(list(entries)) == [entries["live"], entries["deleted"], None]
-        await store.purge(version_at(0xABCDEF01235), 10)
-        assert await store.get(list(entries)) == [entries["live"], None, None]
+    async with open_store(empty_db) as store:
+        await assert_unavailable(store, remedy)
+    for finding in (await diagnose(empty_db)).findings:
+        assert finding.level == "error"
+        assert re.search(remedy, finding.remedy)
+    assert await dump(empty_db) == before
+
+
+async def test_comments_do_not_change_a_migration(test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nor does its layout."""
+
+    def reworded(server: Server) -> dict[str, str]:
+        return {name: "-- New.\n" + script.replace("\n", "\n  ") for name, script in migrations(server).items()}
+
+    monkeypatch.setattr(schema, "migrations", reworded)
+    assert await migrate(test_db) == []
 
 
 @pytest.mark.slow
 async def test_a_later_schema_is_refused(test_db: CockroachSettings, execute: Execute) -> None:
     """The store and the migration both say what to do."""
-    await execute("INSERT INTO kvcore_migrations (name) VALUES ('9999_future')")
+    await execute("INSERT INTO kvcore_migrations (name, checksum) VALUES ('9999_future', '')")
     async with open_store(test_db) as store:
         await assert_unavailable(store, "9999_future: update")
     with pytest.raises(UnavailableError, match="9999_future: update"):

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyStatus
 from kvcore.testing import eventually
-from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, schema
 from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.schema import migrate
@@ -26,16 +25,21 @@ SELECT relname, xmin::text FROM pg_class WHERE relnamespace = 'public'::regnames
 UNION SELECT proname, xmin::text FROM pg_proc WHERE pronamespace = 'public'::regnamespace
 ORDER BY 1
 """
+NAMES = """
+SELECT relname FROM pg_class WHERE relnamespace = 'public'::regnamespace
+UNION SELECT proname FROM pg_proc WHERE pronamespace = 'public'::regnamespace
+UNION SELECT conname FROM pg_constraint WHERE connamespace = 'public'::regnamespace
+UNION SELECT tgname FROM pg_trigger
+"""
 SIMILAR = "kvcore_entries (key text PRIMARY KEY, version text, value bytea, media_type text, expires_at_ms int8)"
 PARTIAL_MIGRATION = """
-CREATE TABLE kvcore_migrations (name text PRIMARY KEY, applied_at timestamptz, pinged_at timestamptz);
-INSERT INTO kvcore_migrations VALUES ('0001_migrations')
+CREATE TABLE kvcore_migrations (name text PRIMARY KEY, checksum text, applied_at timestamptz, pinged_at timestamptz)
 """
 FOREIGN = {
     "table": "CREATE TABLE kvcore_entries (key text PRIMARY KEY, value text)",
     "similar table": f"CREATE TABLE {SIMILAR}",
     "after an interruption": f"{PARTIAL_MIGRATION}; CREATE TABLE {SIMILAR}",
-    "adopted earlier": f"{PARTIAL_MIGRATION}, ('0002_kv'); CREATE TABLE kvcore_entries (key text, value text, version text)",
+    "other columns": f"{PARTIAL_MIGRATION}; CREATE TABLE kvcore_entries (key text, value text, version text)",
     "migrations": "CREATE TABLE kvcore_migrations (name text PRIMARY KEY)",
     "view": "CREATE VIEW kvcore_changes AS SELECT 1 AS deletions",
     "type": "CREATE TYPE kvcore_results AS ENUM ('yes')",
@@ -57,6 +61,19 @@ async def test_foreign_objects_are_left_alone(empty_db: CockroachSettings, execu
         for call in calls(store):
             await call()
     assert await query(empty_db, OBJECTS) == before
+
+
+async def test_all_names_begin_with_kvcore(empty_db: CockroachSettings, execute: Execute) -> None:
+    """So kvcore works beside tables with common names, and leaves them alone."""
+    await execute("CREATE TABLE kv (key text PRIMARY KEY, value text); CREATE TABLE changes (id serial)")
+    objects, names = await query(empty_db, OBJECTS), await query(empty_db, NAMES)
+    await migrate(empty_db)
+    async with open_store(empty_db) as store:
+        for call in calls(store):
+            await call()
+    assert set(objects) < set(await query(empty_db, OBJECTS))
+    assert await query(empty_db, "SELECT * FROM kv") == []
+    assert {name.partition("_")[0] for (name,) in set(await query(empty_db, NAMES)) - set(names)} == {"kvcore"}
 
 
 async def test_new_tables_hide_no_foreign_table(empty_db: CockroachSettings, execute: Execute) -> None:
@@ -112,7 +129,7 @@ async def test_calls_wait_at_the_connection_limit(unprivileged: CockroachSetting
 
 
 @pytest.mark.parametrize("is_noticed", [True, False], ids=["before sending", "while sending"])
-async def test_a_conflict_is_certain_after_an_idle_connection_was_closed(
+async def test_a_result_is_certain_after_an_idle_connection_was_closed(
     test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch, is_noticed: bool
 ) -> None:
     """The outcome would be unknown if the statement might have run."""
@@ -130,4 +147,4 @@ async def test_a_conflict_is_certain_after_an_idle_connection_was_closed(
         await eventually(was_dropped)
         if not is_noticed:
             monkeypatch.setattr(Connection, "was_dropped", False)
-        assert [result.status for result in await store.apply([put("key", 3, version(1))])] == [ApplyStatus.CONFLICT]
+        assert [result.status for result in await store.apply([put("key", 1)])] == [ApplyStatus.SUPERSEDED]

@@ -34,9 +34,7 @@ OWN_TABLES = (
     "kvcore_migrations",
 )
 STATEMENTS = sorted(
-    file.name.removesuffix(".sql")
-    for file in resources.files(sql).iterdir()
-    if file.name.endswith(".sql") and file.name != "schema.sql"
+    file.name.removesuffix(".sql") for file in resources.files(sql).iterdir() if file.name.endswith(".sql")
 )
 
 
@@ -100,6 +98,7 @@ async def test_cached_plans_read_few_pages_of_large_tables(test_db: CockroachSet
             return int(after - before)
 
         for step in (statistics, FILL, "ANALYZE kvcore_entries, kvcore_results, kvcore_fences"):
+            await connection.execute("DELETE FROM kvcore_results WHERE digest = 'a'")  # each round saves it
             await connection.execute(step.encode())
             pages = {name: await buffers(name) for name in STATEMENTS}
             assert 0 < max(pages.values()) < 50, pages

@@ -15,7 +15,6 @@ import pytest
 from deploy.servers import Database, PgBouncer
 from kvcore.backends import Commit, RecordId, Snapshot
 from kvcore.errors import UnavailableError
-from kvcore.model import PRESENT
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, transact
@@ -27,6 +26,7 @@ from tests.support.links import Direction, Link
 
 pytestmark = [postgresql_only, local_only, pytest.mark.slow]
 
+DIGESTS = [bytes(32), bytes([1]) * 32]
 BLOCKED = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
 
 
@@ -187,6 +187,49 @@ async def test_a_deadlock_with_another_program_is_retried(
     assert await remote.versions(["a"]) == [version(2)]
 
 
+@pytest.mark.parametrize("end", ["COMMIT", "ROLLBACK"])
+async def test_only_one_transaction_saves_a_result(
+    remote: PgwireStore, blocker: Connection, test_db: CockroachSettings, end: str
+) -> None:
+    """If a transaction on other keys commits the same digest first, this one writes nothing, and sees that result."""
+    await blocker.execute("INSERT INTO kvcore_results VALUES (%s, 1, 'first')", [DIGESTS[0]])
+    seen: list[bytes | None] = []
+
+    def decide(snapshot: Snapshot) -> Commit:
+        seen.append(snapshot.results.get(DIGESTS[0]))
+        return Commit() if seen[-1] else Commit([put("b")], dict.fromkeys(DIGESTS, b"second"))
+
+    task = asyncio.create_task(remote.transact(msgspec.structs.replace(locking("b"), digests=DIGESTS), decide))
+    await wait_until_blocked(test_db)
+    await blocker.execute(end.encode())
+    await task
+    saved = [result for (result,) in await query(test_db, "SELECT result FROM kvcore_results")]
+    assert (seen, saved, await remote.versions(["b"])) == (
+        ([None, b"first"], [b"first"], [None]) if end == "COMMIT" else ([None], [b"second"] * 2, [version(1)])
+    )
+
+
+async def test_transactions_with_the_same_digests_do_not_deadlock(
+    remote: PgwireStore, store: PgwireStore, blocker: Connection, test_db: CockroachSettings
+) -> None:
+    """They save their results in opposite orders, and exactly one of them commits."""
+    digests = [bytes([number]) * 32 for number in range(3)]
+    await blocker.execute("INSERT INTO kvcore_results VALUES (%s, 1, '')", [digests[1]])
+
+    async def save(node: PgwireStore, key: str, order: list[bytes]) -> None:
+        commit = Commit([put(key)], dict.fromkeys(order, key.encode()))
+        transaction = msgspec.structs.replace(locking(key), digests=digests)
+        await node.transact(transaction, lambda snapshot: Commit() if snapshot.results else commit)
+
+    both = asyncio.gather(save(remote, "b", digests), save(store, "c", digests[::-1]))
+    await wait_until_blocked(test_db, 2)
+    assert await query(test_db, f"{BLOCKED} AND {blocker.info.backend_pid} = ANY (pg_blocking_pids(pid))") == [(1,)]
+    await blocker.rollback()
+    await both
+    ((winner,),) = await query(test_db, "SELECT key FROM kvcore_entries WHERE key > 'a'")
+    assert await query(test_db, "SELECT result FROM kvcore_results") == [(winner.encode(),)] * 3
+
+
 async def test_a_large_commit_is_atomic(remote: PgwireStore, test_db: CockroachSettings) -> None:
     """All its statements belong to one transaction."""
     writes = [put(f"key {number}", value=random.randbytes(1 << 20)) for number in range(17)]
@@ -198,15 +241,13 @@ async def test_a_large_commit_is_atomic(remote: PgwireStore, test_db: CockroachS
 
 
 async def test_all_writers_lock_in_the_same_order(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Transactions, plain and conditional writes, and the purge never deadlock."""
+    """Transactions, unconditional writes, and the purge never deadlock."""
     monkeypatch.setattr(transact, "_IDLE_TIMEOUT_MS", 30_000)  # only a deadlock causes a retry
     numbers = count(1)
 
     async def write(kind: int) -> None:
         keys = random.sample("aBcDéFgH😀\uffff", 6)
-        writes = [
-            put(key, next(numbers), PRESENT if kind == 1 else None, random.choice([b"", b"", None])) for key in keys
-        ]
+        writes = [put(key, next(numbers), random.choice([b"", b"", None])) for key in keys]
         if kind < 2:
             await store.apply(writes)
         elif kind == 2:

@@ -85,7 +85,7 @@ class _ByteaArrayDumper(Dumper):
     """Writes an expression. In the literal of an array, each value would be escaped twice."""
 
     def dump(self, obj: ByteaArray) -> bytes:
-        return b"ARRAY[%b]::bytea[]" % b",".join(map(_quote_bytes, obj))
+        return b"ARRAY[%b]" % b",".join(map(_quote_bytes, obj))
 
     def quote(self, obj: ByteaArray) -> bytes:
         return self.dump(obj)
@@ -93,9 +93,9 @@ class _ByteaArrayDumper(Dumper):
 
 def _quote_bytes(value: bytes | None) -> bytes:
     if value is None:
-        return b"NULL"
+        return b"NULL::bytea"
     if len(value) <= _MAX_HEX_BYTES:
-        return rb"E'\\x%b'" % hexlify(value)  # with E, standard_conforming_strings does not matter
+        return rb"E'\\x%b'::bytea" % hexlify(value)  # with E, standard_conforming_strings does not matter
     return b"decode('%b', 'base64')" % b64encode(value)
 
 
