@@ -1,3 +1,6 @@
+-- Keep comments outside the statements, because SQLite would store them. The schema then fits into the first page, so a
+-- node can still read the latest writes from the WAL if somebody truncates the file.
+
 -- "kvcr": tells `file`, and this plugin, whose database this is.
 PRAGMA application_id = 1802920818;
 
@@ -7,17 +10,11 @@ CREATE TABLE kvcore_migrations (
     checksum TEXT NOT NULL
 ) STRICT;
 
+-- key: in byte order of UTF-8.
+-- expires_at: Unix time in milliseconds.
+-- size: of the value, in bytes. NULL: a tombstone.
+-- large_id: the row of `kvcore_large_values` that has the value. NULL: it is here.
 CREATE TABLE kvcore_entries (
-    key TEXT NOT NULL PRIMARY KEY COLLATE BINARY, -- in byte order of UTF-8
-    version TEXT NOT NULL,
-    media_type TEXT NOT NULL,
-    expires_at INTEGER, -- Unix time in milliseconds
-    size INTEGER, -- of the value, in bytes; NULL: a tombstone
-    large_id INTEGER, -- the row of `kvcore_large_values` that has the value; NULL: it is here
-    value BLOB
-) STRICT, WITHOUT ROWID;
-
-CREATE TABLE kvcore_long_entries ( -- keys of more than 400 bytes
     key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
     version TEXT NOT NULL,
     media_type TEXT NOT NULL,
@@ -27,7 +24,19 @@ CREATE TABLE kvcore_long_entries ( -- keys of more than 400 bytes
     value BLOB
 ) STRICT, WITHOUT ROWID;
 
-CREATE TABLE kvcore_large_values ( -- values of more than 256 bytes
+-- The same for keys of more than 400 bytes.
+CREATE TABLE kvcore_long_entries (
+    key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
+    version TEXT NOT NULL,
+    media_type TEXT NOT NULL,
+    expires_at INTEGER,
+    size INTEGER,
+    large_id INTEGER,
+    value BLOB
+) STRICT, WITHOUT ROWID;
+
+-- Values of more than 256 bytes.
+CREATE TABLE kvcore_large_values (
     id INTEGER PRIMARY KEY,
     value BLOB NOT NULL
 ) STRICT;
@@ -53,21 +62,22 @@ CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries W
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 
 -- The saved results of requests with an idempotency key. The table has row ids, so that a search does not read large
--- results.
+-- results. `at` is the Unix time of the commit in milliseconds.
 CREATE TABLE kvcore_results (
     digest BLOB NOT NULL,
-    at INTEGER NOT NULL, -- Unix time in milliseconds of the commit
+    at INTEGER NOT NULL,
     result BLOB NOT NULL
 ) STRICT;
 
 CREATE UNIQUE INDEX kvcore_results_by_digest ON kvcore_results (digest);
 CREATE INDEX kvcore_results_by_time ON kvcore_results (at);
 
--- The change log: one row for each transaction that changed keys.
+-- The change log: one row for each transaction that changed keys. `at` is Unix time in microseconds. `record` is JSON:
+-- the keys and their versions.
 CREATE TABLE kvcore_changes (
     number INTEGER PRIMARY KEY,
-    at INTEGER NOT NULL, -- Unix time in microseconds
-    record BLOB NOT NULL -- JSON: the keys and their versions
+    at INTEGER NOT NULL,
+    record BLOB NOT NULL
 ) STRICT;
 
 -- One random number. A restore replaces it, so that older cursors expire.
