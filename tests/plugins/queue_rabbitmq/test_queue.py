@@ -24,7 +24,7 @@ from kvcore.model import ApplyResult, ApplyStatus
 from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq import settings as settings_module
-from kvcore_queue_rabbitmq.connection import REPLY_TO, Connection
+from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.publisher import pack
 from kvcore_queue_rabbitmq.queue import RabbitQueue, open_rabbitmq
@@ -65,10 +65,10 @@ async def test_a_message_is_acknowledged_when_all_its_parts_are_settled(queue: R
     assert (await queue.stats()).waiting["writes"] == 0
 
 
-async def test_consumes_writes_whose_sender_expected_results(
+async def test_consumes_writes_whose_sender_is_gone(
     queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
 ) -> None:
-    """Earlier releases queued stored writes with a reply address, which is gone after an upgrade."""
+    """The reply address of a message ends with the process that sent it."""
     await (await channel.get_queue(REPLY_TO, ensure=False)).consume(AsyncMock(), no_ack=True)
     message = aio_pika.Message(b"\x01" + msgspec.msgpack.encode(mutations(3)), message_id="old", reply_to=REPLY_TO)
     await channel.default_exchange.publish(message, settings.queue("writes"))
@@ -91,7 +91,7 @@ async def test_a_nack_is_final_only_if_the_queue_is_full(
 ) -> None:
     """If the queue is shorter than `max_length`, or its length cannot be read, it may have kept the message."""
     monkeypatch.setattr(aio_pika.Exchange, "publish", AsyncMock(side_effect=DeliveryError(None, Basic.Nack())))
-    monkeypatch.setattr(Connection, "inspect", AsyncMock(side_effect=[inspect_result]))
+    monkeypatch.setattr(RabbitConnection, "inspect", AsyncMock(side_effect=[inspect_result]))
     with pytest.raises(UnavailableError) as caught:
         await queue.publish("writes", mutations(1))
     assert (caught.value.outcome, isinstance(caught.value, OverloadedError)) == (outcome, outcome == "not-applied")
@@ -123,7 +123,7 @@ async def test_an_unexpected_error_while_subscribing_is_reported(
     """The error is logged, the consumer fails, and the next one works."""
     await queue.publish("writes", mutations(1))
     with monkeypatch.context() as patch:
-        patch.setattr(Connection, "inspect", AsyncMock(side_effect=[ZeroDivisionError, (1, 0)]))
+        patch.setattr(RabbitConnection, "inspect", AsyncMock(side_effect=[ZeroDivisionError, (1, 0)]))
         with pytest.raises(UnavailableError):
             await drain(queue, 1)
     assert "ZeroDivisionError" in caplog.text
