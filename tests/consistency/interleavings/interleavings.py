@@ -1,13 +1,16 @@
 """Explores every interleaving of what can happen to one key, using the product's own functions.
 
-The actors are writers (through the queue, straight to the store, or both when a confirm is lost), readers, workers,
-invalidators, an evictor, an outage of the cache, and crashes of nodes and workers, whose messages are delivered again. `kvcore.backends.slots`
-decides about the slot, `kvcore.model.evaluate_mutation` about the store, and `kvcore.node.writes.apply.build_refreshes` what the cache is told.
-Versions are assigned beforehand, so clocks need not agree.
+The actors are writers (through the queue, straight to the store, or both when a confirm is lost), readers, workers and
+invalidators. A transaction is a direct writer of the keys that it may write, and takes no lease on the others. Slots
+are evicted, the cache has outages, and nodes and workers crash. A request may fail, and then releases its lease later.
 
-At rest, the store has the newest acknowledged version, and the slot is absent, a lease, or the version in the store.
-At any time, a reader finds only accepted writes in the cache, and nothing older than an invalidator has confirmed, except an
-accepted write that the workers have not finished. The log has one record per version, so a position in it is a version.
+`kvcore.backends.slots` decides about the slot, `evaluate_mutation` about the store, and `build_refreshes` what the
+cache is told. Versions are assigned beforehand, so clocks need not agree.
+
+At rest, the store has the newest acknowledged version. The slot is empty, has that version, or has the lease of a node
+that has crashed. At any time, a reader finds only accepted writes in the cache, and nothing older than an invalidator
+has confirmed, except an accepted write that the workers have not finished. A release ends only the caller's lease.
+The log has one record per version, so a position in it is a version.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from functools import cache
 from typing import Literal, NamedTuple, TypeVar
 
 from kvcore.backends import RefreshRequest, slots
-from kvcore.backends.slots import Reservation, Slot
+from kvcore.backends.slots import Lease, Reservation, Slot
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -32,7 +35,8 @@ from kvcore.model import (
     version_base,
     version_ms,
 )
-from kvcore.node.writes.apply import TtlPolicy, build_refreshes
+from kvcore.node.cache.coordinator import build_refreshes
+from kvcore.node.cache.ttl_policy import TtlPolicy
 from tests.support.fake_cluster import make_settings
 
 __all__ = (
@@ -41,6 +45,7 @@ __all__ = (
     "ATOMIC_INSTALL",
     "DIRECT",
     "EARLY_INSTALL",
+    "LATE_RESERVE",
     "QUEUED",
     "Rules",
     "Scenario",
@@ -48,7 +53,9 @@ __all__ = (
     "explore",
 )
 
-Action = Literal["reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes"]
+Action = Literal[
+    "reserves", "publishes", "installs", "publishes and installs", "commits", "refreshes", "refreshes without its lease"
+]
 Path = tuple[Action, ...]
 
 ACCEPTED: Path = ("reserves", "publishes", "installs", "commits", "refreshes")
@@ -58,6 +65,8 @@ QUEUED: Path = ("reserves", "publishes", "installs")
 DIRECT: Path = ("reserves", "commits", "refreshes")
 AMBIGUOUS: Path = ("reserves", "publishes", "commits", "refreshes")
 """The queue's confirm is lost, so the writer goes to the store too."""
+LATE_RESERVE: Path = ("commits", "reserves", "refreshes without its lease")
+"""The reserve has timed out, and reaches the cache after the commit."""
 ATOMIC_INSTALL: Path = ("reserves", "publishes and installs")
 """Nothing happens between the confirm and the install."""
 EARLY_INSTALL: Path = ("reserves", "installs", "publishes")
@@ -77,6 +86,10 @@ class Rules:
     refreshes: Callable[..., list[RefreshRequest]] = build_refreshes
     repair: Callable[[Slot, Version, Entry | None, str], Slot] = slots.refresh
     """The invalidator's refresh."""
+    release: Callable[[Slot, Version, Entry | None, str], Slot] = slots.refresh
+    """The refresh of a request that has failed."""
+    lease_id: Callable[[str], str] = str
+    """The id of a reader's lease, given the name of its attempt."""
     reads_watermarks_first: bool = True
     clears: bool = True
 
@@ -89,6 +102,8 @@ class Scenario:
     readers: int = 1
     workers: int = 2
     evictions: int = 0
+    failures: int = 0
+    """Requests that end early, because a call has failed or timed out. The call may have taken effect."""
     api_crashes: int = 0
     worker_crashes: int = 0
     deferred: int = 0
@@ -116,7 +131,7 @@ class Writer(NamedTuple):
 
     steps_done: int = 0
     stored: int = 0
-    crashed: bool = False
+    ended_early: bool = False
 
 
 class Reader(NamedTuple):
@@ -145,6 +160,7 @@ class FaultBudget(NamedTuple):
     """The faults that may still happen."""
 
     evictions: int
+    failures: int
     api_crashes: int
     worker_crashes: int
     deferred: int
@@ -167,6 +183,9 @@ class State(NamedTuple):
     checkpoint: int | None = 0
     confirmed: int = 0
     """The highest checkpoint so far. Nodes rely on it even after the cache has lost it."""
+    releases: tuple[str, ...] = ()
+    """The ids of the leases whose release is on its way."""
+    released_too_much: bool = False
 
 
 Step = tuple[str, State]
@@ -229,6 +248,7 @@ class _Model:
         scenario = self._scenario
         budget = FaultBudget(
             scenario.evictions,
+            scenario.failures,
             scenario.api_crashes,
             scenario.worker_crashes,
             scenario.deferred,
@@ -252,8 +272,13 @@ class _Model:
             yield from self._worker(state, job)
         for version in dict.fromkeys(state.channel):
             yield from self._late_refresh(state, version)
+        for lease_id in dict.fromkeys(state.releases):
+            yield f"the release of {lease_id} comes", self._release(state, lease_id)
         for i in range(len(state.rounds)):
             yield from self._invalidator(state, i)
+        yield from self._cache_faults(state)
+
+    def _cache_faults(self, state: State) -> Iterator[Step]:
         if remaining := _spend(state.budget, "resets"):
             yield "the cache restarts", state._replace(slot=None, checkpoint=None, budget=remaining)
         is_kept = self._scenario.reads_own_writes and isinstance(state.slot, Entry)
@@ -263,6 +288,8 @@ class _Model:
     def find_violation(self, state: State) -> str | None:
         """Say what is wrong with a state, if anything is."""
         cached = _number(state.slot.version) if isinstance(state.slot, Entry) else None
+        if state.released_too_much:
+            return "a release has dropped what belongs to another request"
         if cached and not self._is_accepted(state, cached):
             return f"a reader can see v{cached}, which was not accepted"
         if cached is not None and cached < state.confirmed and not _is_pending(state, cached):
@@ -271,14 +298,17 @@ class _Model:
             seen = state.store if cached is None else cached
             if any(self._is_acknowledged(state, n) for n in range(seen + 1, len(state.writers) + 1)):
                 return f"a read misses an acknowledged write, and gets v{seen}"
-        if not self._is_quiescent(state):
-            return None
+        return self._find_violation_at_rest(state, cached) if self._is_quiescent(state) else None
+
+    def _find_violation_at_rest(self, state: State, cached: int | None) -> str | None:
         acknowledged = (n for n in range(1, len(state.writers) + 1) if self._is_acknowledged(state, n))
         newest = max((n for n in acknowledged if n != self._scenario.rejected), default=0)
         if state.store < newest:
             return f"the acknowledged v{newest} is lost: the store has v{state.store}"
         if cached is not None and cached != state.store:
             return f"stale: the cache has v{cached}, the store v{state.store}"
+        if isinstance(state.slot, Lease) and state.budget.api_crashes == self._scenario.api_crashes:
+            return f"readers wait for the lease {state.slot.id}, which nobody will fill"
         return None
 
     def _is_accepted(self, state: State, number: int) -> bool:
@@ -290,15 +320,15 @@ class _Model:
     def _is_quiescent(self, state: State) -> bool:
         if state.queue or state.jobs or state.channel or any(reader.phase != "left" for reader in state.readers):
             return False
-        if state.rounds and state.checkpoint != state.store:
+        if state.releases or (state.rounds and state.checkpoint != state.store):
             return False
-        return all(writer.crashed or self._is_acknowledged(state, n) for n, writer in enumerate(state.writers, 1))
+        return all(writer.ended_early or self._is_acknowledged(state, n) for n, writer in enumerate(state.writers, 1))
 
     # --- writers ------------------------------------------------------------------------------------------------------
 
     def _writer(self, state: State, number: int) -> Iterator[Step]:
         writer = state.writers[number - 1]
-        if writer.crashed or self._is_acknowledged(state, number):
+        if writer.ended_early or self._is_acknowledged(state, number):
             return
         action = self._scenario.writers[number - 1][writer.steps_done]
         if (
@@ -308,47 +338,55 @@ class _Model:
         ):
             return  # a writer takes its version after its lease, so the older ones have reserved by now
         yield f"W{number} {action}", self._perform(action, state, number, writer)
-        if writer.steps_done and (remaining := _spend(state.budget, "api_crashes")):
-            writers = _put(state.writers, number - 1, Writer(writer.steps_done, crashed=True))
-            yield f"W{number} crashes", state._replace(writers=writers, budget=remaining)
+        if writer.steps_done:
+            writers = _put(state.writers, number - 1, Writer(writer.steps_done, ended_early=True))
+            yield from _end_early(state._replace(writers=writers), f"W{number}", f"w{number}")
 
     def _perform(self, action: Action, state: State, number: int, writer: Writer) -> State:
-        store, queue, slot, token, stored = state.store, state.queue, state.slot, f"w{number}", 0
+        store, queue, slot, lease_id, stored = state.store, state.queue, state.slot, f"w{number}", 0
         steps_done = writer.steps_done + 1
         match action:
             case "reserves":
-                slot, _ = self._reserve(slot, token, reader=False)
+                slot, _ = self._reserve(slot, lease_id, reader=False)
+                stored = writer.stored
             case "publishes":
                 queue = _with(queue, number)
             case "installs":
-                slot = self._install(slot, _entry(number), token)
+                slot = self._install(slot, _entry(number), lease_id)
                 if self._scenario.writers[number - 1] == ACCEPTED and slots.has_at_least(slot, _version(number)):
                     steps_done = len(ACCEPTED)
             case "publishes and installs":
-                queue, slot = _with(queue, number), self._install(slot, _entry(number), token)
+                queue, slot = _with(queue, number), self._install(slot, _entry(number), lease_id)
             case "commits":
                 store, stored = self._commit(store, number)
             case "refreshes":
-                slot = self._refresh(slot, number, writer.stored, token)
+                slot = self._refresh(slot, number, writer.stored, lease_id)
+            case "refreshes without its lease":
+                slot = self._refresh(slot, number, writer.stored, "")
         writers = _put(state.writers, number - 1, Writer(steps_done, stored))
         return state._replace(store=store, queue=queue, slot=slot, writers=writers)
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
     def _reader(self, state: State, i: int) -> Iterator[Step]:
-        reader, token = state.readers[i], f"r{i}"
+        reader, lease_id = state.readers[i], self._rules.lease_id(f"r{i + 1}")
         if reader.phase == "starts":
-            slot, lease = self._reserve(state.slot, token, reader=True)
+            slot, lease = self._reserve(state.slot, lease_id, reader=True)
             name = "hits" if slots.read(state.slot) else "misses"
             yield f"R{i + 1} {name}", _with_reader(state, i, Reader("leased" if lease.granted else "left"), slot)
         elif reader.phase == "leased":
             version = state.store
             yield f"R{i + 1} reads v{version}", _with_reader(state, i, Reader("read", version), state.slot)
         elif reader.phase == "read":
-            slot = self._install(state.slot, _entry(reader.version), token)
+            slot = self._install(state.slot, _entry(reader.version), lease_id)
             yield f"R{i + 1} fills v{reader.version}", _with_reader(state, i, Reader("left"), slot)
-        if reader.phase in ("leased", "read") and (remaining := _spend(state.budget, "api_crashes")):
-            yield f"R{i + 1} crashes", _with_reader(state._replace(budget=remaining), i, Reader("left"), state.slot)
+        if reader.phase in ("leased", "read"):
+            yield from _end_early(_with_reader(state, i, Reader("left"), state.slot), f"R{i + 1}", lease_id)
+
+    def _release(self, state: State, lease_id: str) -> State:
+        slot = self._rules.release(state.slot, ZERO, None, lease_id)
+        too_much = slot != state.slot and state.slot != Lease(lease_id)
+        return state._replace(slot=slot, releases=_without(state.releases, lease_id), released_too_much=too_much)
 
     # --- workers ------------------------------------------------------------------------------------------------------
 
@@ -359,8 +397,8 @@ class _Model:
             store, stored = self._commit(state.store, job.number)
             yield f"K commits {name}", state._replace(store=store, jobs=_with(others, Job(job.number, stored)))
         else:
-            for token in ("", f"w{job.number}"):  # a writer that got no response to its reserve sends none
-                slot = self._refresh(state.slot, job.number, job.stored, token)
+            for lease_id in ("", f"w{job.number}"):  # a writer that got no response to its reserve sends none
+                slot = self._refresh(state.slot, job.number, job.stored, lease_id)
                 yield f"K refreshes {name}, acknowledges", released._replace(slot=slot)
                 if remaining := _spend(state.budget, "worker_crashes"):
                     queue = _with(state.queue, job.number)
@@ -416,21 +454,29 @@ class _Model:
         result = self._rules.evaluate(Mutation("key", _entry(number)), _entry(store) if store else None, 0)
         return number if result.status is ApplyStatus.APPLIED else store, _number(result.version)
 
-    def _build_refresh(self, number: int, stored: int, token: str) -> RefreshRequest:
+    def _build_refresh(self, number: int, stored: int, lease_id: str) -> RefreshRequest:
         status = ApplyStatus.REJECTED if number == self._scenario.rejected else ApplyStatus.APPLIED
-        write = Mutation("key", _entry(number), token=token)
+        write = Mutation("key", _entry(number), lease_id=lease_id)
         (refresh,) = self._rules.refreshes([write], [ApplyResult(status, _version(stored))], _TTL_POLICY)
         return refresh
 
-    def _apply_refresh(self, slot: Slot, number: int, stored: int, token: str) -> Slot:
-        request = self._refresh_request(number, stored, token)
-        return self._rules.refresh(slot, request.version, request.entry, request.token)
+    def _apply_refresh(self, slot: Slot, number: int, stored: int, lease_id: str) -> Slot:
+        request = self._refresh_request(number, stored, lease_id)
+        return self._rules.refresh(slot, request.version, request.entry, request.lease_id)
 
 
 def _is_pending(state: State, number: int) -> bool:
     """Return True if the workers have not finished an accepted write."""
     is_deferred = any(version > _version(number) for version in state.channel)
     return is_deferred or number in state.queue or any(job.number == number for job in state.jobs)
+
+
+def _end_early(state: State, name: str, lease_id: str) -> Iterator[Step]:
+    """Yield the ways in which a request can end before its last step. `state` is the one after its end."""
+    if remaining := _spend(state.budget, "api_crashes"):
+        yield f"{name} crashes", state._replace(budget=remaining)
+    if remaining := _spend(state.budget, "failures"):
+        yield f"{name} fails", state._replace(releases=_with(state.releases, lease_id), budget=remaining)
 
 
 def _spend(budget: FaultBudget, kind: str) -> FaultBudget | None:

@@ -1,6 +1,7 @@
 """Conditional writes are linearizable in every order of their steps, and are not without any one of their rules.
 
-The model has one key, clocks that agree, and a cache that loses nothing. The check uses values and time, not versions.
+The model has one key, clocks that agree, and a cache that loses only what `put_and_update` writes. The check uses
+values and time, not versions.
 """
 
 from __future__ import annotations
@@ -11,17 +12,20 @@ from typing import NamedTuple
 
 import pytest
 
-from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, Version, evaluate_mutation, successor, version_at
+from kvcore.model import ApplyStatus, Entry, Mutation, Version, evaluate_mutation, successor, version_at
+from kvcore.node.writes.requests import ABSENT, Condition
 
 FIRST = Entry(version_at(1), b"first")
 
 
 @dataclass(frozen=True)
 class Rules:
-    """How a node does a conditional write. Tests change one field to break a rule."""
+    """How a node runs a conditional write, which is a transaction. Tests change one field to break a rule."""
 
     version: Callable[[Version, Version], Version] = successor
-    applies_cached: bool = True
+    locks: bool = True
+    stores_cached: bool = True
+    waits_for_lost: bool = True
     is_queued: bool = False
 
 
@@ -41,15 +45,17 @@ class System:
         self.rules = rules
         self.now = 1
         self.stored = self.cached = FIRST
+        self.lost: Entry | None = None  # only the queue has it
         self.history: list[Operation] = []
 
-    def apply(self, entry: Entry, expected: Version | None = None) -> ApplyStatus:
-        """Send a write to the store, and refresh the cache."""
-        status = evaluate_mutation(Mutation("key", entry, expected), self.stored, 0).status
-        if status is ApplyStatus.APPLIED:
-            self.stored = entry
-            self.cached = max(self.cached, entry, key=lambda entry: entry.version)
-        return status
+    def apply(self, entry: Entry) -> None:
+        """Send an unconditional write to the store: the newest version wins."""
+        if evaluate_mutation(Mutation("key", entry), self.stored, 0).status is ApplyStatus.APPLIED:
+            self._commit(entry)
+
+    def _commit(self, entry: Entry) -> None:
+        self.stored = entry
+        self.cached = max(self.cached, entry, key=lambda entry: entry.version)
 
     def read(self) -> Entry:
         """Read the key for a client."""
@@ -77,27 +83,44 @@ class System:
         """Read the key, then write it if it is unchanged."""
         seen = self.read()
         yield "read"
-        yield from self._write_if(seen.version if seen.value else ZERO, seen.value)
+        yield from self._write_if(Condition(seen.version) if seen.value else ABSENT, seen.value)
+
+    def put_and_update(self) -> Iterator[str]:
+        """Write with `ack=accepted`, which the cache loses at once. Then write the key if it has that version."""
+        self.lost = entry = Entry(version_at(self.now), b"%d" % self.now)
+        self.history.append(Operation(self.now, self.now, written=entry))
+        yield "accepted"
+        yield from self._write_if(Condition(entry.version), entry.value)
+        self.apply(entry)
 
     def create(self) -> Iterator[str]:
         """Write the key if it does not exist."""
-        return self._write_if(ZERO, None)
+        return self._write_if(ABSENT, None)
 
-    def _write_if(self, expected: Version, expected_value: bytes | None) -> Iterator[str]:
-        start = self.now
-        if self.rules.applies_cached:
-            self.apply(self.cached)
-        yield "prepared"
-        entry = Entry(self.rules.version(self.stored.version, version_at(self.now)), b"%d" % self.now)
-        is_applied = self.apply(entry, expected) is ApplyStatus.APPLIED
+    def _write_if(self, condition: Condition, expected_value: bytes | None) -> Iterator[str]:
+        start, cached = self.now, self.cached
+        yield "reserved"
+        is_cached_ahead = self.rules.stores_cached and cached.version > self.stored.version
+        is_expected_ahead = self.rules.waits_for_lost and (condition.version or "") > self.stored.version
+        if is_cached_ahead or is_expected_ahead:
+            if is_cached_ahead:
+                self.apply(self.cached)
+            if self.lost and self.lost.version == condition.version:
+                self.apply(self.lost)  # a worker does this while the request waits
+            yield "deferred"
+        snapshot = self.stored
+        if not self.rules.locks:
+            yield "has its snapshot"
+        entry = Entry(self.rules.version(snapshot.version, version_at(self.now)), b"%d" % self.now)
+        if holds := condition.holds(snapshot if snapshot.value else None):
+            self._commit(entry)
         self.history.append(
-            Operation(
-                start, self.now, lambda value: (value == expected_value) == is_applied, entry if is_applied else None
-            )
+            Operation(start, self.now, lambda value: (value == expected_value) == holds, entry if holds else None)
         )
         if self.rules.is_queued:
             yield "acknowledged"
-            self.apply(entry, expected)  # the queue delivers it again
+            if condition.holds(self.stored if self.stored.value else None):  # the queue delivers it again
+                self.apply(entry)
 
     def expire(self) -> Iterator[str]:
         """Let the value expire. Its tombstone keeps the version."""
@@ -141,13 +164,19 @@ def find_violation(writers: Sequence[Writer], rules: Rules) -> list[str] | None:
 
 RACES: dict[str, Sequence[Writer]] = {
     "two updates and a delete": (System.update, System.update, System.delete),
-    "an update and two plain writes": (System.update, System.put, System.delete),
-    "a creation and two plain writes": (System.create, System.put, System.delete),
+    "an update and two unconditional writes": (System.update, System.put, System.delete),
+    "a creation and two unconditional writes": (System.create, System.put, System.delete),
+    "an update of a lost write, and a delete": (System.put_and_update, System.delete),
     "two creations and an expiry": (System.create, System.create, System.expire),
 }
 BROKEN_RULES = {
     "it sorts directly after what it replaces": ("two updates and a delete", Rules(version=lambda _, stamp: stamp)),
-    "it first applies the cached entry": ("an update and two plain writes", Rules(applies_cached=False)),
+    "it decides and commits under one lock": ("two updates and a delete", Rules(locks=False)),
+    "it waits for a version that the cache has lost": (
+        "an update of a lost write, and a delete",
+        Rules(waits_for_lost=False),
+    ),
+    "it first stores the cached entry": ("an update and two unconditional writes", Rules(stores_cached=False)),
     "it does not use the queue": ("two creations and an expiry", Rules(is_queued=True)),
 }
 

@@ -9,13 +9,14 @@ import pytest
 from kvcore.backends import RefreshRequest, slots
 from kvcore.backends.slots import Lease, Slot
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version
-from kvcore.node.writes.apply import TtlPolicy
+from kvcore.node.cache.ttl_policy import TtlPolicy
 from tests.consistency.interleavings.interleavings import (
     ACCEPTED,
     AMBIGUOUS,
     ATOMIC_INSTALL,
     DIRECT,
     EARLY_INSTALL,
+    LATE_RESERVE,
     QUEUED,
     Rules,
     Scenario,
@@ -25,8 +26,15 @@ from tests.consistency.interleavings.interleavings import (
 REAL_RULES = Rules()
 CRASH = Scenario((DIRECT, DIRECT), api_crashes=1, invalidators=1)
 RESTART = Scenario((DIRECT,), api_crashes=1, invalidators=2, resets=1)
+FAILED_READS = Scenario((), readers=2, evictions=1, failures=2)
+FAILED_WRITE = Scenario((DIRECT,), readers=0, failures=1, invalidators=1)
 
 SMALL = {
+    "reads fail": FAILED_READS,
+    "a direct write fails": FAILED_WRITE,
+    "a request fails beside a queued write": Scenario((ACCEPTED,), workers=1, evictions=1, failures=2),
+    "a request fails beside a direct write": Scenario((DIRECT, DIRECT), failures=1, invalidators=1),
+    "a reserve comes late": Scenario((LATE_RESERVE, DIRECT), evictions=1),
     "queued writes": Scenario(evictions=1, worker_crashes=1),
     "queued writes, and a node that crashes": Scenario(workers=1, evictions=1, api_crashes=1),
     "queued, then direct": Scenario((QUEUED, DIRECT), evictions=2, worker_crashes=1),
@@ -45,6 +53,7 @@ SMALL = {
     "a lease is evicted or taken over": Scenario((ACCEPTED, ACCEPTED), workers=1, evictions=1, reads_own_writes=True),
 }
 LARGE = {
+    "requests fail beside both kinds of write": Scenario((ACCEPTED, DIRECT), workers=1, failures=2, invalidators=1),
     "two invalidators": Scenario((ACCEPTED, DIRECT), readers=0, api_crashes=1, deferred=1, invalidators=2),
     "reads beside an invalidator": Scenario((ACCEPTED, ACCEPTED), workers=1, invalidators=1, reads_own_writes=True),
     "two readers": Scenario(readers=2, evictions=2, api_crashes=1, worker_crashes=1),
@@ -75,43 +84,47 @@ def test_the_protocol_holds_with_more_actors_and_more_faults(name: str) -> None:
     _check(LARGE[name])
 
 
-def _install_into_absent(slot: Slot, entry: Entry, token: str) -> Slot:
-    return entry if slot is None else slots.install(slot, entry, token)
+def _install_into_absent(slot: Slot, entry: Entry, lease_id: str) -> Slot:
+    return entry if slot is None else slots.install(slot, entry, lease_id)
 
 
-def _install_over_newer(slot: Slot, entry: Entry, token: str) -> Slot:
-    return entry if isinstance(slot, Entry) else slots.install(slot, entry, token)
+def _install_over_newer(slot: Slot, entry: Entry, lease_id: str) -> Slot:
+    return entry if isinstance(slot, Entry) else slots.install(slot, entry, lease_id)
 
 
-def _install_into_any_lease(slot: Slot, entry: Entry, token: str) -> Slot:
-    return entry if isinstance(slot, Lease) else slots.install(slot, entry, token)
+def _install_into_any_lease(slot: Slot, entry: Entry, lease_id: str) -> Slot:
+    return entry if isinstance(slot, Lease) else slots.install(slot, entry, lease_id)
 
 
-def _refresh_keeps_leases(slot: Slot, stored: Version, entry: Entry | None, token: str) -> Slot:
-    return slot if isinstance(slot, Lease) and slot.token != token else slots.refresh(slot, stored, entry, token)
+def _refresh_keeps_leases(slot: Slot, stored: Version, entry: Entry | None, lease_id: str) -> Slot:
+    return slot if isinstance(slot, Lease) and slot.id != lease_id else slots.refresh(slot, stored, entry, lease_id)
 
 
-def _refresh_installs(slot: Slot, stored: Version, entry: Entry | None, token: str) -> Slot:
-    return entry if slot is None else slots.refresh(slot, stored, entry, token)
+def _release_any_lease(slot: Slot, stored: Version, entry: Entry | None, lease_id: str) -> Slot:
+    return None if isinstance(slot, Lease) else slots.refresh(slot, stored, entry, lease_id)
+
+
+def _refresh_installs(slot: Slot, stored: Version, entry: Entry | None, lease_id: str) -> Slot:
+    return entry if slot is None else slots.refresh(slot, stored, entry, lease_id)
 
 
 def _refreshes_by_message(
     writes: Sequence[Mutation], results: Sequence[ApplyResult], ttl_policy: TtlPolicy
 ) -> list[RefreshRequest]:
     del results, ttl_policy
-    return [RefreshRequest(w.key, w.version, w.entry, 1, w.token) for w in writes]
+    return [RefreshRequest(w.key, w.version, w.entry, 1, w.lease_id) for w in writes]
 
 
 def _refreshes_ignore_rejection(
     writes: Sequence[Mutation], results: Sequence[ApplyResult], ttl_policy: TtlPolicy
 ) -> list[RefreshRequest]:
     del ttl_policy
-    return [RefreshRequest(w.key, o.version, None, 1, w.token) for w, o in zip(writes, results, strict=True)]
+    return [RefreshRequest(w.key, o.version, None, 1, w.lease_id) for w, o in zip(writes, results, strict=True)]
 
 
 def _unguarded(mutation: Mutation, current: Entry | None, now_ms: int) -> ApplyResult:
     del current, now_ms
-    return ApplyResult(ApplyStatus.APPLIED, mutation.version, exists=True)
+    return ApplyResult(ApplyStatus.APPLIED, mutation.version)
 
 
 TWO_READERS = Scenario((QUEUED,), readers=2, api_crashes=1)
@@ -120,7 +133,16 @@ REJECTED = Scenario((ATOMIC_INSTALL, ATOMIC_INSTALL), rejected=2)
 BROKEN_RULES = {
     "filling a slot needs a lease": (Scenario(), Rules(install=_install_into_absent), "stale"),
     "an older entry does not replace a newer one": (Scenario(), Rules(install=_install_over_newer), "stale"),
-    "a lease belongs to one token": (TWO_READERS, Rules(install=_install_into_any_lease), "stale"),
+    "only its holder fills a lease": (TWO_READERS, Rules(install=_install_into_any_lease), "stale"),
+    "each attempt has its own lease id": (TWO_READERS, Rules(lease_id=lambda attempt: "node"), "stale"),
+    "only a confirmed lease counts": (
+        Scenario((("commits", "reserves", "refreshes"), DIRECT), evictions=1),
+        REAL_RULES,
+        "stale",
+    ),
+    "a reader that fails releases its lease": (FAILED_READS, Rules(release=lambda slot, *_: slot), "nobody will fill"),
+    "a writer that fails releases its lease": (FAILED_WRITE, Rules(release=lambda slot, *_: slot), "nobody will fill"),
+    "a release ends only the caller's lease": (FAILED_READS, Rules(release=_release_any_lease), "another request"),
     "a refresh drops leases": (Scenario(), Rules(refresh=_refresh_keeps_leases), "stale"),
     "a refresh does not fill absent slots": (Scenario(), Rules(refresh=_refresh_installs), "stale"),
     "a refresh compares with the store": (Scenario(), Rules(refreshes=_refreshes_by_message), "stale"),

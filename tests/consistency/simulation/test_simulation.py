@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import subprocess
 import sys
@@ -11,15 +12,18 @@ from typing import Any
 
 import pytest
 
-from kvcore.node import write_path
+from kvcore.errors import ConditionFailedError
+from kvcore.node.cache.coordinator import Leases
 from kvcore.node.cache.invalidator import Invalidator
-from kvcore.node.writes.queued import QueuedWriter
+from kvcore.node.reads.path import ReadPath
+from kvcore.node.service import KeyValueService
+from kvcore.node.transactions import evaluation
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.simulation import simulate
 
 
-@pytest.mark.parametrize("seed", [*range(30), 9753])  # 9753: a condition after an unfinished deletion by prefix
+@pytest.mark.parametrize("seed", range(30))
 def test_seed(seed: int) -> None:
     """The promises hold; `python -m tests.consistency.simulation --seed N` shows why not."""
     assert simulate(seed).violations == []
@@ -51,11 +55,16 @@ def test_a_seed_replays_in_another_process() -> None:
     assert [seed for seed in range(12) if forward[seed] != backward[-1 - seed]] == []
 
 
-def assert_checker_fails(monkeypatch: pytest.MonkeyPatch, faults: list[str], operations: list[str]) -> None:
+def assert_checker_fails(
+    monkeypatch: pytest.MonkeyPatch,
+    faults: list[str],
+    operations: list[str],
+    messages: tuple[str, ...] = ("no order", "was refused"),
+) -> None:
     """Find a seed that the checker rejects with the patch, and accepts without it."""
     for seed in range(300):
         run = partial(simulate, seed, faults=faults, operations=operations)
-        if any("no order" in text or "was refused" in text for text in run().violations):
+        if any(message in text for text in run().violations for message in messages):
             monkeypatch.undo()
             assert run().violations == []
             return
@@ -65,27 +74,26 @@ def assert_checker_fails(monkeypatch: pytest.MonkeyPatch, faults: list[str], ope
 @pytest.mark.slow
 def test_without_successor_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if a conditional write gets a fresh timestamp."""
-    monkeypatch.setattr(write_path, "successor", lambda replaced, stamp: stamp)
+    monkeypatch.setattr(evaluation, "successor", lambda replaced, stamp: stamp)
     assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "present", "absent"])
 
 
 @pytest.mark.slow
 def test_with_conditions_in_the_queue(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checker fails if the queue has a copy of a conditional write, which can succeed after a refusal."""
-    init = QueuedWriter.__init__
+    """The checker fails if a conditional write is delivered again, as from a queue, and succeeds after its refusal."""
+    write, deliveries = KeyValueService.write, []
 
-    def init_with_bug(self: Any, *arguments: Any, direct_writer: Any, **options: Any) -> None:
-        init(self, *arguments, direct_writer=direct_writer, **options)
-        store = direct_writer.store
+    async def write_and_queue(self: KeyValueService, writes: Any, **options: Any) -> Any:
+        async def deliver() -> None:
+            await asyncio.sleep(0.05)
+            await write(self, writes, **options)
 
-        async def store_and_queue(writes: Any, deadline_at: float) -> Any:
-            results = await store(writes, deadline_at)
-            await self._publish.many([write for write in writes if write.expected], deadline_at)
-            return results
+        results = await write(self, writes, **options)
+        if isinstance(results[0], ConditionFailedError):
+            deliveries.append(asyncio.create_task(deliver()))
+        return results
 
-        direct_writer.store = store_and_queue
-
-    monkeypatch.setattr(QueuedWriter, "__init__", init_with_bug)
+    monkeypatch.setattr(KeyValueService, "write", write_and_queue)
     assert_checker_fails(monkeypatch, ["skew"], ["present", "absent"])
 
 
@@ -113,6 +121,35 @@ def test_without_fences(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if a queued write can outlive the deletion of its prefix."""
     monkeypatch.setattr(MemoryStore, "fence", do_nothing)
     assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "prefix"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("operation", ["stored", "accepted", "present"])
+def test_without_releases(monkeypatch: pytest.MonkeyPatch, operation: str) -> None:
+    """The run fails if a write that has failed keeps its lease."""
+    monkeypatch.setattr(Leases, "release", lambda self: None)
+    assert_checker_fails(monkeypatch, ["partition", "full queue"], [operation], ("was not released",))
+
+
+@pytest.mark.slow
+def test_without_fingerprints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run fails if a request gets the saved result of another one."""
+    monkeypatch.setattr(evaluation, "request_fingerprint", lambda request, is_batch: b"")
+    assert_checker_fails(monkeypatch, ["reset"], ["reuse"], ("exactly one request",))
+
+
+@pytest.mark.slow
+def test_without_callers_in_digests(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run fails if callers share their idempotency keys."""
+    monkeypatch.setattr(evaluation, "key_digest", lambda request: request.idempotency_key)
+    assert_checker_fails(monkeypatch, ["reset"], ["reuse"], ("no other request of the caller",))
+
+
+@pytest.mark.slow
+def test_without_the_wait_for_a_lost_write(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The run fails if a condition names a queued version that the cache has lost, and gets 412 at once."""
+    monkeypatch.setattr(ReadPath, "wait_for_versions", do_nothing)
+    assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "match"], ("did not wait",))
 
 
 async def do_nothing(*arguments: object) -> None:

@@ -11,8 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import Commit, Snapshot, Transaction
-from kvcore.node import decision, transactions
-from kvcore.node.transactions.evaluation import Decision
+from kvcore.node.transactions import evaluation, path
+from kvcore.node.transactions.evaluation import Evaluation
 from kvcore.node.transactions.path import TransactionPath
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.network import StoreLink
@@ -90,45 +90,45 @@ def test_with_a_lost_update(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("message", ["(ok) counts 2 times", "a retry got"])
 def test_without_saved_results(monkeypatch: pytest.MonkeyPatch, message: str) -> None:
     """A retry counts again, and gets another response, if the node ignores the saved result."""
-    monkeypatch.setattr(Decision, "_saved_result", lambda self, digest: None)
+    monkeypatch.setattr(Evaluation, "_saved_result", lambda self, digest: None)
     assert_noticed(monkeypatch, message, "counters", faults=["reset"])
 
 
 def test_without_a_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
     """An increment counts despite its 412 if a transaction keeps the writes before a failed condition."""
-    run_operation = Decision._run_operation
+    run_operation = Evaluation._run_operation
 
-    def run_and_keep(self: Decision, pending: Any, operation: Any, current: Any, written: Any) -> Any:
+    def run_and_keep(self: Evaluation, pending: Any, operation: Any, current: Any, written: Any) -> Any:
         entry = run_operation(self, pending, operation, current, written)
         self._keep_writes(pending, written)
         return entry
 
-    monkeypatch.setattr(Decision, "_run_operation", run_and_keep)
+    monkeypatch.setattr(Evaluation, "_run_operation", run_and_keep)
     assert_noticed(monkeypatch, "(condition-failed) counts 1 times", "counters")
 
 
 @pytest.mark.parametrize("fault", ["reset", "delay", "partition"])
 def test_without_unknown_outcomes(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     """A refused increment counts if the node takes a missing response of the store for a refusal."""
-    monkeypatch.setattr(transactions, "_with_advice", lambda pending, error: error.with_outcome("not-applied"))
+    monkeypatch.setattr(path, "_with_advice", lambda pending, error: error.with_outcome("not-applied"))
     assert_noticed(monkeypatch, "(not-applied) counts 1 times", "counters", faults=[fault])
 
 
 def test_without_a_check_of_the_holder(monkeypatch: pytest.MonkeyPatch) -> None:
     """A paused holder commits if a check accepts the lock of any holder."""
-    monkeypatch.setattr(Decision, "_has_value", lambda self, entry, value: True)
+    monkeypatch.setattr(Evaluation, "_has_value", lambda self, entry, value: True)
     assert_noticed(monkeypatch, "succeeded after holder", "locks")
 
 
 def test_without_successor_versions(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction undoes a queued write that it has not seen if it gets a fresh timestamp."""
-    monkeypatch.setattr(decision, "successor", lambda replaced, stamp: stamp)
+    monkeypatch.setattr(evaluation, "successor", lambda replaced, stamp: stamp)
     assert_noticed(monkeypatch, "no order", faults=["backlog", "eviction"], operations=["accepted", "transaction"])
 
 
 def test_without_storing_accepted_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction misses an accepted write if it looks only at the store."""
-    monkeypatch.setattr(Decision, "unstored_versions", lambda self, group: {})
+    monkeypatch.setattr(Evaluation, "_find_deferral", lambda self, pending: None)
     assert_noticed(monkeypatch, "no order", faults=["backlog"], operations=["accepted", "transaction"])
 
 
