@@ -30,7 +30,7 @@ class WriteStatus(StrEnum):
 class Write(msgspec.Struct, frozen=True, kw_only=True):
     """A PUT of `value`, or a DELETE (None). Times are monotonic seconds, `version` is that of the acknowledgement.
 
-    `expected` is the condition: None for a plain write, `ZERO` for "must not exist", else the version in If-Match.
+    `expected` is the condition: None for an unconditional write, `ZERO` for "must not exist", else the version in If-Match.
     """
 
     client: str

@@ -257,7 +257,7 @@ def test_a_refused_write_is_never_applied(
         assert http.put(f"{kv}/lease", json="refused", headers=CREATE).status_code == 412
         assert http.delete(f"{kv}/lease?ack=stored").status_code == 200
         condition = {"If-Match": http.put(f"{kv}/order", json="first").headers["etag"]}
-        writes = {number: http.put(f"{kv}/{number}", json="plain") for number in range(30)}
+        writes = {number: http.put(f"{kv}/{number}", json="unconditional") for number in range(30)}
         refused = [number for number, write in writes.items() if write.json().get("outcome") == "not-applied"]
         assert refused, "the queue is not full"
         assert http.put(f"{kv}/order", json="second", headers=condition).status_code == 200

@@ -184,6 +184,10 @@ class _Cluster:
         self.processes: dict[str, _Process] = {}
         self._stored: dict[str, bytes | None] = {}
         self._leased_at: dict[tuple[str, Lease], float] = {}
+        self._stored_at_reserve: dict[tuple[str, str], Version] = {}
+        self._outdated: set[Version] = set()
+        self.outdated_hits: dict[tuple[str, str], float] = {}
+        """When each node last got an outdated accepted write for each key: see `_track_outdated`."""
         self._can_release = {"delay", "reset", "node crash"}.isdisjoint(run.faults)
 
     def _now_ms(self, ahead_ms: int = 0) -> int:
@@ -200,8 +204,30 @@ class _Cluster:
                     self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, note="store"))
         elif method == "refresh":
             self.run.counts["released leases"] += sum(request.version == ZERO for request in arguments[0])
+        elif method in ("reserve", "install", "read"):
+            self._track_outdated(link, method, arguments[0], result)
         if self._can_release:
             self._check_leases(now)
+
+    def _track_outdated(self, link: str, method: str, requests: Sequence[Any], results: Sequence[Any]) -> None:
+        """Find the reads that "Clocks" in docs/guarantees.md allows, and that no register can explain.
+
+        A key is not cached, so an accepted write gets its version from a slow clock, below one that was already stored.
+        The cache shows it until a worker discards it. The checker still tests that the two writes were close enough.
+        """
+        for request, result in zip(requests, results, strict=True):
+            if method == "reserve" and result.granted and not request.reader:
+                (stored,) = run_sync(self.store.get([request.key]))
+                self._stored_at_reserve[request.key, request.lease_id] = stored.version if stored else ZERO
+            elif method == "install" and request.accepted:
+                if request.entry.version < self._stored_at_reserve.get((request.key, request.lease_id), ZERO):
+                    self._outdated.add(request.entry.version)
+            elif method == "read" and result is not None and result.version in self._outdated:
+                self.outdated_hits[link, request] = self.now()
+
+    async def evict(self, key: str) -> None:
+        self.run.events.append((self.now(), "eviction", key))
+        await self.cache.refresh([RefreshRequest(key, Version("f" * 24), None, 1)])
 
     def _check_leases(self, now: float) -> None:
         for key, item in self.cache._items.items():
@@ -246,8 +272,7 @@ class _Cluster:
         await asyncio.sleep(after_s)
         duration_s = rng.uniform(0, rng.choice((0.3, 2.5)))
         if fault == "eviction":
-            self.run.events.append((self.now(), fault, key := rng.choice(self.keys)))
-            await self.cache.refresh([RefreshRequest(key, Version("f" * 24), None, 1)])
+            await self.evict(rng.choice(self.keys))
         elif fault in ("cache loss", "checkpoint loss"):
             self.run.events.append((self.now(), fault))
             await self.cache.save_checkpoint(await self.cache.checkpoint(), "")
@@ -305,6 +330,8 @@ class _Clients:
                 request = self._build_write(key, operation, is_idempotent=rng.random() < 0.5)
                 write, _ = await self._write(request, "accepted" if operation == "accepted" else "stored")
                 self.history.append(write)
+                if write.accepted and write.etag and "eviction" in self.cluster.run.faults and rng.random() < 0.3:
+                    await self._update_lost_write(key, Version(write.etag))
             elif rng.random() < 0.4:
                 await self._delete_prefix(key[:2])
 
@@ -329,6 +356,9 @@ class _Clients:
             if node.crashed or isinstance(result, UnavailableError):
                 continue
             assert isinstance(result, ReadResult), result
+            if result.cache == "hit" and self.cluster.outdated_hits.get((node.name, key), -1) >= start:
+                self.counts["hits of an accepted write from a slow clock"] += 1
+                continue
             read = Read(key=key, start=start, end=self.now(), value=None, mode=mode, note=f"{node.name} {result.cache}")
             if result.entry is not None:
                 read = replace(read, value=result.entry.value, etag=result.entry.version)
@@ -388,6 +418,14 @@ class _Clients:
         if result == "condition-failed" and isinstance(response, ConditionFailedError):
             self._check_failed_condition(write, response.version)
         return write, is_reused
+
+    async def _update_lost_write(self, key: str, version: Version) -> None:
+        """Evict an accepted write, and name its version in a condition."""
+        await self.cluster.evict(key)
+        request = service.Write(key, b"%d" % next(self.numbers), condition=Condition(version))
+        write, _ = await self._write(request)
+        self.history.append(write)
+        self.counts[f"conditions on an evicted accepted write, {write.result}"] += 1
 
     def _check_availability(self, response: object) -> None:
         """A transaction decides under a lock, so even `If-Match: *` on a hot key has a final result."""

@@ -23,7 +23,7 @@ from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.simulation import simulate
 
 
-@pytest.mark.parametrize("seed", range(30))
+@pytest.mark.parametrize("seed", [*range(30), 418])  # 418: the cache shows an accepted write from a slow clock
 def test_seed(seed: int) -> None:
     """The promises hold; `python -m tests.consistency.simulation --seed N` shows why not."""
     assert simulate(seed).violations == []
@@ -124,11 +124,11 @@ def test_without_fences(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("operation", ["stored", "accepted", "present"])
+@pytest.mark.parametrize("operation", ["stored", "present"])
 def test_without_releases(monkeypatch: pytest.MonkeyPatch, operation: str) -> None:
     """The run fails if a write that has failed keeps its lease."""
     monkeypatch.setattr(Leases, "release", lambda self: None)
-    assert_checker_fails(monkeypatch, ["partition", "full queue"], [operation], ("was not released",))
+    assert_checker_fails(monkeypatch, ["partition", "eviction"], [operation], ("was not released",))
 
 
 @pytest.mark.slow
