@@ -19,7 +19,8 @@ class Grant(msgspec.Struct, frozen=True, gc=False):
     """What a token allows.
 
     Attributes:
-        name: Appears in logs and metrics. It must not reveal the token.
+        name: Identifies the caller. Grants with the same name share their idempotency keys and rate limits. It appears
+            in logs and metrics, so it must not reveal the token.
         scopes: The allowed scopes.
         prefixes: The allowed keys begin with one of these. "" allows all keys.
     """

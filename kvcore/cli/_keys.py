@@ -103,8 +103,9 @@ IdempotencyKey = Annotated[
     typer.Option(
         "--idempotency-key",
         metavar="TEXT",
-        help="Makes a conditional write, patch or transaction safe to repeat: with the same string, it is applied once and"
-        " has the same result. Default: a random string, which is printed if the outcome is unknown. '' turns it off.",
+        help="Makes a conditional write, patch or transaction safe to repeat: with the same string, it is applied once"
+        " and has the same result. Another command with that string fails. Default: a random string, which is printed"
+        " if the outcome is unknown. '' turns it off.",
     ),
 ]
 

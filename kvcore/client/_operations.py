@@ -194,7 +194,7 @@ class Operations:
 
         Raises:
             ConditionFailedError: the key has another version, which is in `version`.
-            UnsupportedError: the store does not support idempotency keys.
+            IdempotencyKeyReusedError: another request has used `idempotency_key`. Nothing was changed.
         """
         key, ttl_s = to_key(key), to_whole_seconds("ttl_s", ttl_s)
         body, media_type = encode_body(value, media_type)
@@ -338,7 +338,7 @@ class Operations:
         Raises:
             ConditionFailedError: nothing was changed. `operations` lists the conditions that failed.
             RequestError: an operation failed, or the transaction is too large. Nothing was changed.
-            UnsupportedError: the store does not support transactions.
+            IdempotencyKeyReusedError: another request has used `idempotency_key`. Nothing was changed.
         """
         operation_list = list(operations)
         if not operation_list:

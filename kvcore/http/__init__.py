@@ -8,5 +8,6 @@ A request passes these modules:
 4. `routes/` has the controllers. `endpoint` and `dependencies` supply their arguments, and they call `kvcore.node.service`.
 5. `responses` and `problems` are what they return. `exceptions` converts what they raise.
 
-Plain reads and writes of one key go to `server/fast_path`, which takes the same steps for many requests at once.
+Most reads and writes go to `server/fast_path`, which takes the same steps for many requests at once. `writes` has the
+steps that it shares with the controllers.
 """

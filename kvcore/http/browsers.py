@@ -15,7 +15,7 @@ def is_from_browser(headers: Mapping[bytes, bytes]) -> bool:
     """Return True if a browser may have sent a request with these headers."""
     if b"origin" in headers or b"sec-fetch-site" in headers:
         return True
-    # Over plain HTTP, an image or a link has neither header. A page cannot change `User-Agent` without sending `Origin`.
+    # Without TLS, an image or a link has neither header. A page cannot change `User-Agent` without sending `Origin`.
     agent = headers.get(b"user-agent", b"")
     return agent[:8] == b"Mozilla/" and b"PowerShell/" not in agent
 

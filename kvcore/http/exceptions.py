@@ -57,7 +57,7 @@ def _http_exception_response(error: HTTPException) -> Response[Any]:
     if status == 413:
         headers["connection"] = "close"  # the rest of the body is not read
     elif status == 500:
-        logger.error("a route reported an internal error", exc_info=error)
+        logger.error("a route raised an internal error", exc_info=error)
     problem_type = _PROBLEMS_BY_STATUS.get(status)
     document: dict[str, Any] = {
         "type": problem_type.uri if problem_type else "about:blank",

@@ -227,8 +227,9 @@ class KeyPath(msgspec.Struct, frozen=True):
 IdempotencyKeyHeader = Annotated[
     Annotated[str, Meta(pattern="^[!#-~]{1,255}$")] | None,
     Meta(
-        description="Makes a conditional write, a patch or a transaction safe to repeat: the same request with the same key"
-        " gets the first response again. 1 to 255 visible ASCII characters."
+        description="Makes a conditional write, a patch or a transaction safe to repeat: the same request with the same"
+        " key gets the first response again. Another request of the same token with that key gets 422, and changes"
+        " nothing. 1 to 255 visible ASCII characters."
     ),
 ]
 

@@ -39,7 +39,7 @@ __all__ = ("PROBLEMS", "EncodedProblem", "Problem", "ProblemName", "ProblemType"
 class ProblemType(msgspec.Struct, frozen=True):
     """A type of problem. `meaning` says what is wrong and what to do.
 
-    A node reports errors of the class `error` as this problem, and the client raises the same error.
+    A node responds to errors of the class `error` with this problem, and the client raises the same error.
     """
 
     name: str

@@ -17,6 +17,8 @@ EXPECTED_REJECTIONS = {
     406: ("the value has the media type",),
     412: ("the condition does not hold",),
     416: ("the value has",),
+    # This depends on the requests before it.
+    422: ("this Idempotency-Key belongs to another request",),
     400: (
         # Versions and cursors that were made up.
         "min_version",

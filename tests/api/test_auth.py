@@ -132,11 +132,22 @@ def test_an_idempotency_key_belongs_to_its_token(auth_node: AuthNode) -> None:
         body = {"atomic": True, "operations": [{"op": "get", "key": key}]}
         return auth_node.client.post("/batch", json=body, headers=headers)
 
-    assert transact("both", "b/1").status_code == 200
-    assert transact("a-both", "b/1").status_code == 403
     assert transact("both", "a/new").json()["data"][0]["status"] == 404
+    assert transact("both", "b/1").status_code == 422
+    assert transact("a-both", "b/1").status_code == 403
     auth_node.request(auth_node.tokens["writer"], "PUT", "/kv/a/new", "1").raise_for_status()
     assert [transact(name, "a/new").json()["data"][0]["status"] for name in ("both", "a-both")] == [404, 200]
+
+
+@pytest.mark.parametrize("form", ["PUT", "PATCH", "DELETE"])
+def test_two_tokens_can_use_the_same_idempotency_key(auth_node: AuthNode, form: str) -> None:
+    """Each for its own write. Neither gets 422 because of the other."""
+    for name in ("both", "a-both"):
+        key = f"a/own-{form}-{name}"
+        auth_node.request(auth_node.tokens["writer"], "PUT", f"/kv/{key}", "1").raise_for_status()
+        headers = {"Authorization": f"Bearer {auth_node.tokens[name]}", "Idempotency-Key": form, "If-Match": "*"}
+        target, body = ("/kv", {"data": {"key": key, "increment": 1}}) if form == "PATCH" else (f"/kv/{key}", None)
+        assert auth_node.client.request(form, target, json=body, headers=headers).json()["data"]["key"] == key
 
 
 def test_every_operation_is_protected(auth_node: AuthNode) -> None:

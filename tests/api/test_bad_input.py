@@ -42,7 +42,7 @@ ETAG = b'"019ab3f2c4d80000a1b2c3d4"'
 
 MALFORMED = {
     "not HTTP": b"hello\r\n\r\n",
-    "TLS on a plain port": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
+    "TLS on a port without it": b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03",
     "unknown method": b"FETCH /kv HTTP/1.1\r\nHost: localhost\r\n\r\n",
     "NUL in a header": b"GET /kv HTTP/1.1\r\nHost: localhost\x00b\r\n\r\n",
     "two lengths": put(VALID_BODY, b"Content-Length: 5"),

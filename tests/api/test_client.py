@@ -71,16 +71,16 @@ def test_a_value_comes_back_with_its_metadata(node: Endpoint, key: str) -> None:
 def test_the_version_of_a_conditional_write_works_everywhere(node: Endpoint, key: str) -> None:
     """It is longer than others, and is accepted as an ETag, as `min_version`, in a batch and for a restore."""
     with Client(node.url) as client:
-        plain_version = client.put(key, 1).version
-        version = client.put(key, 2, if_match=plain_version).version
-        assert (len(version), version > plain_version) == (48, True)
+        short_version = client.put(key, 1).version
+        version = client.put(key, 2, if_match=short_version).version
+        assert (len(version), version > short_version) == (48, True)
         value = client.get(key, min_version=version)
         assert value is not None
         assert value.version == version
         assert client.get(key, if_none_match=value) is value
-        assert client.get(key, if_none_match=plain_version) == value
+        assert client.get(key, if_none_match=short_version) == value
         with pytest.raises(ConditionFailedError) as exc_info:
-            client.delete(key, if_match=plain_version)
+            client.delete(key, if_match=short_version)
         assert exc_info.value.version == version
         newer = client.put(key, 3, if_match=version).version
         assert not isinstance(client.batch([Delete(key, if_match=newer)])[0], Exception)
@@ -88,7 +88,7 @@ def test_the_version_of_a_conditional_write_works_everywhere(node: Endpoint, key
         assert client.admin.restore([EntryToRestore(copy, b"2", "text/plain", version)]) == [
             RestoreOutcome(copy, version, "restored")
         ]
-        for invalid_version in (version[:-1], plain_version + "\n", "0" * 48):
+        for invalid_version in (version[:-1], short_version + "\n", "0" * 48):
             with pytest.raises(RequestError):
                 client.admin.restore([EntryToRestore(copy, b"2", "text/plain", invalid_version)])
 

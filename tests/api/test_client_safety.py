@@ -21,6 +21,7 @@ from decimal import Decimal
 from fractions import Fraction
 from types import MappingProxyType
 from typing import Any
+from uuid import uuid4
 
 import attrs
 import msgspec
@@ -399,10 +400,12 @@ def test_any_string_and_any_number_works_in_every_argument(
         assert parse(client.get(name, min_version=version, wait_s=number(1))) == {"a": ["b", 1]}
         assert client.get(name, if_none_match=version) is version
         assert client.head(name, min_version=version, wait_s=number(1))
-        client.put(name, b"1", media_type=text("application/json"), if_match=version, idempotency_key=name)
+        client.put(name, b"1", media_type=text("application/json"), if_match=version, idempotency_key=text(uuid4().hex))
         assert parse(client.increment(name, number(2), ttl_s=ttl_s, if_match=text("*"))) == 3
-        client.transaction([Check(name, value=3), Increment(name, number(1), ttl_s), Get(name)], idempotency_key=name)
-        put = Put(name, b"", text("a/b"), ttl_s, text("*"), idempotency_key=text("in-a-batch"))
+        client.transaction(
+            [Check(name, value=3), Increment(name, number(1), ttl_s), Get(name)], idempotency_key=text(uuid4().hex)
+        )
+        put = Put(name, b"", text("a/b"), ttl_s, text("*"), idempotency_key=text(uuid4().hex))
         assert isinstance(client.batch([put], ack=stored, max_operations=number(1))[0], Written)
         assert list(client.put_many({name: {}}, ttl_s=ttl_s)) == list(client.get_many([name])) == [key]
         assert parse(client.merge(name, {text("a"): text("b")})) == parse(client.expire(name, ttl_s)) == {"a": "b"}

@@ -135,7 +135,7 @@ def test_all_dead_letters_are_replayed_once(dead_letter_node: PoisonNode) -> Non
 
 
 def test_doctor_finds_what_is_wrong(dead_letter_node: PoisonNode, embedded: NodeProcess) -> None:
-    """It reports dead letters, nodes that do not belong together and one that is down, each with a remedy."""
+    """It finds dead letters, nodes that do not belong together and one that is down, each with a remedy."""
 
     def findings(*urls: str) -> dict[str, str]:
         options = (word for url in urls for word in ("--url", url))
@@ -182,6 +182,8 @@ def test_keys_are_patched(embedded: NodeProcess, key: str) -> None:
     assert kvctl_json("increment", key, "--ttl", "1h", *url)["expires_at"]
     for _ in range(2):
         assert kvctl("increment", key, "-5", "--idempotency-key", "once", *url).stdout == "-4\n"
+    reused = kvctl("increment", key, "5", "--idempotency-key", "once", *url)
+    assert (reused.exit_code, "belongs to another request" in reused.stderr) == (1, True)
     assert kvctl("expire", key, "never", *url).stdout == "never expires\n"
     assert kvctl_json("merge", key, json.dumps({"a": 10**30 + 1, "b": None}), *url)["value"] == {"a": 10**30 + 1}
     assert kvctl("merge", key, "{", *url).exit_code == 2
@@ -189,7 +191,7 @@ def test_keys_are_patched(embedded: NodeProcess, key: str) -> None:
 
 
 def test_an_atomic_batch_is_all_or_nothing(embedded: NodeProcess, key: str) -> None:
-    """A failed condition is reported with its line."""
+    """A failed condition is printed with its line."""
     operations: list[dict[str, object]] = [
         {"op": "patch", "increment": 2},
         {"op": "check", "value": 2},

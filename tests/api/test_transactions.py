@@ -90,9 +90,9 @@ def test_a_retry_counts_once(client: httpx.Client, key: str) -> None:
     operation = {"op": "patch", "key": key, "increment": 1}
     first, second = (
         [
-            patch(client, key, {"idempotency-key": "a"}, increment=1).json(),
-            transact(client, operation, {"op": "get", "key": key}, headers={"idempotency-key": "b"}).json(),
-            client.post("/batch", json={"operations": [operation | {"idempotency_key": "c"}]}).json(),
+            patch(client, key, {"idempotency-key": f"{key}/a"}, increment=1).json(),
+            transact(client, operation, {"op": "get", "key": key}, headers={"idempotency-key": f"{key}/b"}).json(),
+            client.post("/batch", json={"operations": [operation | {"idempotency_key": f"{key}/c"}]}).json(),
         ]
         for _ in range(2)
     )

@@ -86,7 +86,7 @@ class Console:
         self.enter_value(text)
 
     def save(self) -> None:
-        """Save, and wait until the console reports success."""
+        """Save, and wait until the console shows success."""
         self.press("Save")
         expect(self.result).to_contain_text("Saved")
 

@@ -60,7 +60,7 @@ def poison_node(folder: Path) -> Iterator[PoisonNode]:
     reason = folder / "reason"
     settings = {"profile": "memory", "store.backend": "rejecting", "store.rejecting.reason": str(reason)}
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", os.pathsep.join((str(folder), str(_ROOT))))
+        patch.setenv("PYTHONPATH", os.pathsep.join((str(folder), str(_ROOT))), prepend=os.pathsep)
         with running_node(settings) as process:
             yield PoisonNode(process, reason)
 

@@ -48,7 +48,8 @@ export interface Conditions {
 export interface Idempotent {
   /**
    * Makes a conditional write, a patch or a transaction safe to repeat. By default the client creates one. Pass your
-   * own to repeat the write in another call, or false if the store does not support idempotency keys.
+   * own to repeat the write in another call, or false to send none. Another request with the same key throws
+   * `RequestError` with the type "/problems/idempotency-key-reused".
    */
   idempotencyKey?: string | false | undefined;
 }

@@ -189,7 +189,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         return request
 
     def _move_upload_to_asgi(self) -> None:
-        """Give a plain request whose body is incomplete to the application, which can count or refuse it at once."""
+        """Move a request with an incomplete body from the fast path to the application, which can refuse it at once."""
         request = self.last_request
         if type(request) is FastRequest and self._parse_state == "body":
             self._pending.pop()

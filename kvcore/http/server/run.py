@@ -122,7 +122,7 @@ class InstanceServer(UvicornServer):
         notify_ready()
 
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
-        """Begin to stop, and report that in the health checks."""
+        """Begin to stop, and show that in the health checks."""
         super().handle_exit(sig, frame)
         self._instance.phase = "draining"
 

@@ -32,7 +32,7 @@ class JwtSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
         float, Meta(ge=0, le=600, description="Allowed clock skew between the provider and this node.")
     ] = 10.0
     name_claim: Annotated[
-        str, Meta(min_length=1, description="Claim that identifies the caller, for logs and limits.")
+        str, Meta(min_length=1, description="Claim that identifies the caller, for logs, limits and idempotency keys.")
     ] = "sub"
     scope_claim: Annotated[
         str, Meta(min_length=1, description="Claim with the scopes: a space-separated string or a list.")

@@ -72,6 +72,19 @@ test("a counter beyond 2^53 is exact, and is never rounded silently", async () =
   await expect(client.increment(key, 2n ** 62n)).rejects.toMatchObject({ type: "/problems/counter-overflow" });
 });
 
+test("an idempotency key belongs to its first request", async () => {
+  const key = newKey();
+  const options = { idempotencyKey: crypto.randomUUID() };
+  await client.increment(key, 1, options);
+  await expect(client.increment(key, 2, options)).rejects.toMatchObject({
+    name: "RequestError",
+    type: "/problems/idempotency-key-reused",
+    status: 422,
+    outcome: "not-applied",
+  });
+  expect((await client.increment(key, 1, options)).json()).toBe(1);
+});
+
 test("an invalid argument throws TypeError, and nothing is sent", async () => {
   let sent = 0;
   const loose: any = new Client(url, { fetch: async () => (sent++, new Response()) });

@@ -200,7 +200,7 @@ test("a watch misses nothing during an outage, and ends with its signal", async 
   await expect(next).rejects.toBe("stop");
 });
 
-test("a watch reports a gap", async () => {
+test("a watch throws at a gap", async () => {
   const proxy = await startProxy([pass, refuse(410, "cursor-expired")]);
   await expect(proxy.client.watch(newKey()).next()).rejects.toMatchObject({ type: "/problems/cursor-expired" });
 });

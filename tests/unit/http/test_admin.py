@@ -13,7 +13,7 @@ import pytest
 import kvcore_queue_memory
 from kvcore.backends import BackendFactory, DeadLetter
 from kvcore.hookspecs import hookimpl
-from kvcore.model import PRESENT, ZERO, Entry, Mutation, version_at
+from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.node.runtime import Node
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS
@@ -150,9 +150,6 @@ async def test_a_write_that_the_store_refuses_can_be_replayed() -> None:
         (Mutation("k", Entry(OLD, b"null")), {"value": None, "expires_at": None, "condition": None}),
         (Mutation("k", Entry(OLD)), {"op": "delete", "media_type": None, "size": 0}),
         (Mutation("k", Entry(OLD, b"1", expires_at_ms=0)), {"expires_at": "1970-01-01T00:00:00Z", "value": 1}),
-        (Mutation("k", Entry(OLD, b"1"), ZERO), {"condition": "If-None-Match: *", "value": 1}),
-        (Mutation("k", Entry(OLD, b"1"), PRESENT), {"condition": "If-Match: *", "value": 1}),
-        (Mutation("k", Entry(OLD, b"1"), OLD), {"condition": f'If-Match: "{OLD}"', "value": 1}),
     ],
 )  # fmt: skip
 async def test_a_dead_letter_shows_what_it_carries(mutation: Mutation, expected: dict[str, Any]) -> None:

@@ -15,7 +15,7 @@ from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin
 from tests.unit.http.nodes import serve_node
 
-BULK_CALLS = {"read", "reserve", "install", "refresh", "publish writes", "get", "apply", "scan", "fence"}
+BULK_CALLS = {"read", "reserve", "install", "refresh", "publish writes", "get", "apply", "scan", "fence", "raise_floor"}
 WRITES_BY_QUEUE = {
     "fake": Counter({"reserve": 1, "install": 1, "publish writes": 1}),
     "none": Counter({"reserve": 1, "refresh": 1, "apply": 1}),
@@ -67,7 +67,7 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted")
         assert page.json()["data"] == {"deleted": 200}
         assert calls(node) == WRITES_BY_QUEUE[queue] + (
-            Counter(scan=1) if queue == "none" else Counter(scan=2, fence=2)
+            Counter(scan=1) if queue == "none" else Counter(scan=2, fence=1, raise_floor=1)
         )
 
 
@@ -103,6 +103,7 @@ async def test_a_batch_reads_little_more_than_it_responds_with() -> None:
         node.tiers["store"].backend.max_get_results = 10
         results = await get(client, make_keys(1000))
         assert [result["status"] for result in results] == [200] * 40 + [413] * 960
+        await asyncio.sleep(0.001)  # virtual time: the task that releases leases has run
         slots = [slot for slot, _ in node.tiers["cache"].backend.slots.values() if slot is not None]
         assert len(slots) < 100, "neither entries nor leases of the others are left"
 
@@ -176,18 +177,3 @@ async def test_a_store_without_listing_is_distinguished_from_a_failure(method: s
         response = await client.request(method, "/keys?prefix=")
         assert (response.status_code, response.json()["type"]) == (501, "/problems/unsupported")
         assert (await client.get("/kv?key=key 000")).status_code == 200
-
-
-async def test_a_store_without_transactions_returns_501() -> None:
-    """Nothing is written. In a batch that is not atomic, only the patch fails."""
-    put, patch = {"op": "put", "key": "a", "value": 1}, {"op": "patch", "key": "b", "increment": 1}
-    async with serve_node(FakePlugin(), store__backend="volatile") as (_, client):
-        for response in (
-            await client.post("/batch", json={"atomic": True, "operations": [put]}),
-            await client.patch("/kv", json={"data": {"key": "a", "increment": 1}}),
-            await client.patch("/kv/a", content="{}", headers={"Content-Type": "application/merge-patch+json"}),
-        ):
-            assert (response.status_code, response.json()["type"]) == (501, "/problems/unsupported")
-        assert (await client.get("/kv/a")).status_code == 404
-        response = await client.post("/batch", json={"operations": [put, patch]})
-        assert [result["status"] for result in response.json()["data"]] == [200, 501]

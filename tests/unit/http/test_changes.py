@@ -111,7 +111,11 @@ class FeedHarness(NamedTuple):
 async def harness(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[FeedHarness]:
     """Yield a node with small limits."""
     monkeypatch.setattr("kvcore_store_memory.store.MemoryStore", PartitionedStore)
-    limits = {"limits__page_bytes": "10000", "limits__watchers": "100", "limits__concurrent_requests": "10"}
+    limits: dict[str, Any] = {
+        "limits__page_bytes": "10000",
+        "limits__watchers": "100",
+        "limits__concurrent_requests": "10",
+    }
     async with serve_node(None, **limits) as (node, client):
         yield FeedHarness(node, client, node.tiers["store"].backend)
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from kvcore.backends import KeyRange, ScanPage
 from kvcore.model import Entry, Mutation
-from kvcore.node import folders
+from kvcore.node.listing import folders
 from kvcore.node.listing.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import for_all
@@ -129,7 +129,7 @@ async def test_folders_end_at_the_right_key(lister: Lister) -> None:
 
 
 async def test_a_cursor_belongs_to_its_parameters(lister: Lister) -> None:
-    """A cursor is refused with another range, direction or delimiter, and that of a plain listing keeps its format."""
+    """A cursor is refused with another range, direction or delimiter, and that of a listing without them keeps its format."""
     lister.store = await build_store(dict.fromkeys("abc", LIVE))
     queries = ["prefix=", "start=a", "end=z", "reverse=true", "delimiter=/", "delimiter=z", "other_delimiter=z"]
     cursors = {query: (await lister.client.get(f"/keys?limit=1&{query}")).json()["cursor"] for query in queries}
@@ -141,7 +141,7 @@ async def test_a_cursor_belongs_to_its_parameters(lister: Lister) -> None:
 
 @pytest.mark.parametrize(("delimiter", "expected"), [("/", [1] * 10), (":", [1, 4, 16, 64, 16])])
 async def test_scans_are_small_for_folders_and_grow_for_keys(delimiter: str, expected: list[int]) -> None:
-    """A folder costs one key, plain keys cost few scans, and other tasks run in between."""
+    """A folder costs one key, other keys cost few scans, and other tasks run in between."""
     store = await build_store({f"{number % 10}/{number}": LIVE for number in range(200)})
     limits: list[int] = []
 

@@ -20,7 +20,7 @@ const LOCAL_STATUSES = [400, 403, 409, 412];
 
 let isBusy = false;
 
-/** Ask for a confirmation, delete, and report the result. What is not deleted stays checked. */
+/** Ask for a confirmation, delete, and show the result. What is not deleted stays checked. */
 export async function deleteChecked() {
   const targets = getChecked();
   if (isBusy || targets.length === 0) return;

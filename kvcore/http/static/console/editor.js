@@ -217,7 +217,7 @@ function renderTime(date) {
 export async function refreshKey(key, changes) {
   const change = changes?.findLast((change) => change.key === key);
   if (changes !== null && !change) return;
-  // The feed can report our own write before its response does. And a confirmation is about the version that is shown.
+  // The feed can deliver our own write before its response does. And a confirmation is about the version that is shown.
   while (isBusy || byId("confirm").open) await new Promise((resolve) => setTimeout(resolve, BUSY_POLL_MS));
   const previous = current;
   if (previous === "new" || (previous?.key ?? openedKey) !== key) return;

@@ -113,12 +113,7 @@ async function write(target, condition, options) {
     request(target + query, { ...options, headers: { ...headers, ...extraHeaders }, scope: "write" });
   // A write without a condition must work while the store is down, even if `queue.default_ack` is `stored`.
   if (condition.version === undefined && !condition.isNew) return send({}, "&ack=accepted");
-  try {
-    return await send({ "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") });
-  } catch (error) {
-    if (error instanceof Problem && error.type === "/problems/unsupported") return send();
-    throw error;
-  }
+  return send({ "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") });
 }
 
 /**

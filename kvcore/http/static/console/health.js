@@ -91,13 +91,13 @@ async function read() {
   }
 }
 
-/** @param {Health} report */
-function show(report) {
-  health = report;
+/** @param {Health} latest */
+function show(latest) {
+  health = latest;
   firstLoad.resolve();
-  const { status, components, version, node, profile, limits } = report;
+  const { status, components, version, node, profile, limits } = latest;
   const tiers = /** @type {[Kind, Tier][]} */ (Object.entries(components));
-  showStatus(STATUS[status], formatSummary(tiers) + (report.detail ? ` The node reports: ${report.detail}` : ""));
+  showStatus(STATUS[status], formatSummary(tiers) + (latest.detail ? ` The node says: ${latest.detail}` : ""));
   for (const [kind, tier] of tiers)
     recordState(kind, tier.breaker === "closed" ? tier.status : `${tier.status}, circuit breaker ${tier.breaker}`);
   setChildren(byId("tiers"), ...tiers.map(([kind, tier]) => createCard(kind, tier, components)));

@@ -206,7 +206,7 @@ async function revealKey(key) {
   if (!key.startsWith(root.prefix)) return;
   await openFolders(key);
   const isMissing = () => key === selectedKey && !tree.querySelector("[aria-selected=true]");
-  // The editor reports why a key cannot be read.
+  // The editor says why a key cannot be read.
   const metadata = isMissing() && root.isListed ? await findKey(key).catch(() => null) : null;
   for (let level = 0; metadata !== null && isMissing() && level < MAX_LEVELS; level += 1) {
     const folder = /** @type {Folder} */ (getPath(key).at(-1));
