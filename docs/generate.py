@@ -196,7 +196,7 @@ def cli_page() -> str:
 def settings_page() -> str:
     """Return the page about the settings: a table for each group. Of a group like an earlier one, only what differs."""
     sections = []
-    originals: dict[tuple[tuple[str, str], ...], tuple[str, list[Setting]]] = {}
+    originals: dict[tuple[tuple[str, str], ...], tuple[str, list[SettingDescription]]] = {}
     for table, group in groupby(describe(load_plugins()), lambda setting: setting.path.rpartition(".")[0]):
         settings = list(group)
         title = f"## `[{table}]`" if table else "## At the top"

@@ -36,9 +36,8 @@ STANDARD_TERMS: Final = {  # these also match parts of snake_case and CamelCase 
 }
 EXCEPTIONS: Final = {  # path: the text that may stay there
     r"^CHANGELOG\.md$|/migrations/": ".+",
-    r"store_(cockroach|sqlite)/|^tests/bugs\.toml$": "answered",  # an SQL table
     r"^pyproject\.toml$": '"ERA"',  # a rule of ruff
-    "": r"`answered`|(kvcore|namespace[>}])[. ]era\b",  # the table, and names stored in Redis
+    "": r"(kvcore|namespace[>}])[. ]era\b",  # names stored in Redis
 }
 EXCLUDED: Final = (
     ":(exclude)scripts/wording.py",

@@ -17,7 +17,6 @@ def test_a_private_word_is_reported(line: str) -> None:
     ("path", "line"),
     [
         ("kvcore/model.py", "Capability, generation, output_offset, in handlers"),
-        ("plugins/store_sqlite/purge.sql", "DELETE FROM answered"),
         ("plugins/cache_redis/README.md", "`<namespace>.era`"),
         ("CHANGELOG.md", "`Verdict` is now `ApplyStatus`"),
     ],

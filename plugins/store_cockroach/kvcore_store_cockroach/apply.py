@@ -4,8 +4,9 @@ upsert.sql writes the mutations that are newer than their key and than all its f
 with the row locked. The result of any other mutation follows from the stored entry, unless the mutation is newer. Then
 it has met a fence, or the key has changed in between. That is rare, and a transaction decides it.
 
-A statement whose reply was lost is sent again. If the first attempt was applied, the key has the version of the mutation,
-and the status is APPLIED. If the key has a newer version, nothing tells what the first attempt did: the status is UNKNOWN.
+A statement whose reply was lost is sent again. If the first attempt was applied, the key has the version of the
+mutation, and the status is APPLIED. If the key has a newer version, nothing tells what the first attempt did: the
+status is UNKNOWN.
 """
 
 from __future__ import annotations

@@ -12,8 +12,7 @@ from typing import Any, Final, Literal, LiteralString, TypeVar
 
 import msgspec
 import psycopg
-from psycopg import AsyncClientCursor, AsyncConnection, generators, waiting
-from psycopg.abc import PQGen
+from psycopg import AsyncClientCursor, AsyncConnection, abc, generators, waiting
 from psycopg.adapt import Transformer
 from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import TupleRow
@@ -42,8 +41,8 @@ _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
 _PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")
 _FULL_RETRY_DELAY_S: Final = 0.25
 _LIMITS: Final = {
-    # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings below
-    # 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
+    # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings
+    # below 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
     "CockroachDB": Limits(max_key_bytes=MAX_KEY_BYTES, max_value_bytes=4 << 20),
     # A row of an index must fit into a third of a page, which is 2,704 bytes with its header.
     "PostgreSQL": Limits(max_key_bytes=2_600, max_value_bytes=64 << 20),
@@ -85,11 +84,12 @@ class Server(msgspec.Struct, frozen=True):
 class Connection(AsyncConnection[TupleRow]):
     """A connection that closes when a statement on it is cancelled.
 
-    The driver would ask the server to cancel the statement, and make the caller wait for that for up to ten seconds. But callers
-    cancel because the server did not reply in time, and then it often does not reply to that request either.
+    The driver would ask the server to cancel the statement, and make the caller wait for that for up to ten seconds.
+    But callers cancel because the server did not reply in time, and then it often does not reply to that request
+    either.
 
-    Behind a pooler such as PgBouncer, each transaction may get another session, which other programs use too. So there, nothing
-    is prepared, and each statement is sent in one message with settings that end with its transaction.
+    Behind a pooler such as PgBouncer, each transaction may get another session, which other programs use too. So there,
+    nothing is prepared, and each statement is sent in one message with settings that end with its transaction.
     """
 
     host: str
@@ -102,7 +102,7 @@ class Connection(AsyncConnection[TupleRow]):
     """How many connections the role and the database allow."""
     templates: dict[str, tuple[bytes, Sequence[str]]]
     """The text and the parameter names of each statement that `render` has seen."""
-    quoter: Transformer
+    quoter: abc.Transformer
 
     @property
     def was_dropped(self) -> bool:
@@ -115,7 +115,7 @@ class Connection(AsyncConnection[TupleRow]):
 
     async def wait(
         self,
-        gen: PQGen[T],
+        gen: abc.PQGen[T],
         interval: float = 0.1,
         timeout: float | None = None,  # noqa: ASYNC109 - the signature of the driver
     ) -> T:
@@ -186,7 +186,7 @@ class Connection(AsyncConnection[TupleRow]):
         return text.encode(), names
 
     async def render_begin(self, idle_timeout_ms: int) -> bytes:
-        """Return a script that begins a transaction. The server rolls it back if this process is silent for the timeout."""
+        """Return a script that begins a transaction. The server ends it if this process is silent for the timeout."""
         if self.server.kind == "CockroachDB":
             return b"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '%dms';" % idle_timeout_ms
         script = b"BEGIN;"

@@ -115,7 +115,7 @@ class _Doctor:
                 )
         if len(self._primaries) > 1:
             summary, hosts = "several servers are primaries, so their data diverges", sorted(self._primaries.values())
-            self._report("error", "database", summary, ", ".join(hosts), "keep only one of them in {hosts}")
+            self._add_finding("error", "database", summary, ", ".join(hosts), "keep only one of them in {hosts}")
         return Diagnosis(findings=[*servers.values(), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
 
     def _set_table_placeholders(self, schema: str, server: Server) -> None:
@@ -127,7 +127,7 @@ class _Doctor:
             "disable_row_security": "; ".join(f"ALTER TABLE {name} DISABLE ROW LEVEL SECURITY" for name in names),
         }
 
-    def _report(
+    def _add_finding(
         self, level: Literal["ok", "warning", "error"], subject: str, summary: str, evidence: str, remedy: str
     ) -> None:
         remedy = remedy.format_map(self._placeholders)
@@ -172,7 +172,7 @@ class _Doctor:
             raise psycopg.errors.InsufficientPrivilege(f"missing: {privileges}")
         ((_, names),) = await connection.run("ping")
         for danger in describe_dangers(self._settings, names):
-            self._report(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
+            self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
         if connection.server.kind == "PostgreSQL":
             await self._check_postgresql(connection)
         elif await connection.run("may_log") != [(True,)]:
@@ -184,7 +184,7 @@ class _Doctor:
         ((start_time, standbys),) = await connection.run("replication")
         self._primaries[start_time] = connection.host
         if standbys:
-            self._report(
+            self._add_finding(
                 "warning",
                 "database",
                 "all standbys are asynchronous, so a failover to one of them can lose stored writes",
@@ -193,7 +193,7 @@ class _Doctor:
                 "`SELECT pg_reload_conf()`; writes then wait while no standby runs",
             )
         for pid, user, application, age_s, locked_tables in await connection.run("long_transactions"):
-            self._report(
+            self._add_finding(
                 "warning",
                 "change feed",
                 f"a transaction holds locks on {locked_tables}, so writes and their events may wait"

@@ -1,7 +1,7 @@
 """What an error of the driver means: whether the statement ran, and whether to send it again.
 
-A single statement may be sent again: it only reads, or it checks versions before it writes. A transaction may start again
-unless its COMMIT is in doubt.
+A single statement may be sent again: it only reads, or it checks versions before it writes. A transaction may start
+again unless its COMMIT is in doubt.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
 _UNSENT_MESSAGES: Final = ("client_idle_timeout", "query_wait_timeout")
 """PgBouncer ends a connection with these messages before it has passed the statement on."""
 _SQLSTATE_RULES: Final = (
-    # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for 40001.
+    # With the SQLSTATEs; two characters stand for all others of their class. Old versions of CockroachDB have CR000 for
+    # 40001.
     # https://www.postgresql.org/docs/current/errcodes-appendix.html
     (Retry.SAME_CONNECTION, "too many concurrent writes of the same keys", "40001 40P01 55P03 CR000"),
     (Retry.SAME_CONNECTION, "other nodes keep saving the same results", "23505"),  # see insert_results.sql

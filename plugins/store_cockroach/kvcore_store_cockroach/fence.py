@@ -35,7 +35,7 @@ async def fence(database: Database, prefix: str, version: Version) -> None:
 
 
 async def _wait_for_writers(database: Database) -> None:
-    """Wait for the running writes, whose snapshots may lack a new fence. A lock would make all later writes wait too."""
+    """Wait for the running writes, whose snapshots may lack a new fence. A lock would make later writes wait too."""
     writers = set(await database.run("writers"))
     delays = exponential_delays(0.002, _MAX_POLL_S)
     while writers:

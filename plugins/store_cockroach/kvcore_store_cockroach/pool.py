@@ -1,7 +1,8 @@
 """Runs statements on a pool of connections to several servers.
 
-The pool is that of psycopg. It does not know that one server may fail while the others work, and if none works, a call would wait
-for its timeout and not learn the reason. So this module makes the connections for the pool, and remembers what failed.
+The pool is that of psycopg. It does not know that one server may fail while the others work, and if none works, a call
+would wait for its timeout and not learn the reason. So this module makes the connections for the pool, and remembers
+what failed.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
 """The schema of the database: how it is created, updated and checked.
 
-On PostgreSQL, a run is one transaction under a lock, and fails if a name is taken. So an object belongs to kvcore exactly
-if its migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There, each
-statement runs by itself and may run twice, and only its columns show whether a table belongs to kvcore.
+On PostgreSQL, a run is one transaction under a lock, and fails if a name is taken. So an object belongs to kvcore
+exactly if its migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There,
+each statement runs by itself and may run twice, and only its columns show whether a table belongs to kvcore.
 
-A version of kvcore works with exactly one schema, and refuses older and newer ones. Until the first release, a change of
-the schema edits the migration 0001. Its checksum then shows that another development version has made a database.
+A version of kvcore works with exactly one schema, and refuses older and newer ones. Until the first release, a change
+of the schema edits the migration 0001. Its checksum then shows that another development version has made a database.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
     """Return the migrations that are not recorded. Fail unless all recorded ones are those of this version."""
     scripts = migrations(connection.server)
     try:
-        checksums = {name: checksum for name, checksum in await connection.run("applied_migrations")}  # noqa: C416 - typed
+        checksums = {row[0]: row[1] for row in await connection.run("applied_migrations")}
     except psycopg.errors.UndefinedColumn as error:  # the first development versions had no checksums
         raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA) from error
     for name, checksum in sorted(checksums.items()):
@@ -111,7 +111,7 @@ async def _check_usage(connection: Connection) -> None:
 
 
 async def migrate(settings: PgwireSettings) -> Sequence[str]:
-    """Apply the missing migrations, and return the names of those that this run has applied. Several runs at once are safe.
+    """Apply the missing migrations, and return the names of those that this run applied. Several runs at once are safe.
 
     Raises:
         UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new or that of
@@ -175,7 +175,7 @@ async def _migrate_cockroachdb(connection: Connection, settings: PgwireSettings)
 
 
 async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> dict[str, LiteralString]:
-    """Create the schema if necessary, and return the missing migrations. Fail if another application uses a table name."""
+    """Create the schema if necessary, and return the missing migrations. Fail if a table's name is taken."""
     rows = await connection.run("columns", {"schema": connection.schema, "names": tables(connection.server)})
     existing_tables = {table: set(columns) for table, columns in rows if table}
     for table, columns in existing_tables.items():

@@ -1,7 +1,7 @@
 """Transactions in two round trips: the first locks the keys and reads them, and the second writes and commits.
 
-Each round trip is one message, not a pipeline. The server's idle timeout does not run in the middle of a pipeline, so a node that
-stopped there would keep its locks.
+Each round trip is one message, not a pipeline. The server's idle timeout does not run in the middle of a pipeline, so a
+node that stopped there would keep its locks.
 """
 
 from __future__ import annotations

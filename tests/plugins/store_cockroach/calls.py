@@ -13,8 +13,8 @@ from kvcore.backends import Commit, KeyRange, Transaction
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry, Mutation
 from kvcore.testing.samples import version
-from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.store import PgwireStore
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.external import URL, database_kind
@@ -25,7 +25,7 @@ postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="th
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
 
 
-async def query(settings: CockroachSettings, text: str) -> list[TupleRow]:
+async def query(settings: PgwireSettings, text: str) -> list[TupleRow]:
     """Run statements on a new connection, and return the rows of the last one."""
     async with await connect(settings, Target.from_settings(settings).hosts[0]) as connection:
         return (await connection.run_script(text))[-1]

@@ -58,7 +58,7 @@ async def test_killing_all_servers_loses_no_confirmed_write(servers: Database, s
     confirmed: list[Mutation] = []
 
     async def write() -> None:
-        for number in range(1_000_000):
+        for number in range(1, 1_000_000):
             mutation = put(f"key {number}", number)
             await store.apply([mutation])
             confirmed.append(mutation)

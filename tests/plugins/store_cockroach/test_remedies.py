@@ -18,6 +18,7 @@ from kvcore_store_cockroach import CockroachSettings, PostgresSettings
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.store import open_store
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.calls import local_only, postgresql_only, put
@@ -26,12 +27,12 @@ from tests.support.fixtures import required
 pytestmark = [postgresql_only, pytest.mark.slow]
 
 
-async def problems(settings: CockroachSettings) -> list[Finding]:
+async def problems(settings: PgwireSettings) -> list[Finding]:
     """Return the warnings and errors."""
     return [finding for finding in (await diagnose(settings)).findings if finding.level != "ok"]
 
 
-async def repair(settings: CockroachSettings, admin: CockroachSettings) -> None:
+async def repair(settings: PgwireSettings, admin: PgwireSettings) -> None:
     """Run the commands of the only remedy, and check that all is well afterwards."""
 
     async def is_healthy() -> bool:
@@ -50,7 +51,7 @@ async def repair(settings: CockroachSettings, admin: CockroachSettings) -> None:
         assert sum((await store.log_watermarks()).numbers) == 1
 
 
-async def warnings(settings: CockroachSettings) -> str:
+async def warnings(settings: PgwireSettings) -> str:
     """Return what /health would show."""
     async with open_store(settings) as store:
         await store.ping()

@@ -1,9 +1,9 @@
 """The SQL statements, one file each, and the types of their array parameters.
 
-CockroachDB and PostgreSQL run the same statements, except those in the folders with their names. Smaller differences are
-placeholders such as `{log}`, which `_FRAGMENTS` defines.
+CockroachDB and PostgreSQL run the same statements, except those in the folders with their names. Smaller differences
+are placeholders such as `{log}`, which `_FRAGMENTS` defines.
 
-For a plain list, the driver chooses the type by the items: a list of small integers,
+For an ordinary list, the driver chooses the type by the items: a list of small integers,
 or of NULLs only, would not have the type of the column.
 """
 

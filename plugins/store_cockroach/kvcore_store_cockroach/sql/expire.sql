@@ -1,4 +1,5 @@
--- Turns entries into tombstones if they have expired by both clocks. Returns how many it changed, and how many it found.
+-- Turns entries into tombstones if they have expired by both clocks. Returns how many it changed, and how many it
+-- found.
 WITH due AS (
     SELECT key, expires_at_ms, octet_length(key) + coalesce(octet_length(value), 0) AS size_bytes
     FROM kvcore_entries

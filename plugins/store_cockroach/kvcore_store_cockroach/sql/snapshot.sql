@@ -1,4 +1,5 @@
--- Reads entries with their highest fences, and saved results. Omits the values or the results if they exceed `max_bytes`.
+-- Reads entries with their highest fences, and saved results. Omits the values or the results if they exceed
+-- `max_bytes`.
 SELECT
     key,
     version,

@@ -1,4 +1,5 @@
--- For each partition: two parts of the epoch, and the last id. There is only one timeline. A restored table has another oid.
+-- For each partition: two parts of the epoch, and the last id. There is only one timeline. A restored table has another
+-- oid.
 SELECT 1::int8, 'kvcore_changes'::regclass::oid::int8, last_id
 FROM kvcore_partitions
 WHERE partition_id >= 0 AND partition_id < 16

@@ -4,7 +4,8 @@ FROM (
     VALUES
         ('search_path', quote_ident(%(schema)b::text) || ', pg_temp'),
         ('synchronous_commit', CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END),
-        -- After it has locked a partition, the trigger must see the newest record there. A write must also see the newest fences.
+        -- After it has locked a partition, the trigger must see the newest record there. A write must also see the
+        -- newest fences.
         ('default_transaction_isolation', 'read committed'),
         ('row_security', 'off'), -- an error instead of missing rows
         ('array_nulls', 'on'),
@@ -16,7 +17,8 @@ FROM (
         ('transaction_timeout', '0'),
         ('idle_session_timeout', '0'),
 
-        -- Planning a small write costs more than running it, so plan once. The plan must use indexes even if a table is still empty.
+        -- Planning a small write costs more than running it, so plan once. The plan must use indexes even if a table is
+        -- still empty.
         ('plan_cache_mode', 'force_generic_plan'),
         ('enable_indexscan', 'on'),
         ('enable_seqscan', 'off'),

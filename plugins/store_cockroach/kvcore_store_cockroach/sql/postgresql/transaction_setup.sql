@@ -1,4 +1,5 @@
--- Makes the server end the transaction of a node that stops sending, stops reading, or disconnects while it waits for a lock.
+-- Makes the server end the transaction of a node that stops sending, stops reading, or disconnects while it waits for a
+-- lock.
 SELECT
     set_config('idle_in_transaction_session_timeout', %(timeout_ms)b::text, true),
     set_config('tcp_user_timeout', %(timeout_ms)b::text, true),

@@ -1,4 +1,5 @@
--- Transactions that write keys and read fences. A statement takes both locks before its snapshot, and keeps them until it commits.
+-- Transactions that write keys and read fences. A statement takes both locks before its snapshot, and keeps them until
+-- it commits.
 SELECT virtualtransaction
 FROM pg_locks
 WHERE granted
