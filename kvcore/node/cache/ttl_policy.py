@@ -41,7 +41,8 @@ class TtlPolicy:
 
     def entry_ms(self, entry: Entry | None) -> int:
         """Return the TTL of an entry from the store. Keys that were never written get a short one."""
-        ttl_s = self._missing_ttl_s if entry is not None and entry.version == ZERO else self._ttl_s
+        is_missing = entry is not None and entry.version == ZERO
+        ttl_s = self._missing_ttl_s if is_missing else self._ttl_s
         return int(1000 * ttl_s * (1.0 + self._jitter * self._random())) or 1
 
     def pending_ms(self) -> int:

@@ -57,7 +57,7 @@ class SharedCall(Generic[T]):
         return _unwrap(await asyncio.shield(self._join(interval_s)))
 
     async def latest(self, interval_s: float) -> T | UnavailableError:
-        """Like `recent`, but if the call is slow, return the result before it. Return an error instead of raising it."""
+        """Like `recent`, but return the previous result if the call is slow, and return errors, not raise them."""
         task = self._join(interval_s)
         if not task.done():
             wait_s = _WAIT_S if self._is_recent(interval_s) else _MAX_WAIT_S

@@ -75,7 +75,7 @@ HOSTILE_HEALTH = {"components": {HOSTILE: HOSTILE_TIER}} | dict.fromkeys(("versi
     [
         ("get k", 1, [problem(400, "invalid-request", detail=HOSTILE.replace("\n", ""))]),
         ("dead-letters list", 2, [data_response([HOSTILE_LETTER])]),
-        ("dead-letters show 1", 6, [data_response(HOSTILE_LETTER)]),
+        ("dead-letters show 1", 5, [data_response(HOSTILE_LETTER)]),
         ("queue stats", 4, [data_response(QUEUE | {"channels": {HOSTILE: {}}}), data_response({"lag_s": 1})]),
         ("health", 2, [httpx.Response(200, json=HEALTH | HOSTILE_HEALTH)]),
         ("top --interval 0.1", 2, [httpx.Response(200, json=HEALTH | {"status": HOSTILE})]),
