@@ -102,14 +102,18 @@ async def take_snapshots(urls: Sequence[str], token: str | None) -> list[NodeSna
 
 async def _take_snapshot(url: str, token: str | None) -> NodeSnapshot:
     async with AsyncClient(url, token=token, retries=no_retries(_REQUEST_TIMEOUT_S)) as client:
-        health, metrics, cluster, settings, plugins, queue, lag_s = await asyncio.gather(
-            result_or_error(client.health()),
-            result_or_error(client.process_metrics()),
-            result_or_error(client.admin.cluster()),
-            result_or_error(client.admin.config()),
-            result_or_error(client.admin.plugins()),
-            result_or_error(client.admin.queue()),
-            result_or_error(client.admin.lag()),
+        (health, metrics, cluster), (settings, plugins, queue, lag_s) = await asyncio.gather(
+            asyncio.gather(  # in two parts, because gather keeps the types of six results at most
+                result_or_error(client.health()),
+                result_or_error(client.process_metrics()),
+                result_or_error(client.admin.cluster()),
+            ),
+            asyncio.gather(
+                result_or_error(client.admin.config()),
+                result_or_error(client.admin.plugins()),
+                result_or_error(client.admin.queue()),
+                result_or_error(client.admin.lag()),
+            ),
         )
     return NodeSnapshot(
         url=url,
