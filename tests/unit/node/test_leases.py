@@ -63,10 +63,14 @@ async def test_no_lease_outlives_a_request_whose_cache_call_fails(name: str, fau
     assert await leased_keys(cluster) == []
 
 
-async def test_a_cancelled_write_releases_its_lease() -> None:
+@pytest.mark.parametrize("waits_for", ["store", "cache"])
+async def test_a_cancelled_write_releases_its_lease(waits_for: str) -> None:
     """Its task cannot wait for the cache any more."""
     cluster = FakeCluster()
     cluster.fail(store="hang")
+    if waits_for == "cache":
+        cluster.invalidators[0].cancel()  # it would take the fault
+        cluster.cache.faults.planned.append("hang after")
     write = asyncio.create_task(cluster.service.put("key", b"1", ack="stored"))
     assert await leased_keys(cluster) == ["key"]
     write.cancel()
