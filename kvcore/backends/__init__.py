@@ -10,7 +10,7 @@ Every method takes and returns **many** items, since the core batches concurrent
   whether or not the server has done what it was sent.
 * If the server does not reply, a method raises `UnavailableError` with its `outcome`. It never raises an exception of its
   driver. The core sets a deadline for each call.
-* Opening a backend must work while its server is down. `ping` reports that.
+* Opening a backend must work while its server is down. `ping` then raises.
 * Times are Unix milliseconds, TTLs are milliseconds.
 
 A backend inherits from its contract. It lists in `capabilities` what it can do beyond that. The conformance suites in

@@ -38,17 +38,19 @@ class _Progress(msgspec.Struct, forbid_unknown_fields=True):
 ProgressCallback = Callable[[ExportSummary], object]
 
 
-def export(client: Client, prefix: str, write: Callable[[bytes], object], report: ProgressCallback) -> ExportSummary:
+def export(
+    client: Client, prefix: str, write: Callable[[bytes], object], on_progress: ProgressCallback
+) -> ExportSummary:
     """Export the keys that begin with a prefix. `write` gets the lines of one page after the other.
 
     Raises:
         KvcoreError: the node is unavailable, or refuses the request.
     """
-    return _export(client, _Progress(prefix), write, report)
+    return _export(client, _Progress(prefix), write, on_progress)
 
 
 def export_file(
-    client: Client, prefix: str, path: Path, report: ProgressCallback, *, resume: bool = False
+    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, resume: bool = False
 ) -> ExportSummary:
     """Export into a file. It is compressed if its name ends in .gz or .zst.
 
@@ -74,7 +76,7 @@ def export_file(
         part_path.touch(mode=0o600)
         progress = _load_progress(progress_path, part_path, prefix) if progress_path.exists() else _Progress(prefix)
         os.truncate(part_path, progress.file_bytes)
-        summary = _export(client, progress, write, report)
+        summary = _export(client, progress, write, on_progress)
         progress_path.unlink(missing_ok=True)
         part_path.replace(path)
         fsync_path(path.parent)
@@ -82,7 +84,7 @@ def export_file(
 
 
 def _export(
-    client: Client, progress: _Progress, write: Callable[[bytes], object], report: ProgressCallback
+    client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
 ) -> ExportSummary:
     started_at, summary = time.monotonic(), progress.summary
     while True:
@@ -93,7 +95,7 @@ def _export(
         summary.bytes += sum(map(len, lines))
         write(b"".join(lines))
         summary.seconds = time.monotonic() - started_at
-        report(summary)
+        on_progress(summary)
         if page.cursor is None:
             return summary
 

@@ -167,8 +167,8 @@ class Importer:
             # What failed after the progress was saved will fail again.
             os.truncate(failed_path, min(progress.failed_bytes, failed_path.stat().st_size))
 
-    def run(self, write: BatchWriter, report: Callable[[ImportSummary], object]) -> ImportSummary:
-        """Import the file with `write`, and call `report` after each batch.
+    def run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
+        """Import the file with `write`, and call `on_progress` after each batch.
 
         Raises:
             KvcoreError: no entry at the beginning is valid, or the node is unavailable or refuses every request.
@@ -185,7 +185,7 @@ class Importer:
             batch, _, results = in_flight.popleft()
             self._record_results(batch, results.result())
             self.summary.seconds = time.monotonic() - started_at
-            report(self.summary)
+            on_progress(self.summary)
 
         pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
         try:

@@ -47,7 +47,7 @@ UNKNOWN: list[ScriptedResponse] = [
 
 
 @pytest.mark.parametrize("failure", [*NOT_APPLIED, *UNKNOWN, problem(429, "rate-limited")], ids=repr)
-def test_reads_and_plain_writes_are_retried(node: FakeNode, client: Any, failure: Any) -> None:
+def test_reads_and_unconditional_writes_are_retried(node: FakeNode, client: Any, failure: Any) -> None:
     """Without a condition, doing it twice has the same effect as doing it once."""
     node.respond_with(failure, value_response())
     assert client.get("k").json() == "v"

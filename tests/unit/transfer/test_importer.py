@@ -47,7 +47,7 @@ class ImportRunner:
         data: bytes | None = None,
         *,
         resume: bool = False,
-        report: Callable[[ImportSummary], object] = lambda summary: None,
+        on_progress: Callable[[ImportSummary], object] = lambda summary: None,
         **options: object,
     ) -> ImportSummary:
         """Import the file; `data`: its new contents."""
@@ -57,7 +57,7 @@ class ImportRunner:
         with Source(str(self.path)) as source, make_client(self._node) as client:
             importer = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
             return importer.run(
-                ItemWriter(client, keep_versions=import_options.keep_versions, now_s=NOW.timestamp), report
+                ItemWriter(client, keep_versions=import_options.keep_versions, now_s=NOW.timestamp), on_progress
             )
 
     def failures(self) -> list[int]:
@@ -283,7 +283,7 @@ def test_an_import_resumes_only_with_the_same_file_and_options(node: MemoryNode,
 def test_progress_is_saved_before_the_first_line(run: ImportRunner) -> None:
     """A process may be killed at any time; without progress, resuming begins at the first line."""
     progress_exists: list[bool] = []
-    run(line("a"), resume=True, report=lambda summary: progress_exists.append(run.progress.exists()))
+    run(line("a"), resume=True, on_progress=lambda summary: progress_exists.append(run.progress.exists()))
     assert progress_exists == [True]
 
 
