@@ -86,7 +86,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         return [self._entries.get(key) for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
-        # The default would judge expiry by the system's clock, and not by `now_ms`.
+        # The default would evaluate expiry by the system's clock, and not by `now_ms`.
         now_ms = self._now_ms()
         results, writes = [], []
         for mutation in mutations:

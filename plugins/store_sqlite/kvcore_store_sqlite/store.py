@@ -292,7 +292,7 @@ class SqliteStore(Store):
     def _counts_as_delete(self, commit: Commit) -> bool:
         """Return True if a commit may use the space that is kept for deletes.
 
-        A delete whose condition fails only saves its result, and needs an answer on a full disk too. But a put whose
+        A delete whose condition fails only saves its result, and needs a response on a full disk too. But a put whose
         condition fails looks the same, and frees nothing. So saved results alone get only half of that space.
         """
         if commit.writes:
