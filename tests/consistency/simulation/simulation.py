@@ -436,7 +436,7 @@ class _Clients:
         """A 412 names the version that it has found. So it is a read too, and shows whether it was ahead of the queue."""
         values = {item.etag: item.value for item in self.history if item.key == write.key and item.etag}
         if found is None or found in values:
-            read = Read(key=write.key, start=write.start, end=write.end, value=values.get(found), etag=found)
+            read = Read(key=write.key, start=write.start, end=write.end, value=found and values[found], etag=found)
             self.history.append(replace(read, mode="snapshot", note="412"))
         if found and write.if_match and found < write.if_match:
             self.counts["conditions that waited in vain for a queued version"] += 1
