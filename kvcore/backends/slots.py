@@ -34,16 +34,16 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
 
 
 class Reservation(msgspec.Struct, frozen=True, gc=False):
-    """The result of `reserve`: whether the caller has the lease, or else the version of the entry."""
+    """The result of `reserve`: the caller has the lease, or the slot has an entry with `version`, or the lease `holder`."""
 
     granted: bool
     version: Version | None = None
+    holder: str = ""
 
 
 Slot = Entry | Lease | None
 
 GRANTED = Reservation(granted=True)
-TAKEN = Reservation(granted=False)
 
 
 def read(slot: Slot) -> Entry | None:
@@ -70,7 +70,7 @@ def reserve(slot: Slot, lease_id: str, *, reader: bool) -> tuple[Slot, Reservati
     if isinstance(slot, Entry):
         return slot, Reservation(granted=False, version=slot.version)
     if isinstance(slot, Lease) and reader:
-        return slot, GRANTED if slot.id == lease_id else TAKEN
+        return slot, GRANTED if slot.id == lease_id else Reservation(granted=False, holder=slot.id)
     return Lease(lease_id), GRANTED
 
 

@@ -127,12 +127,12 @@ class Store(Protocol):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
 
-        This is atomic per key, and applying a mutation again changes nothing. A mutation beyond `limits` is REJECTED
-        with a reason, and the others are applied. A store may repeat a call that got no reply. If a mutation is then
+        This is atomic per key, and applying a mutation again changes nothing. A mutation that the store refuses is
+        REJECTED with a reason, and the others are applied. A store may repeat a call that got no reply. If a mutation is then
         superseded, its result is UNKNOWN: the first attempt may have been applied, and overwritten since.
 
         Raises:
-            RejectedError: the server refuses one of the mutations, and always will. The core finds out which.
+            RejectedError: the store refuses one of the mutations, but cannot tell which. The core finds it.
         """
         limits = self.limits
         reasons = {mutation.key: reason for mutation in mutations if (reason := limits.size_error(mutation))}

@@ -221,8 +221,8 @@ class KeyValueService:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
         `ack` is the least that a result may mean; None: `default_ack`. A conditional write is a transaction, and so is
-        always stored. `caller` owns the idempotency keys. If some writes must wait or be sent again, `on_early_result`
-        may first get the results of others.
+        always stored. `caller` owns the idempotency keys. If all writes are conditional, or none, and some need more
+        time, `on_early_result` may first get the results of the others.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).

@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from itertools import accumulate, islice
 from typing import Literal
 
-__all__ = ("Condition", "Operation", "Read", "ReadMode", "Result", "Verdict", "Write", "check")
+__all__ = ("CheckResult", "Condition", "Operation", "Read", "ReadMode", "Result", "Write", "check")
 
 Result = Literal["ok", "condition-failed", "not-applied", "unknown"]
 Condition = Literal["match", "present", "absent", "any"]
@@ -80,7 +80,7 @@ Operation = Write | Read
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class CheckResult:
     """At most one violation per key, and the longest staleness of a cached read that the history proves."""
 
     violations: list[str]
@@ -94,7 +94,7 @@ def check(
     max_staleness_s: float = 5.0,
     skew_s: float = 0.001,
     stays_cached: bool = False,
-) -> Verdict:
+) -> CheckResult:
     """Check a history.
 
     Args:
@@ -114,7 +114,7 @@ def check(
             violation = _Search(operations, faults, max_staleness_s, skew_s, stays_cached).violation()
         if violation is not None:
             violations.append(f"{key}: {violation}")
-    return Verdict(
+    return CheckResult(
         violations, max((_measure_staleness(operations, skew_s) for operations in by_key.values()), default=0.0)
     )
 

@@ -33,6 +33,8 @@ logger = logging.getLogger(__name__)
 _BACKGROUND_TIMEOUT_S: Final = 1.0
 """The timeout of calls that no client waits for. It is short, because other processes may be able to reach the cache."""
 _SCAN_TIMEOUT_S: Final = 2.0
+_WRITER: Final = "w"
+"""How the lease ids of writers begin. Those of readers are hex digits."""
 
 EntryCallback = Callable[[Entry | None], None]
 """Called with each entry. If it raises, the remaining keys are not read."""
@@ -161,7 +163,10 @@ class CacheCoordinator:
     async def fill(
         self, keys: Sequence[str], load: Callable[[Sequence[str]], Awaitable[Sequence[Entry]]]
     ) -> Sequence[Entry | None]:
-        """Take the leases on keys, `load` their entries from the store, and cache them. None: another request fills it.
+        """Take the leases on keys, `load` their entries from the store, and cache them. None: another reader fills it.
+
+        A key with a writer's lease is loaded, but not cached. Waiting would not help: the write may fail, and the writers
+        of a hot key take the lease from each other before any of them fills it.
 
         Like `Store.get`, this may return results for the first keys only. It raises only the errors of `load`.
         """
@@ -172,23 +177,32 @@ class CacheCoordinator:
                 if error.outcome == "unknown":
                     leases.open.update(keys)
                 return await load(keys)
-            granted = [key for key, reservation in zip(keys, reservations, strict=True) if reservation.granted]
-            leases.open.update(granted)
-            self._leases_refused.inc(len(keys) - len(granted))
-            if not granted:
+            wanted: list[str] = []
+            for key, reservation in zip(keys, reservations, strict=True):
+                if reservation.granted:
+                    leases.open.add(key)
+                if reservation.granted or reservation.holder.startswith(_WRITER):
+                    wanted.append(key)
+            self._leases_refused.inc(len(keys) - len(wanted))
+            if not wanted:
                 return [None] * len(keys)
-            entries = dict(zip(granted, await load(granted), strict=False))
-            ttl_ms = self._ttl_policy.entry_ms
-            try:
-                await self._install(
-                    [InstallRequest(key, entry, leases.id, ttl_ms(entry)) for key, entry in entries.items()]
-                )
-            except UnavailableError as error:
-                logger.debug("could not fill the cache: %s", error)
-            else:
-                leases.open.difference_update(entries)
-        count = len(keys) if len(entries) == len(granted) else keys.index(granted[len(entries)])
+            entries = dict(zip(wanted, await load(wanted), strict=False))
+            await self._install_loaded({key: entry for key, entry in entries.items() if key in leases.open}, leases)
+        count = len(keys) if len(entries) == len(wanted) else keys.index(wanted[len(entries)])
         return [entries.get(key) for key in keys[:count]]
+
+    async def _install_loaded(self, entries: Mapping[str, Entry], leases: Leases) -> None:
+        if not entries:
+            return
+        ttl_ms = self._ttl_policy.entry_ms
+        try:
+            await self._install(
+                [InstallRequest(key, entry, leases.id, ttl_ms(entry)) for key, entry in entries.items()]
+            )
+        except UnavailableError as error:
+            logger.debug("could not fill the cache: %s", error)
+        else:
+            leases.open.difference_update(entries)
 
     # --- writers ------------------------------------------------------------------------------------------------------
 
@@ -198,7 +212,7 @@ class CacheCoordinator:
 
     async def reserve(self, keys: Iterable[str]) -> Leases:
         """Announce writes: take the leases on keys, also from others. If the cache does not respond, none is granted."""
-        leases = Leases(self._new_lease_id(), self._release)
+        leases = Leases(_WRITER + self._new_lease_id(), self._release)
         if not self.exists:
             return leases
         unique_keys = dict.fromkeys(keys)
@@ -221,6 +235,7 @@ class CacheCoordinator:
     async def install_accepted(self, mutations: Sequence[Mutation]) -> Sequence[bool | KvcoreError]:
         """Cache mutations that the queue has confirmed. Return for each whether readers now see it, or a newer one."""
         if not self.shows_accepted_writes:
+            self._release((write.key, write.lease_id) for write in mutations)
             return [False] * len(mutations)
         ttl_ms = self._ttl_policy.pending_ms
         results = await self._installs.many(

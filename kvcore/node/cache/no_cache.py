@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvcore.backends import Cache, CacheStats, InstallRequest, RefreshRequest, ReserveRequest
-from kvcore.backends.slots import TAKEN, Reservation
+from kvcore.backends.slots import Reservation
 from kvcore.model import Entry
 
 __all__ = ("NoCache",)
@@ -20,7 +20,7 @@ class NoCache(Cache):
 
     async def reserve(self, requests: Sequence[ReserveRequest]) -> Sequence[Reservation]:
         """Grant no lease."""
-        return [TAKEN] * len(requests)
+        return [Reservation(granted=False)] * len(requests)
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         """Take no entry."""

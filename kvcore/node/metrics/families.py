@@ -163,7 +163,7 @@ class ReadMetrics:
         self.results = {result: results.labels(result) for result in get_args(CacheReadResult)}
         self.leases_refused = families.counter(
             "kvcore_cache_leases_refused_total",
-            "Reads that waited for another reader or writer to fill the cache, instead of asking the store.",
+            "Reads that waited for another reader to fill the cache, instead of asking the store.",
         ).labels()
 
 

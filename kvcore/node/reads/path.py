@@ -4,7 +4,8 @@ A node that misses a key in the cache asks there for the lease on filling it. Th
 cache; the others wait for that for a moment. So however many readers miss a key at once, the store is asked once.
 
 Expiry is decided by the time *before* a server is asked. A key may be renewed while a slow reply is on its way. By the
-time after the reply, its old entry would have expired, although the key has existed at every moment.
+time after the reply, its old entry would have expired, although the key has existed at every moment. The cache
+learns of a renewal after the store, so a cached value that has just expired is checked with the store.
 """
 
 from __future__ import annotations
@@ -85,6 +86,7 @@ class ReadPath:
         self._invalidator = cache.invalidator
         self._metrics = metrics
         self._reads = metrics.reads.results
+        self._max_staleness_ms = 1000 * settings.cache.max_staleness_s
         # Requests that wait for a version may take half of the concurrency limit, so that others are served meanwhile.
         self._version_waiters, self._max_version_waiters = 0, max(1, settings.limits.concurrent_requests // 2)
         self._store_get = store.guarded("get", check_result_count(store.backend.get, may_end_early=True))
@@ -164,9 +166,9 @@ class ReadPath:
             if (
                 isinstance(entry, Entry)
                 and entry.version >= min_version
+                and ((is_live := entry.is_live(now_ms)) or not self._may_be_renewed(entry, now_ms))
                 and (not on_entry or _accepts(on_entry, entry))
             ):
-                is_live = entry.is_live(now_ms)
                 hits.append(ReadResult(entry if is_live else None, "hit"))
                 reads["hit" if is_live else "negative"].value += 1
                 versions.append(entry.version)
@@ -174,6 +176,10 @@ class ReadPath:
                 hits.append(None)
         self._clock.observe_all(versions)
         return hits
+
+    def _may_be_renewed(self, entry: Entry, now_ms: int) -> bool:
+        """Return True if a value has expired so recently that the cache may not show a timely renewal yet."""
+        return entry.value is not None and now_ms - (entry.expires_at_ms or 0) < self._max_staleness_ms
 
     async def iter_reads(
         self,
@@ -189,13 +195,16 @@ class ReadPath:
             yield invalid
             keys = [key for key in keys if key not in invalid]
         remaining: dict[str, CacheStatus] = {}
+        expired: dict[str, Entry] = {}
         now_ms = self._clock.now_ms()
         if from_store or not self._cache.exists:
             self._reads["bypass"].inc(len(keys))
             remaining = dict.fromkeys(keys, "bypass")
         elif self._invalidator.trusts_cache():
             async for chunk in self._cache.read(keys, on_entry):
-                yield self._collect_hits(list(chunk), min_version, now_ms, remaining)
+                yield self._collect_hits(list(chunk), min_version, now_ms, remaining, expired)
+            if expired:
+                yield await self._revalidate(expired, min_version, now_ms, remaining)
         else:
             async for chunk in self._cache.read(keys, on_entry):
                 yield await self._revalidate(dict(chunk), min_version, now_ms, remaining)
@@ -203,8 +212,19 @@ class ReadPath:
             remaining = {
                 key: "bypass" if cache_status == "miss" else cache_status for key, cache_status in remaining.items()
             }
-        if not remaining:
-            return
+        if remaining:
+            async for results in self._read_remaining(remaining, min_version, wait_s, now_ms, on_entry):
+                yield results
+
+    async def _read_remaining(
+        self,
+        remaining: Mapping[str, CacheStatus],
+        min_version: Version,
+        wait_s: float,
+        now_ms: int,
+        on_entry: EntryCallback | None,
+    ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
+        """Yield the results that the cache could not give. `remaining` has the reason for each key."""
         deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
         miss_reads = self._read_through([key for key in remaining if remaining[key] == "miss"], deadline_at, on_entry)
         bypass_reads = self._from_store([key for key in remaining if remaining[key] != "miss"], deadline_at, on_entry)
@@ -223,8 +243,12 @@ class ReadPath:
         min_version: Version,
         now_ms: int,
         remaining: dict[str, CacheStatus],
+        expired: dict[str, Entry],
     ) -> dict[str, ReadResult | KvcoreError]:
-        """Return the results that the cache has. Add each other key to `remaining`, with the reason to ask the store."""
+        """Return the results that the cache has.
+
+        Add values that have just expired to `expired`, and the other keys to `remaining`, with the reason.
+        """
         results: dict[str, ReadResult | KvcoreError] = {}
         hits = self._find_hits([entry for _, entry in cached], repeat(min_version), now_ms)
         for (key, entry), hit in zip(cached, hits, strict=True):
@@ -232,6 +256,8 @@ class ReadPath:
                 results[key] = hit
             elif isinstance(entry, ResponseTooLargeError):
                 results[key] = entry
+            elif isinstance(entry, Entry) and entry.version >= min_version:
+                expired[key] = entry
             elif isinstance(entry, KvcoreError):
                 remaining[key] = "bypass"
                 self._reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
@@ -248,7 +274,7 @@ class ReadPath:
         now_ms: int,
         remaining: dict[str, CacheStatus],
     ) -> dict[str, ReadResult | KvcoreError]:
-        """Do what `_collect_hits` does, for a cache that is not trusted.
+        """Do what `_collect_hits` does, for entries that are not trusted.
 
         An entry is served only if the store has no newer one, or is down. Reading only the store would miss accepted
         writes.
@@ -257,7 +283,7 @@ class ReadPath:
             key: entry for key, entry in cached.items() if isinstance(entry, Entry) and entry.version >= min_version
         }
         results = self._collect_hits(
-            [item for item in cached.items() if item[0] not in entries], min_version, now_ms, remaining
+            [item for item in cached.items() if item[0] not in entries], min_version, now_ms, remaining, {}
         )
         cache_status: CacheStatus = "unconfirmed"
         stored_versions: dict[str, Version] = {}

@@ -43,15 +43,20 @@ _NEVER_WRITTEN: Final = Entry(ZERO)
 
 
 class Deferral(msgspec.Struct, frozen=True):
-    """A request has not run, because the store lacks accepted writes that it must see.
+    """A request must run again, usually because the store lacks accepted writes that it must see.
 
     Attributes:
         cached: The versions that the cache has of them.
         expected: The versions that its conditions name. They may be in the queue, even if the cache has lost them.
     """
 
-    cached: Mapping[str, Version]
-    expected: Mapping[str, Version]
+    cached: Mapping[str, Version] = {}
+    expected: Mapping[str, Version] = {}
+
+    @property
+    def needs_workers(self) -> bool:
+        """Whether a condition names a version that the cache does not have."""
+        return any(version > self.cached.get(key, ZERO) for key, version in self.expected.items())
 
 
 class ResponseBudget:
@@ -73,6 +78,7 @@ class PendingTransaction:
         deadline_at: The event loop time after which it must not start.
         is_batch: Whether error messages include the index of the operation.
         may_defer: It may still wait for accepted writes. Afterwards it sees all that were acknowledged before it began.
+        in_doubt: An earlier attempt may have been committed.
         write_keys: The keys that it may write.
         read_keys: The keys on whose state it depends. Writes to other keys are blind.
         value_keys: The keys whose values it needs.
@@ -97,6 +103,7 @@ class PendingTransaction:
         self.is_batch = is_batch
         self.refusal: RequestError | None = None
         self.may_defer = True
+        self.in_doubt = False
         self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
         self.value_keys: set[str] = set()
@@ -195,6 +202,10 @@ class Evaluation:
         self.saved_results: dict[bytes, bytes] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
+        # A deletion by prefix does not find a key that has expired. A renewal that began earlier must not bring it back.
+        for key, fence in snapshot.fences.items():
+            if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(clock.now_ms()):
+                self._entries[key] = Entry(entry.version)
         self._cached = cached
         self._clock = clock
         self._now_ms = now_ms

@@ -62,6 +62,31 @@ _UNLIMITED_BYTES: Final = 1 << 62
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
+class _Call:
+    """The results of one call of `TransactionPath.run`, by position. `deadline_at` is a time of the event loop."""
+
+    def __init__(self, deadline_at: float, on_early_result: ResultCallback | None) -> None:
+        self.deadline_at = deadline_at
+        self.results: dict[int, TransactionResult] = {}
+        self._on_early_result = on_early_result
+        self._deliver: ResultCallback | None = None
+
+    def finish(self, position: int, pending: PendingTransaction, result: TransactionResult) -> None:
+        """Set the result of a request."""
+        if isinstance(result, UnavailableError):
+            result = _with_advice(pending, result.after(may_have_applied=pending.in_doubt))
+        self.results[position] = result
+        if self._deliver is not None:
+            self._deliver(position, result)
+
+    def deliver_early(self) -> None:
+        """Pass on each result as soon as it is known, because some requests need more time."""
+        if self._deliver is None and self._on_early_result is not None:
+            self._deliver = self._on_early_result
+            for position, result in self.results.items():
+                self._deliver(position, result)
+
+
 class TransactionPath:
     """Checks requests, and commits them in groups. `observer` gets their writes."""
 
@@ -122,66 +147,59 @@ class TransactionPath:
         budget = ResponseBudget(_UNLIMITED_BYTES if max_bytes is None else max_bytes)
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
-        results: dict[int, TransactionResult] = {}
+        call = _Call(deadline_at, on_early_result)
         waiting: dict[int, PendingTransaction] = {}
         for position, request in enumerate(requests):
             try:
                 self._check_request(request, is_batch=is_batch)
             except RequestError as error:
-                results[position] = error
+                call.results[position] = error
                 continue
             if request.operations:
                 waiting[position] = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
             else:
-                results[position] = []
-        if deferrals := await self._submit(waiting, results, deadline_at):
-            if on_early_result is not None:
-                for position, result in results.items():
-                    on_early_result(position, result)
-            deferred = {position: waiting[position] for position in deferrals}
-            await self._run_deferred(deferred, list(deferrals.values()), results, deadline_at)
-        ordered = [results[position] for position in range(len(requests))]
-        self._metrics.count_transactions(ordered)
-        return ordered
+                call.results[position] = []
+        await self._submit(call, waiting)
+        results = [call.results[position] for position in range(len(requests))]
+        self._metrics.count_transactions(results)
+        return results
 
-    async def _submit(
-        self, waiting: Mapping[int, PendingTransaction], results: dict[int, TransactionResult], deadline_at: float
-    ) -> dict[int, Deferral]:
-        """Run requests in their groups, and add their results by position. Return the deferrals of the others."""
+    async def _submit(self, call: _Call, waiting: Mapping[int, PendingTransaction]) -> None:
+        """Run requests in their groups until each has a result."""
         readers = {position: pending for position, pending in waiting.items() if is_read_only(pending)}
         if 0 < len(readers) < len(waiting):
             writers = {position: pending for position, pending in waiting.items() if position not in readers}
-            first, second = await asyncio.gather(
-                *(self._submit(part, results, deadline_at) for part in (readers, writers))
-            )
-            return first | second
-        outcomes = await (self._readers if readers else self._writers).many(list(waiting.values()), deadline_at)
-        deferrals: dict[int, Deferral] = {}
+            await asyncio.gather(self._submit(call, readers), self._submit(call, writers))
+            return
+        outcomes = await (self._readers if readers else self._writers).many(list(waiting.values()), call.deadline_at)
+        deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
         for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
             if isinstance(outcome, Deferral):
-                deferrals[position] = outcome
+                deferred[position] = pending, outcome
             else:
-                results[position] = _with_advice(pending, outcome) if isinstance(outcome, UnavailableError) else outcome
-        return deferrals
+                call.finish(position, pending, outcome)
+        if deferred:
+            call.deliver_early()
+            # A version that only the queue has, or nobody, must not delay the requests that the cache can serve.
+            slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
+            fast = {position: pair for position, pair in deferred.items() if position not in slow}
+            await asyncio.gather(*(self._resume(call, part) for part in (fast, slow) if part))
 
-    async def _run_deferred(
-        self,
-        waiting: Mapping[int, PendingTransaction],
-        deferrals: Sequence[Deferral],
-        results: dict[int, TransactionResult],
-        deadline_at: float,
-    ) -> None:
+    async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
         """Bring the store up to date, and run requests again. They wait outside their groups, which hold locks."""
-        cached = _newest(deferral.cached for deferral in deferrals)
-        expected = _newest(deferral.expected for deferral in deferrals)
+        waiting = {position: pending for position, (pending, _) in deferred.items()}
+        cached = _newest(deferral.cached for _, deferral in deferred.values())
+        expected = _newest(deferral.expected for _, deferral in deferred.values())
         try:
-            await self._backlog.catch_up(cached, expected, deadline_at)
+            await self._backlog.catch_up(cached, expected, call.deadline_at)
         except UnavailableError as error:
-            results |= {position: copy_error(error) for position in waiting}
+            for position, pending in waiting.items():
+                call.finish(position, pending, copy_error(error))
             return
-        for pending in waiting.values():
-            pending.may_defer = False
-        await self._submit(waiting, results, deadline_at)
+        for pending, deferral in deferred.values():
+            if deferral.cached or deferral.expected:
+                pending.may_defer = False
+        await self._submit(call, waiting)
 
     def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
         if len(request.operations) > self._limits.batch_operations:
@@ -231,7 +249,22 @@ class TransactionPath:
             # An earlier copy of the request may have succeeded, so look for its result without the values.
             group[0].refusal, group[0].value_keys = response_too_large_error(self._max_bytes), set()
             return await self._run_group(group)
-        return [copy_error(error) for _ in group]
+        if not isinstance(error, UnavailableError) or error.outcome == "not-applied":
+            return [copy_error(error) for _ in group]
+        # The commit may have succeeded. A request with an idempotency key can run again, and finds its result if so.
+        if isinstance(error, BackendError) and len(group) > 1 and all(pending.digest for pending in group):
+            for pending in group:
+                pending.in_doubt = True
+            return None  # one value may trigger a bug in the store
+        return [self._repeat_once(pending) or copy_error(error) for pending in group]
+
+    def _repeat_once(self, pending: PendingTransaction) -> Deferral | None:
+        """Let a request with an idempotency key outlive a broken connection. After a timeout, a repeat only adds load."""
+        age_s = asyncio.get_running_loop().time() - (pending.deadline_at - self._limits.write_deadline_s)
+        if not pending.digest or pending.in_doubt or age_s >= self._settings.store.deadline_s / 2:
+            return None
+        pending.in_doubt = True
+        return Deferral()
 
     async def _commit(self, group: _Group) -> _GroupResults:
         """Look at the keys in the cache, run the group in the store, and refresh the cache."""

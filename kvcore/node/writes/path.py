@@ -141,7 +141,8 @@ class WritePath:
                 else:
                     pending.result = result
                     continue
-                leases.open.discard(mutation.key)  # the writer has installed or refreshed it
+                if mutation.lease_id:  # the writer has filled, dropped or released it
+                    leases.open.discard(mutation.key)
 
     def _build_mutations(self, writes: list[_PendingWrite], leases: Leases, started_ms: int) -> list[Mutation]:
         """Give each write a version above all that are known of its key. Writes that cannot have one get an error."""

@@ -234,9 +234,11 @@ def _size_bytes(key: str, entry: Entry | None) -> int:
 
 def _parse_reservation(reply: int | bytes) -> Reservation:
     """Translate an item of the reply of `reserve.lua`."""
-    if isinstance(reply, bytes):
-        return Reservation(granted=False, version=Version(reply.decode()))
-    return Reservation(granted=reply == 1)
+    if isinstance(reply, int):
+        return Reservation(granted=True)
+    if reply[0] == _LEASE:
+        return Reservation(granted=False, holder=reply[1:].decode())
+    return Reservation(granted=False, version=Version(reply.decode()))
 
 
 @asynccontextmanager

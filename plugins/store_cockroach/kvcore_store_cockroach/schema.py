@@ -43,8 +43,8 @@ _COLUMNS: Final = {
 }
 """The columns that each table has in all versions."""
 _DEVELOPMENT_SCHEMA: Final = (
-    "another development version of kvcore made this database, and it cannot be migrated: run `kvctl export` with that "
-    "version, then `kvctl import --keep-versions` with this version on a new database"
+    "another development version of kvcore made this database, and it cannot be migrated: run `kvctl export --output "
+    "keys.jsonl` with that version, then `kvctl import keys.jsonl --keep-versions` with this version on a new database"
 )
 _DUPLICATE_NAME_SQLSTATES: Final = ("42P07", "42701", "42710", "42723", "23505")
 _ADVISORY_LOCK_ID: Final = int.from_bytes(b"kvcore")

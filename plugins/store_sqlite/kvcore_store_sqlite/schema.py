@@ -25,7 +25,8 @@ class DevelopmentDatabaseError(SettingsError):
         super().__init__(
             f"store.sqlite.path: {path}: a development version of kvcore has made this database, and this version"
             " cannot use it. Nothing was changed. To keep its data, start the version that made it and run"
-            " `kvctl export`. Then start this version with a new database file and run `kvctl import`"
+            " `kvctl export --output keys.jsonl`. Then move the file away, or choose another store.sqlite.path, start"
+            " this version, and run `kvctl import keys.jsonl --keep-versions`"
         )
 
 

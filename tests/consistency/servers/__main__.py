@@ -85,14 +85,14 @@ def _run(topology: LinkedTopology, totals: _Totals, random: Random, minutes: flo
 
 
 def _check(load: Round, history: Sequence[Operation], totals: _Totals, *, faults: bool) -> None:
-    verdict = check(history, faults=faults, max_staleness_s=MAX_STALENESS_S)
-    violations = verdict.violations + load.violations
+    checked = check(history, faults=faults, max_staleness_s=MAX_STALENESS_S)
+    violations = checked.violations + load.violations
     totals.transactions.update(load.transactions.counts)
     totals.operations.update(map(_kind, history))
     totals.keys += len({operation.key for operation in history})
     totals.violations += len(violations)
-    totals.longest_staleness_s = max(totals.longest_staleness_s, verdict.longest_staleness_s)
-    print(f"{len(history)} operations, {len(violations)} violations, {verdict.longest_staleness_s:.2f} s stale")
+    totals.longest_staleness_s = max(totals.longest_staleness_s, checked.longest_staleness_s)
+    print(f"{len(history)} operations, {len(violations)} violations, {checked.longest_staleness_s:.2f} s stale")
     if violations:
         with tempfile.NamedTemporaryFile(prefix="kvcore-history-", suffix=".jsonl", delete=False) as file:
             file.write(msgspec.json.Encoder().encode_lines(sorted(history, key=lambda item: (item.key, item.start))))

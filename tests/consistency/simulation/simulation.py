@@ -564,13 +564,13 @@ async def _run_scenario(cluster: _Cluster) -> None:
         await clients.read(cluster.keys, "final")
     await clients.read(cluster.keys, "cached")
 
-    verdict = check(
+    checked = check(
         run.history, faults=has_faults, max_staleness_s=MAX_STALENESS_S, skew_s=(cluster.skew_ms + 1) / 1000
     )
-    run.violations += verdict.violations + (await workload.violations() if workload else [])
+    run.violations += checked.violations + (await workload.violations() if workload else [])
     run.violations += clients.transactions.violations + clients.find_double_effects()
     run.counts += clients.transactions.counts
-    run.longest_staleness_s = verdict.longest_staleness_s
+    run.longest_staleness_s = checked.longest_staleness_s
 
 
 async def _main(rng: random.Random, run: Run) -> None:

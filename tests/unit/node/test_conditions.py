@@ -46,17 +46,23 @@ async def test_a_condition_waits_for_an_accepted_write_that_the_cache_has_lost(k
 
 
 async def test_a_condition_that_waits_delays_no_other_request() -> None:
-    """Others of its group are committed at once, and their callers can respond."""
+    """Others of its group can respond at once, also one that needs an accepted write from the cache."""
     cluster, loop = FakeCluster(), asyncio.get_running_loop()
     lost = await cluster.service.put("key", b"1")
     cluster.cache.slots.clear()
+    cached = await cluster.service.put("cached", b"1")
     started_at, early = loop.time(), {}
     results = await cluster.service.batch.write(
-        [Write("key", b"2", condition=Condition(lost.version)), Write("other", b"1", condition=ABSENT)],
+        [
+            Write("key", b"2", condition=Condition(lost.version)),
+            Write("other", b"1", condition=ABSENT),
+            Write("cached", b"2", condition=Condition(cached.version)),
+        ],
         on_early_result=lambda position, result: early.update({position: (result, loop.time() - started_at)}),
     )
     assert isinstance(results[0], ConditionFailedError)
-    assert early == {1: (results[1], 0)}
+    assert [type(result) for result in results[1:]] == [WriteResult] * 2
+    assert [early[1], early[2]] == [(results[1], 0), (results[2], 0)]
 
 
 async def test_writers_that_compete_for_a_key_share_a_commit() -> None:

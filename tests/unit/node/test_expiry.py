@@ -9,6 +9,7 @@ import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
 from kvcore.config.settings import CacheSettings
+from kvcore.errors import KeyNotFoundError
 from kvcore.model import ZERO, Entry
 from kvcore.node.changes.feed import Feed
 from kvcore.node.metrics.families import Metrics
@@ -70,9 +71,9 @@ async def read_from_cache(cluster: FakeCluster) -> Entry | None:
 
 async def read_hit(cluster: FakeCluster) -> Entry | None:
     """Read a cached key as the fast path does."""
-    (hit,) = await cluster.node(cache=DistantCache(cluster.cache)).batch.read_hits(["key"], [ZERO])
-    assert hit is not None
-    return hit.entry
+    node = cluster.node(cache=DistantCache(cluster.cache))
+    (hit,) = await node.batch.read_hits(["key"], [ZERO])
+    return (hit or await node.get("key")).entry
 
 
 async def read_in_transaction(cluster: FakeCluster) -> Entry | None:
@@ -122,3 +123,38 @@ async def test_a_renewal_that_begins_in_time_succeeds_despite_a_slow_store() -> 
     cluster = await start_cluster(age_s=1.7)
     await cluster.node(store=DistantStore(cluster.store)).batch.transact([Patch("key", ttl_s=600)])
     assert (await cluster.service.get("key")).entry is not None
+
+
+async def test_a_cached_read_sees_a_renewal_whose_reply_is_still_on_its_way() -> None:
+    """The store has committed it in time, but the cache has the old expiry."""
+    cluster = await start_cluster(age_s=1.7)
+    await cluster.node(cache=FakeCache()).batch.transact([Patch("key", ttl_s=600)])
+    await asyncio.sleep(0.5)
+    assert await cluster.service.batch.read_hits(["key"], [ZERO]) == [None]
+    assert (await cluster.service.get("key")).entry == cluster.store.entries["key"]
+
+
+async def test_a_key_that_has_expired_long_ago_is_a_hit() -> None:
+    """By then the cache has followed every renewal, so the store is not asked."""
+    cluster = await start_cluster(age_s=2 + 5)
+    cluster.store.faults.calls.clear()
+    assert (await cluster.service.get("key")).entry is None
+    assert not cluster.store.faults.calls
+
+
+async def test_a_late_renewal_does_not_undo_a_deletion_by_prefix() -> None:
+    """The deletion has not found the key, because it had expired. Its fence stops the renewal."""
+    cluster = FakeCluster()
+    await cluster.service.put("a/key", b"1", ttl_s=2, ack="stored")
+    await asyncio.sleep(1.7)
+    transact = cluster.store.transact
+
+    async def transact_late(transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        await asyncio.sleep(REPLY_DELAY_S)
+        await transact(transaction, decide)
+
+    cluster.store.transact = transact_late  # type: ignore[method-assign]  # the request is slow, not the reply
+    renewal = asyncio.create_task(cluster.node().batch.patch([Patch("a/key", ttl_s=600)]))
+    await asyncio.sleep(0.4)
+    await cluster.service.batch.delete_prefix("a/", limit=10)
+    assert list(map(type, await renewal)) == [KeyNotFoundError]

@@ -11,6 +11,7 @@ from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, Kvcor
 from kvcore.model import Version
 from kvcore.node.service import ABSENT, PRESENT, Condition, Operation, Patch, TransactionRequest, Write, WriteResult
 from tests.support.fake_cluster import FakeCluster, SingleKeyService
+from tests.support.fakes import Fault
 
 IDEMPOTENCY_KEY = b"r" * 32
 Result = tuple[str, Version | str | None]
@@ -145,16 +146,48 @@ async def test_one_of_many_concurrent_copies_is_applied(condition: Condition) ->
 
 
 async def test_a_retry_gets_the_result_of_a_commit_whose_reply_was_lost() -> None:
-    """It also repairs the cache, which the first attempt could not refresh."""
+    """The node's own repeat fails too, so the outcome stays unknown. The retry also repairs the cache."""
     cluster = FakeCluster(with_queue=False)
     condition = Condition((await cluster.service.put("key", b"old")).version)
-    cluster.store.faults.planned.append("after")
+    cluster.invalidators[0].cancel()  # it would repair the cache
+    cluster.store.faults.planned.extend(["after", "before"])
     with pytest.raises(UnavailableError) as exc_info:
         await conditional_put(cluster.service, condition)
     assert exc_info.value.outcome == "unknown"
     other = cluster.node()
     assert await conditional_put(other, condition) == ("written", cluster.store.entries["key"].version)
     assert (await other.get("key")).entry == cluster.store.entries["key"]
+
+
+@pytest.mark.parametrize("fault", ["after", "bug"])
+async def test_a_request_with_an_idempotency_key_outlives_a_broken_connection(fault: Fault) -> None:
+    """The node runs it again, and it counts once. A request of the same group without a key is not repeated."""
+    cluster = FakeCluster()
+    cluster.store.faults.planned.append(fault)
+    patches = [Patch("a", increment=1, idempotency_key=IDEMPOTENCY_KEY), Patch("b", increment=1)]
+    with_key, without_key = await cluster.service.batch.patch(patches)
+    assert with_key == cluster.store.entries["a"]
+    assert cluster.store.entries["a"].value == b"1"
+    assert isinstance(without_key, UnavailableError)
+    assert without_key.outcome == "unknown"
+
+
+async def test_a_request_is_not_repeated_after_a_timeout() -> None:
+    """That would double the load on a store that is too slow."""
+    cluster = FakeCluster()
+    cluster.fail(store="hang")
+    with pytest.raises(UnavailableError):
+        await conditional_put(cluster.service, ABSENT)
+    assert cluster.store.faults.calls["transact"] == 1
+
+
+async def test_a_value_that_triggers_a_bug_in_the_store_fails_alone() -> None:
+    """The other conditional writes of its group are safe to repeat, since they have idempotency keys."""
+    cluster = FakeCluster()
+    cluster.store.crashing_values.add(b"2")
+    writes = [Write(key, key.encode(), condition=ABSENT, idempotency_key=key.encode()) for key in "1234"]
+    results = await cluster.service.batch.write(writes)
+    assert [isinstance(result, WriteResult) for result in results] == [True, False, True, True]
 
 
 async def send(node: SingleKeyService, request: Write | Patch | list[Operation], caller: str = "") -> Any:

@@ -105,3 +105,32 @@ async def test_a_transaction_does_not_cancel_the_fill_of_a_key_that_it_only_read
     assert await leased_keys(cluster) == ["key"]
     await cluster.node().batch.transact(operations, idempotency_key=idempotency_key)
     assert (await read).entry == cluster.cache.slot("key") == cluster.store.entries["key"]
+
+
+@pytest.mark.parametrize("shows_accepted_writes", [True, False])
+async def test_an_accepted_write_that_no_tier_can_show_leaves_no_lease(shows_accepted_writes: bool) -> None:
+    """The store is down, and either the reply to `reserve` is lost, or the cache takes no accepted writes."""
+    cluster = FakeCluster()
+    cluster.invalidators[0].cancel()
+    if shows_accepted_writes:
+        cluster.cache.faults.planned.append("after")
+    else:
+        cluster.cache.capabilities = frozenset()  # type: ignore[misc]  # only this cache
+    cluster.fail(store="before")
+    assert not (await cluster.node().put("key", b"1", ack="accepted")).stored
+    assert await leased_keys(cluster) == []
+
+
+async def test_a_reader_does_not_wait_for_a_writer() -> None:
+    """The writers of a hot key take its lease from each other, so no fill may ever come."""
+    cluster, loop = FakeCluster(), asyncio.get_running_loop()
+    await cluster.service.put("key", b"1", ack="stored")
+    cluster.cache.slots.clear()
+    cluster.store.faults.planned.append("hang")
+    write = asyncio.create_task(cluster.node().batch.write([Write("key", b"2", condition=ABSENT)]))
+    assert await leased_keys(cluster) == ["key"]
+    started_at = loop.time()
+    assert (await cluster.service.get("key")).entry == cluster.store.entries["key"]
+    assert loop.time() == started_at
+    assert await leased_keys(cluster) == ["key"]
+    await write

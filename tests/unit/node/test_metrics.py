@@ -129,7 +129,7 @@ async def test_reads_are_counted_by_what_the_cache_had() -> None:
         await SingleKeyService(node.service).put("key", b"value")
         await SingleKeyService(node.service).put("expired", b"value", ttl_s=1)
         await SingleKeyService(node.service).delete("deleted")
-        await asyncio.sleep(2)
+        await asyncio.sleep(1 + node.settings.cache.max_staleness_s)  # until then, the store confirms the expiry
         for key in ("key", "deleted", "expired", "unknown"):
             await SingleKeyService(node.service).get(key)
         assert get_samples(node.metrics, "cache_reads_total") == {"hit": 1, "negative": 2, "miss": 1}

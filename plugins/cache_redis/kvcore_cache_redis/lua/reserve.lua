@@ -1,7 +1,7 @@
 -- kvcore.backends.slots.reserve, for many slots.
 --
 -- KEYS: the slots. ARGV: for each slot a lease id, "reader" or "writer", and a TTL in milliseconds.
--- Returns for each slot 1 (granted), 0 (not granted), or the version of the entry that it contains.
+-- Returns for each slot 1 (granted), the lease of another, or the version of its entry.
 
 local replies = {}
 for i, slot in ipairs(KEYS) do
@@ -13,7 +13,7 @@ for i, slot in ipairs(KEYS) do
     put(slot, 'L' .. lease_id, ttl_ms) -- without memory, the lease counts as granted and evicted
     replies[i] = 1
   else
-    replies[i] = has_lease(slot, head, lease_id) and 1 or 0
+    replies[i] = has_lease(slot, head, lease_id) and 1 or redis.call('GET', slot)
   end
 end
 return replies
