@@ -1,4 +1,4 @@
-"""Load generators: wrk for full load, and a small HTTP client for fixed rates and requests that depend on each other."""
+"""Load generators: wrk for full load, and a small HTTP client for fixed rates and dependent requests."""
 
 from __future__ import annotations
 
@@ -89,8 +89,8 @@ def run_load(
 ) -> LoadStats:
     """Run operations, one at a time on each connection.
 
-    With `rate`, the loop is open: operation n is due after n / rate seconds, and its latency counts from then, even if it
-    had to wait for a connection. Otherwise, a server that stalls would also stall the requests that reveal it.
+    With `rate`, the loop is open: operation n is due after n / rate seconds, and its latency counts from then, even if
+    it had to wait for a connection. Otherwise, a server that stalls would also stall the requests that reveal it.
 
     An operation without a response is an error. If all connections close or time out, the rest is not sent.
     """

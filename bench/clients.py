@@ -1,4 +1,4 @@
-"""The part of the benchmark for what applications get: one connection, conditional reads, tracing, and the Python client."""
+"""The benchmark of what applications get: one connection, conditional reads, tracing, and the Python client."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """A conventional FastAPI service with kvcore's architecture: a Redis cache, a RabbitMQ write queue and PostgreSQL.
 
-It uses asynchronous drivers, connection pools, publisher confirms and a quorum queue, and handles each request separately.
-`app` is the API. Running the module starts the worker.
+It uses asynchronous drivers, connection pools, publisher confirms and a quorum queue, and handles each request
+separately. `app` is the API. Running the module starts the worker.
 """
 
 import asyncio

@@ -89,7 +89,8 @@ _QUEUE_CASES: Final = (Case("PUT accepted", lambda key, _: _put(key, "?ack=accep
 class CountedNode:
     """A node under Valgrind, which runs until `stack` is closed.
 
-    Its monotonic clock stops when it is ready. Otherwise background tasks would add more instructions on a slower machine.
+    Its monotonic clock stops when it is ready. Otherwise background tasks would add more instructions on a slower
+    machine.
     """
 
     def __init__(self, stack: ExitStack, settings: Mapping[str, str]) -> None:

@@ -53,7 +53,10 @@ def cpu_s(processes: Iterable[ServerProcess]) -> float:
 
 
 def memory_mb(system: System, *, with_files: bool = True) -> float:
-    """Return the resident memory of the HTTP server, in millions of bytes. The kernel can drop mapped files at any time."""
+    """Return the resident memory of the HTTP server, in millions of bytes.
+
+    The kernel can drop mapped files at any time.
+    """
     _, resident, files, *_ = map(int, Path(f"/proc/{system.server.pid}/statm").read_text().split())
     return (resident if with_files else resident - files) * os.sysconf("SC_PAGE_SIZE") / 1e6
 

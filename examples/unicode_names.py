@@ -1,6 +1,7 @@
 """Load the Unicode character database into a node, read all of it back, delete a block, and verify.
 
-Every character that has a name becomes a record: about 140,000, with keys in every script. Start a node with ``./start.sh``, then::
+Every character that has a name becomes a record: about 140,000, with keys in every script. Start a node with
+``./start.sh``, then::
 
     .venv/bin/python examples/unicode_names.py --url http://127.0.0.1:8000
 

@@ -62,8 +62,8 @@ class Authenticator(Protocol):
     async def authenticate(self, token: str) -> Grant | None:
         """Return what a bearer token allows. None: it is not valid.
 
-        `token` can be any string, and is empty if there is no token. The duration, logs and errors must not reveal anything about
-        valid tokens.
+        `token` can be any string, and is empty if there is no token. The duration, logs and errors must not reveal
+        anything about valid tokens.
 
         Raises:
             UnavailableError: the token cannot be checked now.
@@ -77,9 +77,10 @@ class AuthenticatorFactory(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: The name, such as "jwt".
         settings: A frozen msgspec Struct. It is the table `[auth.<name>]` in the configuration.
-        open: Takes the settings and a function, and returns an async context manager that yields the authenticator. It raises
-            `SettingsError` if the settings cannot work. It calls the function for each change of a file of tokens or keys that
-            cannot be read (`kvcore_auth_file_errors_total`), as `kvcore.auth.reloading.ReloadedFile` does.
+        open: Takes the settings and a function, and returns an async context manager that yields the authenticator. It
+            raises `SettingsError` if the settings cannot work. It calls the function for each change of a file of
+            tokens or keys that cannot be read (`kvcore_auth_file_errors_total`), as
+            `kvcore.auth.reloading.ReloadedFile` does.
     """
 
     name: str

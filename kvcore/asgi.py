@@ -28,8 +28,8 @@ def create_app(settings: Mapping[str, Any] | None = None) -> Application:
     """Return the ASGI application of a node. It opens its backends when its lifespan starts.
 
     Args:
-        settings: The tables of a configuration file, such as `{"store": {"backend": "memory"}}`. They replace `kvcore.toml`
-            and the `KVCORE_*` variables, which are read by default.
+        settings: The tables of a configuration file, such as `{"store": {"backend": "memory"}}`. They replace
+            `kvcore.toml` and the `KVCORE_*` variables, which are read by default.
 
     Raises:
         SettingsError: a setting is wrong.
@@ -50,7 +50,9 @@ class Application:
 
     @asynccontextmanager
     async def lifespan(self, _parent: object = None, /) -> AsyncIterator[None]:
-        """Open the node, and close it at the end. An application that mounts this one must add this to its own lifespan.
+        """Open the node, and close it at the end.
+
+        An application that mounts this one must add this to its own lifespan.
 
         Raises:
             PluginError: a plugin failed.

@@ -182,8 +182,8 @@ class FailedCondition(msgspec.Struct, frozen=True):
 class ConditionFailedError(KvcoreError):
     """A condition of a write or a transaction does not hold. Nothing was changed.
 
-    For one key, `version` is the current version, or None if the key does not exist. For a transaction, `operations` has
-    all operations that failed.
+    For one key, `version` is the current version, or None if the key does not exist. For a transaction, `operations`
+    has all operations that failed.
     """
 
     def __init__(
@@ -210,8 +210,8 @@ class UnavailableError(KvcoreError):
     """A backend did not reply or cannot serve now. Send the request again after `retry_after_s` seconds.
 
     `outcome` is "not-applied" if nothing was changed. With "unknown", the write may have happened, or may still happen.
-    An unconditional write can be sent again in both cases. Send a conditional write again with the same idempotency key,
-    or read the key first.
+    An unconditional write can be sent again in both cases. Send a conditional write again with the same idempotency
+    key, or read the key first.
     """
 
     default_outcome: ClassVar[FailureOutcome] = "unknown"

@@ -1,8 +1,8 @@
 """The hooks of plugins.
 
-A plugin is a module that an entry point in the group `kvcore.plugins` names. Its functions with `@hookimpl` are called when
-a process starts. They must return at once, and are never `async`. They can return None or an empty list. They can omit
-arguments. If one fails, kvcore reports the plugin and continues without that result.
+A plugin is a module that an entry point in the group `kvcore.plugins` names. Its functions with `@hookimpl` are called
+when a process starts. They must return at once, and are never `async`. They can return None or an empty list. They can
+omit arguments. If one fails, kvcore reports the plugin and continues without that result.
 
 The argument `settings` is a `kvcore.config.settings.Settings`: the checked settings of the node or worker.
 """
@@ -62,7 +62,8 @@ def kvcore_routes(settings: Any) -> Iterable[Any]:  # type: ignore[empty-body]  
     They can inject `service` and `grant`, and declare the token that they need in `opt["access"]`.
 
     Their errors become problem documents. If a route is invalid or its path is taken, all routes of its plugin are left
-    out. Paths of more than 1,024 characters get 404. The headers of a response are sent with the first part of its body.
+    out. Paths of more than 1,024 characters get 404. The headers of a response are sent with the first part of its
+    body.
     """
 
 
@@ -75,5 +76,6 @@ def kvcore_commands() -> Iterable[typer.Typer]:  # type: ignore[empty-body]  # a
 def kvcore_applied(settings: Any) -> Callable[[Sequence[Mutation]], None] | None:
     """Return a function that is called with the mutations that this process has applied to the store, in order.
 
-    It gets each mutation at least once. It runs in the event loop, so it must return at once. Its exceptions are logged.
+    It gets each mutation at least once. It runs in the event loop, so it must return at once. Its exceptions are
+    logged.
     """

@@ -1,7 +1,7 @@
 """The log of a node or worker: one line for each event, as JSON or for people.
 
-Modules log with `logging`, and structlog formats the lines. They have the ids of the current request and trace, and keys as
-digests. Whatever a message contains, it is one line of printable text.
+Modules log with `logging`, and structlog formats the lines. They have the ids of the current request and trace, and
+keys as digests. Whatever a message contains, it is one line of printable text.
 """
 
 from __future__ import annotations
@@ -191,7 +191,7 @@ def _record(message: str) -> logging.LogRecord:
 
 
 def _escape(text: str) -> str:
-    """Return a string with escapes for line ends, control characters and characters that change the direction of text."""
+    """Return a string with escapes for line ends, control characters and marks that change the text's direction."""
     if text.isprintable():
         return text
     return _UNPRINTABLE.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], text)

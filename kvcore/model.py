@@ -115,8 +115,8 @@ class Limits(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The content of a key at one version.
 
-    `value` is None for a tombstone (a deleted key), and for a key that was never written (version `ZERO`). The key does not
-    exist from `expires_at_ms` on, in Unix milliseconds, even if the entry is still stored.
+    `value` is None for a tombstone (a deleted key), and for a key that was never written (version `ZERO`). The key does
+    not exist from `expires_at_ms` on, in Unix milliseconds, even if the entry is still stored.
     """
 
     version: Version

@@ -62,7 +62,8 @@ class PluginRegistry:
 
     Attributes:
         factories: What the settings can choose, by section and name. Use `choose` to get one that you will open.
-        broken: Each failure so far. A plugin that cannot be loaded provides nothing. A hook that fails loses its result.
+        broken: Each failure so far. A plugin that cannot be loaded provides nothing. A hook that fails loses its
+            result.
     """
 
     def __init__(self, points: Iterable[EntryPoint], extra: Iterable[tuple[str, object]]) -> None:

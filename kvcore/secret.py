@@ -96,7 +96,7 @@ def has_password(value: object) -> bool:
 
 
 def register_secrets(value: object) -> None:
-    """Let `redact` hide the passwords in a `Secret`, text, list or table, also if a driver quotes only a part of them."""
+    """Let `redact` hide the passwords in a `Secret`, text, list or table, also if a driver quotes only a part."""
     if isinstance(value, Secret):
         value = value.reveal()
         if "://" not in value:

@@ -125,7 +125,10 @@ class Tracer(Protocol):
 
 
 def should_sample(tracer: Tracer, traceparent: str) -> bool:
-    """Return True if work gets spans. The caller decides that, or else the tracer. Ask once: it may draw a random number."""
+    """Return True if work gets spans.
+
+    The caller decides that, or else the tracer. Ask once: it may draw a random number.
+    """
     return is_sampled(traceparent) if traceparent else tracer.sample_new_trace()
 
 
@@ -154,9 +157,9 @@ class TracerFactory(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         name: The name, such as "otlp".
         settings: A frozen msgspec Struct. It is the table `[tracing.<name>]` in the configuration.
-        open: Takes the settings and the name of the node, and returns an async context manager that yields the tracer. At the
-            end it sends the remaining spans, within seconds. It raises `SettingsError` if the settings cannot work. It does not
-            raise if the server is down.
+        open: Takes the settings and the name of the node, and returns an async context manager that yields the tracer.
+            At the end it sends the remaining spans, within seconds. It raises `SettingsError` if the settings cannot
+            work. It does not raise if the server is down.
     """
 
     name: str

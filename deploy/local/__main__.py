@@ -136,7 +136,10 @@ def status(
     folder: Folder = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print one JSON document.")] = False,
 ) -> None:
-    """Show each process's address and state: running, paused, dead (killed) or exited. Exits with 1 if nothing is running."""
+    """Show each process's address and state: running, paused, dead (killed) or exited.
+
+    Exits with 1 if nothing is running.
+    """
     topology_status = _status(_resolve_workdir(folder))
     typer.echo(
         msgspec.json.encode(topology_status)

@@ -1,7 +1,7 @@
 """The control protocol between commands and the supervisor: JSON lines over a Unix socket.
 
-A command sends a `Request`. The supervisor replies with `ProgressMessage` lines, then a `Result` or a `Failure`. Only the owner
-can access the socket.
+A command sends a `Request`. The supervisor replies with `ProgressMessage` lines, then a `Result` or a `Failure`. Only
+the owner can access the socket.
 """
 
 from __future__ import annotations

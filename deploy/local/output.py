@@ -53,8 +53,8 @@ def _show_timer(label: str) -> Iterator[None]:
 class Status(msgspec.Struct, frozen=True, kw_only=True):
     """A topology.
 
-    `url` is the client endpoint. `supervisor` is the supervisor's process id. `config` is the settings file of nodes and workers, for
-    `kvctl doctor --config`.
+    `url` is the client endpoint. `supervisor` is the supervisor's process id. `config` is the settings file of nodes
+    and workers, for `kvctl doctor --config`.
     """
 
     folder: str

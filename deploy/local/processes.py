@@ -39,7 +39,10 @@ def resolve_names(kinds: Mapping[str, Sequence[str]], names: Sequence[str]) -> l
 
 
 class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """A process. `role` is "master" or "replica" for Redis, according to Sentinel, and otherwise "". `log` is its log file."""
+    """A process.
+
+    `role` is "master" or "replica" for Redis, according to Sentinel, and otherwise "". `log` is its log file.
+    """
 
     name: str
     kind: str
@@ -62,8 +65,8 @@ def get_state(process: ServerProcess) -> str:
 class ProcessManager:
     """The processes of a topology. Safe for concurrent use.
 
-    Each command takes process names or kinds, such as `nodes`, and passes each step to `on_progress`. An unknown name raises
-    UnknownNameError.
+    Each command takes process names or kinds, such as `nodes`, and passes each step to `on_progress`. An unknown name
+    raises UnknownNameError.
     """
 
     def __init__(self, topology: Topology) -> None:

@@ -153,8 +153,8 @@ def _interruptible() -> Iterator[Callable[[], Any]]:
 def daemonize() -> Callable[[Path], None]:
     """Continue in a child process that does not receive the terminal's Ctrl-C. Call this before starting threads.
 
-    The parent forwards termination signals. It exits when the child exits or calls the returned function. That call also redirects the
-    child's output from the terminal to the given file.
+    The parent forwards termination signals. It exits when the child exits or calls the returned function. That call
+    also redirects the child's output from the terminal to the given file.
     """
     read_fd, write_fd = os.pipe()
     child = os.fork()

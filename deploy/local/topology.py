@@ -45,8 +45,8 @@ class Step(NamedTuple):
 class Topology:
     """NGINX, API nodes, workers, Redis with Sentinel, a RabbitMQ cluster, and CockroachDB or else PostgreSQL.
 
-    Entering the context starts all processes and waits until they are healthy. Leaving it kills them and deletes their folder. The same
-    cleanup runs if the owning process exits or crashes.
+    Entering the context starts all processes and waits until they are healthy. Leaving it kills them and deletes their
+    folder. The same cleanup runs if the owning process exits or crashes.
 
     The nodes require no tokens because they listen only on loopback.
 
@@ -59,7 +59,8 @@ class Topology:
         keep_fds: File descriptors to keep open until cleanup finishes, such as a lock.
 
     Attributes:
-        kinds: The processes by kind: redis, sentinels, epmd, rabbitmq, database, workers, nodes, nginx. In startup order.
+        kinds: The processes by kind: redis, sentinels, epmd, rabbitmq, database, workers, nodes, nginx. In startup
+            order.
         processes: The processes by name, such as node-1.
 
     Raises:

@@ -135,8 +135,8 @@ def _check_usable(folder: Path) -> None:
     """Reject a folder that one of the servers cannot use.
 
     Raises:
-        WorkdirError: the path has unsupported characters, or a parent folder is missing or (when run as root) inaccessible to the
-            PostgreSQL user.
+        WorkdirError: the path has unsupported characters, or a parent folder is missing or (when run as root)
+            inaccessible to the PostgreSQL user.
     """
     if not _VALID_PATH.fullmatch(str(folder)):
         raise WorkdirError(f"{folder} has characters other than A-Z a-z 0-9 _ . / @ + -: choose another --folder")

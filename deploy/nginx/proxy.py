@@ -24,8 +24,8 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """Options of the NGINX configuration. Relative paths start at the prefix folder of NGINX.
 
     Attributes:
-        nodes: Addresses of the nodes, such as `10.0.0.1:8000`, `[fd00::1]:8000` or `node-1:8000`. NGINX resolves names once, when
-            it starts.
+        nodes: Addresses of the nodes, such as `10.0.0.1:8000`, `[fd00::1]:8000` or `node-1:8000`. NGINX resolves names
+            once, when it starts.
         listen: Ports, or addresses with ports. Default: 443 with a certificate, otherwise 80.
         server_names: Host names to serve. Default: any name that no other server block matches.
         certificate: PEM file with the certificate and its intermediate certificates. Needs `key`. Default: plain HTTP.
@@ -33,7 +33,8 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
         redirect_from: Ports for plain HTTP. NGINX redirects their requests to HTTPS on port 443.
         internal: Networks that can reach /admin and /metrics.
         trusted_proxies: Networks of load balancers whose `X-Forwarded-For` NGINX trusts.
-        cors_origins: `http.cors_origins` of the nodes. NGINX responds to their preflights, and lets them read its errors.
+        cors_origins: `http.cors_origins` of the nodes. NGINX responds to their preflights, and lets them read its
+            errors.
         rate_per_s: Requests per second for each client address. An IPv6 network of 64 bits counts as one address.
         burst: Requests that a client can send at once after a pause. Default: `rate_per_s`.
         connections: Concurrent requests per client address. The same number of watchers is allowed in addition.

@@ -107,7 +107,9 @@ class ServerGroup(ABC):
         """Name and version of a running server, such as `Redis 7.0.15`."""
 
     def launch(self) -> None:
-        """Launch processes that have no dependencies, without waiting. To start groups in parallel, call this before `start`.
+        """Launch processes that have no dependencies, without waiting.
+
+        To start groups in parallel, call this before `start`.
 
         Raises:
             ServerError: a server could not be prepared.

@@ -20,8 +20,8 @@ from deploy.servers.process_tree import is_alive, list_process_tree
 __all__ = ("NginxProxy",)
 
 _WORKERS: Final = 2
-# NGINX runs in the foreground, keeps all files in its folder, and has a shutdown timeout. Compression is on, as in Debian's nginx.conf,
-# and covers all types. A configuration that cannot use it must turn it off.
+# NGINX runs in the foreground, keeps all files in its folder, and has a shutdown timeout. Compression is on, as in
+# Debian's nginx.conf, and covers all types. A configuration that cannot use it must turn it off.
 _CONF: Final = """\
 daemon off;
 {user}worker_processes {workers};
@@ -51,7 +51,8 @@ class NginxProxy(ServerGroup):
     """An NGINX master and two workers that write only to their own folder.
 
     Args:
-        configuration: Directives for the http context. Must listen on `port` of 127.0.0.1. Paths are relative to the folder.
+        configuration: Directives for the http context. Must listen on `port` of 127.0.0.1. Paths are relative to the
+            folder.
         port: The listening port.
         folder: See `ServerGroup`.
 

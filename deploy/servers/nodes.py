@@ -35,8 +35,9 @@ class NodeProcess(ServerProcess):
         name: See `ServerProcess`.
         arguments: The arguments of `kvctl`, starting with the command.
         folder: See `ServerProcess`.
-        port: The port to listen on. The process is then ready when /health/ready succeeds. By default, the settings choose the port,
-            and the startup message tells the port and readiness. No request then appears in the metrics.
+        port: The port to listen on. The process is then ready when /health/ready succeeds. By default, the settings
+            choose the port, and the startup message tells the port and readiness. No request then appears in the
+            metrics.
         environment: See `ServerProcess`.
     """
 

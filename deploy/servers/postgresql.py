@@ -28,8 +28,8 @@ _SETTINGS = {
 class PostgresServer(Database):
     """A PostgreSQL server whose commits survive a crash.
 
-    If it was built with ICU, it sorts text by language, which reveals a statement without `COLLATE "C"`. PostgreSQL refuses
-    to run as root, so root starts it as the user "postgres" or "nobody".
+    If it was built with ICU, it sorts text by language, which reveals a statement without `COLLATE "C"`. PostgreSQL
+    refuses to run as root, so root starts it as the user "postgres" or "nobody".
     """
 
     kind = "postgresql"

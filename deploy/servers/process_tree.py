@@ -1,7 +1,7 @@
 """Finds and signals a process and its descendants.
 
-PostgreSQL starts a process for each connection, each in its own session, and Erlang starts processes for name lookups. Signals must
-reach all of them, or a paused database would keep responding.
+PostgreSQL starts a process for each connection, each in its own session, and Erlang starts processes for name lookups.
+Signals must reach all of them, or a paused database would keep responding.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ def is_alive(process: psutil.Process) -> bool:
 def freeze(pid: int) -> list[psutil.Process]:
     """Suspend a process and its descendants, and list them, parents first.
 
-    Each parent is suspended before its children are listed. It then cannot fork or reap a child, so no process is missed and no id is
-    reused.
+    Each parent is suspended before its children are listed. It then cannot fork or reap a child, so no process is
+    missed and no id is reused.
     """
     frozen = list_process_tree(pid)[:1]
     for process in frozen:  # grows during iteration

@@ -22,8 +22,8 @@ __all__ = ("Reaper",)
 class Reaper:
     """Cleans up a folder when `close` is called or the parent process exits for any reason.
 
-    Kills every process whose working directory is in the folder, then removes the folder. The descriptors in `keep_fds` stay open until
-    then, so their locks are released only after cleanup.
+    Kills every process whose working directory is in the folder, then removes the folder. The descriptors in `keep_fds`
+    stay open until then, so their locks are released only after cleanup.
     """
 
     def __init__(self, folder: Path, *, keep_fds: Collection[int] = ()) -> None:

@@ -33,7 +33,8 @@ maxmemory-policy volatile-ttl
 repl-diskless-sync-delay 0
 """
 
-# The down-after time must exceed one second, Sentinel's interval for PINGs and reconnects (`SENTINEL_PING_PERIOD`, sentinel.c).
+# The down-after time must exceed one second, Sentinel's interval for PINGs and reconnects (`SENTINEL_PING_PERIOD`,
+# sentinel.c).
 # Otherwise a Sentinel often marks a new master as down. It may then fail over again at once, because the other
 # Sentinels' replies about the old master stay valid for 5 s.
 _SENTINEL_CONF = """\
@@ -79,8 +80,8 @@ def redis_command(port: int, *command: str, password: str | None = None) -> Repl
 class RedisServers(ServerGroup):
     """A Redis master, two replicas, and three sentinels with a quorum of two. Detects a dead master after 1.5 seconds.
 
-    Persistence is off, so a restarted server is empty until it syncs with the master. `master` and `replicas` are the initial roles.
-    Use `current_master` after a failover.
+    Persistence is off, so a restarted server is empty until it syncs with the master. `master` and `replicas` are the
+    initial roles. Use `current_master` after a failover.
 
     Attributes:
         master: The first master.

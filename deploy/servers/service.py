@@ -25,7 +25,9 @@ _HEALTHY_TIMEOUT_S: Final = 30.0
 
 
 class Service(ServerGroup):
-    """API nodes and workers that share a settings file. Only the owner can read the file, because it contains passwords.
+    """API nodes and workers that share a settings file.
+
+    Only the owner can read the file, because it contains passwords.
 
     Each process listens on its own port of 127.0.0.1 and keeps it across restarts. The group is healthy when all
     tiers of every node are healthy.

@@ -22,9 +22,9 @@ _INTERVAL_S: Final = 1.0
 class ReloadedFile(Generic[T]):
     """The parsed content of a file.
 
-    `content` checks the file at most once a second. If the file is missing or broken, the old content stays valid, `on_error` is
-    called, and the log says why. The file should be small and on a local disk, since it is read in the event loop. Replace it
-    by renaming a new file.
+    `content` checks the file at most once a second. If the file is missing or broken, the old content stays valid,
+    `on_error` is called, and the log says why. The file should be small and on a local disk, since it is read in the
+    event loop. Replace it by renaming a new file.
     """
 
     def __init__(

@@ -2,14 +2,14 @@
 
 Every method takes and returns **many** items, since the core batches concurrent requests. For all three kinds:
 
-* A result has as many items as the argument, in the same order. Only `Cache.read` and `Store.get` may return results for the first
-  keys only, for at least one. See `MAX_READ_BYTES`.
-* A key is text of 1 to 65,536 bytes in UTF-8, without NUL. `Store.apply` gets each key once per call. Other methods may get
-  a key several times, and handle it in order.
-* Methods are called concurrently from one event loop. They may be cancelled at any `await`. The backend must stay usable,
-  whether or not the server has done what it was sent.
-* If the server does not reply, a method raises `UnavailableError` with its `outcome`. It never raises an exception of its
-  driver. The core sets a deadline for each call.
+* A result has as many items as the argument, in the same order. Only `Cache.read` and `Store.get` may return results
+  for the first keys only, for at least one. See `MAX_READ_BYTES`.
+* A key is text of 1 to 65,536 bytes in UTF-8, without NUL. `Store.apply` gets each key once per call. Other methods may
+  get a key several times, and handle it in order.
+* Methods are called concurrently from one event loop. They may be cancelled at any `await`. The backend must stay
+  usable, whether or not the server has done what it was sent.
+* If the server does not reply, a method raises `UnavailableError` with its `outcome`. It never raises an exception of
+  its driver. The core sets a deadline for each call.
 * Opening a backend must work while its server is down. `ping` then raises.
 * Times are Unix milliseconds, TTLs are milliseconds.
 

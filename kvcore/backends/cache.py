@@ -43,7 +43,10 @@ class RefreshRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 class CachePage(msgspec.Struct, frozen=True):
-    """The versions of some cached entries, by key. `cursor` is the argument for the next page. None: this is the last one."""
+    """The versions of some cached entries, by key.
+
+    `cursor` is the argument for the next page. None: this is the last one.
+    """
 
     versions: Mapping[str, Version]
     cursor: str | None
@@ -64,8 +67,8 @@ class CacheStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class Cache(Protocol):
     """Slots with an entry or a lease, each with a TTL. `kvcore.backends.slots` has the rules.
 
-    Each operation is atomic per key. A cache may lose any slot at any time. It must never bring back a slot that it has lost
-    or replaced, as a restart from an old snapshot or a failover to an old replica would.
+    Each operation is atomic per key. A cache may lose any slot at any time. It must never bring back a slot that it has
+    lost or replaced, as a restart from an old snapshot or a failover to an old replica would.
 
     A full cache is not unavailable. It behaves as if it had evicted each new slot at once, and still drops old entries.
 
@@ -164,5 +167,8 @@ class ReadCounts(Protocol):
     """The capability READ_COUNTS of a cache. Only a node knows which calls of `read` are for clients."""
 
     async def count_reads(self, hits: int, misses: int) -> None:
-        """Add to the hits and misses in `Cache.stats`, which then counts nothing else. A busy node calls this every second."""
+        """Add to the hits and misses in `Cache.stats`, which then counts nothing else.
+
+        A busy node calls this every second.
+        """
         ...

@@ -36,9 +36,10 @@ class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
     """The last record number of each partition of a change log.
 
     Attributes:
-        epoch: Identifies the log. Change it when the store may have lost writes, as in a restore or a failover. All cursors
-            then expire, and the cache is cleared.
-        numbers: The number of the last record in each partition, or 0. A store has a fixed number of partitions, from 1 to 64.
+        epoch: Identifies the log. Change it when the store may have lost writes, as in a restore or a failover. All
+            cursors then expire, and the cache is cleared.
+        numbers: The number of the last record in each partition, or 0. A store has a fixed number of partitions, from 1
+            to 64.
     """
 
     epoch: int
@@ -46,18 +47,23 @@ class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ChangeLog(Protocol):
-    """The capability CHANGES of a store. The change feed and the invalidator of the cache read it. A full copy also needs LISTING.
+    """The capability CHANGES of a store.
 
-    `Store.apply` adds a `ChangeRecord` of the keys that it changes, in the same transaction. So does `Store.purge` for the expired
-    entries that it turns into tombstones, but not for the rows that it removes.
+    The change feed and the invalidator of the cache read it. A full copy also needs LISTING.
 
-    The log has partitions. In each partition, records are numbered 1, 2, 3 without gaps, **in the order of their commits**. So a writer
-    must lock its partition from taking a number until it commits. A sequence is not enough: a lower number could commit after a
-    reader has passed it. One partition is correct; more partitions let more writers commit at once.
+    `Store.apply` adds a `ChangeRecord` of the keys that it changes, in the same transaction. So does `Store.purge` for
+    the expired entries that it turns into tombstones, but not for the rows that it removes.
+
+    The log has partitions. In each partition, records are numbered 1, 2, 3 without gaps, **in the order of their
+    commits**. So a writer must lock its partition from taking a number until it commits. A sequence is not enough: a
+    lower number could commit after a reader has passed it. One partition is correct; more partitions let more writers
+    commit at once.
     """
 
     async def log_watermarks(self) -> HighWatermarks:
-        """Return the high watermarks of all partitions at one moment. They include every `apply` that has returned, and never go back.
+        """Return the high watermarks of all partitions at one moment.
+
+        They include every `apply` that has returned, and never go back.
 
         A node with watchers calls this many times per second.
         """
@@ -72,5 +78,8 @@ class ChangeLog(Protocol):
         ...
 
     async def trim_log(self, ids: Sequence[RecordId]) -> None:
-        """Remove records atomically, if they exist. They are the oldest of a partition, and never include its last one."""
+        """Remove records atomically, if they exist.
+
+        They are the oldest of a partition, and never include its last one.
+        """
         ...

@@ -27,8 +27,8 @@ B = TypeVar("B", Cache, Queue, Store)
 class Finding(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """One result of `kvctl doctor`.
 
-    `subject` names what was checked ("sentinel 10.0.0.7:26379"), `summary` is its state, `evidence` is the proof, such as the
-    server's reply, and `remedy` says what to do. The last two are empty if all is well.
+    `subject` names what was checked ("sentinel 10.0.0.7:26379"), `summary` is its state, `evidence` is the proof, such
+    as the server's reply, and `remedy` says what to do. The last two are empty if all is well.
     """
 
     level: Literal["ok", "warning", "error"]
@@ -52,13 +52,13 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
         name: The name, such as "redis".
         backend: The class of the backend, or only its capabilities if it is imported later: see `LazyImport`.
         settings: A frozen msgspec Struct. It is the table `[<kind>.<name>]` in the configuration.
-        open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError` if
-            the settings cannot work. It does not raise if the server is down.
+        open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError`
+            if the settings cannot work. It does not raise if the server is down.
         diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
-        migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it has
-            applied. Several may run at once.
-        schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its setting
-            `url`, a `Secret`.
+        migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it
+            has applied. Several may run at once.
+        schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its
+            setting `url`, a `Secret`.
     """
 
     name: str

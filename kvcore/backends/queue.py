@@ -54,7 +54,8 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 class Queue(Protocol):
     """Two channels of mutations, delivered at least once and roughly in order.
 
-    "writes" has accepted writes for the store. "refreshes" has keys and versions that a worker could not send to the cache.
+    "writes" has accepted writes for the store. "refreshes" has keys and versions that a worker could not send to the
+    cache.
     """
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset()
@@ -72,9 +73,9 @@ class Queue(Protocol):
     def consume(self, channel: Channel, limit: int) -> AbstractAsyncContextManager[AsyncIterator[Delivery]]:
         """Return a context in which the caller is a consumer of a channel. Consumers compete.
 
-        The iterator waits for messages and yields deliveries of at most `limit`. At the end of the context or the process,
-        the queue delivers unacked messages again. The iterator raises `UnavailableError` if the server does not reply;
-        then enter a new context.
+        The iterator waits for messages and yields deliveries of at most `limit`. At the end of the context or the
+        process, the queue delivers unacked messages again. The iterator raises `UnavailableError` if the server does
+        not reply; then enter a new context.
         """
 
     @abstractmethod

@@ -20,8 +20,8 @@ class SavedReport(msgspec.Struct, frozen=True, gc=False):
 class Reports(Protocol):
     """The capability REPORTS of a shared cache or store: it keeps the last report of each node and worker.
 
-    Reports are not entries. They appear in no read, listing, change log or count of keys, and `Cache.clear` keeps them. A backend
-    may lose them, since each process saves a new one every two seconds.
+    Reports are not entries. They appear in no read, listing, change log or count of keys, and `Cache.clear` keeps them.
+    A backend may lose them, since each process saves a new one every two seconds.
     """
 
     async def save_report(self, process_id: str, data: bytes) -> None:

@@ -1,7 +1,7 @@
 """What happens to a slot of the cache, as pure functions.
 
-A slot is empty (None), a `Lease`, or an `Entry`. Once all writes have gone through, a slot is empty, a lease, or the entry
-that the store has, whatever was evicted, repeated or reordered, and whatever crashed.
+A slot is empty (None), a `Lease`, or an `Entry`. Once all writes have gone through, a slot is empty, a lease, or the
+entry that the store has, whatever was evicted, repeated or reordered, and whatever crashed.
 
 The naive way ("write the store, then the cache; on a miss, read the store, then fill the cache") breaks this: a delayed
 reader puts an old value over a new one, or into the gap that an eviction has left. Comparing versions only prevents the
@@ -14,8 +14,8 @@ first case. So there are these rules:
 * A worker acknowledges a message after the refresh, so a crash repeats both.
 * The invalidator repeats the refresh for every write in the change log, in case its writer could not.
 
-A cache backend does each transition atomically. If a transition changes nothing, it returns the same object, and the slot
-keeps its TTL. Otherwise the slot gets the TTL of the operation.
+A cache backend does each transition atomically. If a transition changes nothing, it returns the same object, and the
+slot keeps its TTL. Otherwise the slot gets the TTL of the operation.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Lease(msgspec.Struct, frozen=True, gc=False):
 
 
 class Reservation(msgspec.Struct, frozen=True, gc=False):
-    """The result of `reserve`: the caller has the lease, or the slot has an entry with `version`, or the lease `holder`."""
+    """The result of `reserve`: the caller has the lease, or the slot has an entry's `version`, or a `holder`."""
 
     granted: bool
     version: Version | None = None
@@ -64,8 +64,8 @@ def is_stale(slot: Slot, stored: Version) -> bool:
 def reserve(slot: Slot, lease_id: str, *, reader: bool) -> tuple[Slot, Reservation]:
     """Ask for the lease on a slot.
 
-    A writer takes over another's lease, since the value that its holder reads will soon be old. A reader does not: one fill
-    is enough.
+    A writer takes over another's lease, since the value that its holder reads will soon be old. A reader does not: one
+    fill is enough.
     """
     if isinstance(slot, Entry):
         return slot, Reservation(granted=False, version=slot.version)

@@ -128,8 +128,8 @@ class Store(Protocol):
         """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
 
         This is atomic per key, and applying a mutation again changes nothing. A mutation that the store refuses is
-        REJECTED with a reason, and the others are applied. A store may repeat a call that got no reply. If a mutation is then
-        superseded, its result is UNKNOWN: the first attempt may have been applied, and overwritten since.
+        REJECTED with a reason, and the others are applied. A store may repeat a call that got no reply. If a mutation
+        is then superseded, its result is UNKNOWN: the first attempt may have been applied, and overwritten since.
 
         Raises:
             RejectedError: the store refuses one of the mutations, but cannot tell which. The core finds it.
@@ -159,8 +159,9 @@ class Listing(Protocol):
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first `limit` existing keys of a range in byte order of UTF-8, descending if it is `reverse`.
 
-        A call takes a fraction of a second at most. If there are many tombstones, it may return fewer keys, or none, and where to
-        continue. The cost must not depend on the size of the range: the core makes a small call for each folder.
+        A call takes a fraction of a second at most. If there are many tombstones, it may return fewer keys, or none,
+        and where to continue. The cost must not depend on the size of the range: the core makes a small call for each
+        folder.
         """
         ...
 
@@ -174,8 +175,9 @@ class Fences(Protocol):
     async def fence(self, prefix: str, version: Version) -> None:
         """Durably add a fence for the keys that begin with `prefix`. It changes no entry. Adding it again does nothing.
 
-        `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`. When this returns, every concurrent `apply` has
-        either committed or will see the fence. The same holds for transactions. No two fences have the same version.
+        `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`. When this returns, every
+        concurrent `apply` has either committed or will see the fence. The same holds for transactions. No two fences
+        have the same version.
 
         Raises:
             ClockSkewError: the version is far ahead of the server's clock, so the fence would stop future writes.

@@ -16,7 +16,8 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         keys: All keys that it may read or write, each once, in the order of their bytes.
         value_keys: The keys whose values it needs. For the others, the store may replace a value with `b""`.
-        max_bytes: The max size of these values together. The same limit applies to the saved results, as the store encodes them.
+        max_bytes: The max size of these values together. The same limit applies to the saved results, as the store
+            encodes them.
         digests: The digests of idempotency keys whose saved results it needs: 32 bytes each, each once, sorted.
         read_only: Its `Commit` will be empty, so a snapshot is enough and the store need not lock anything.
     """
@@ -39,8 +40,8 @@ class Snapshot(msgspec.Struct, frozen=True):
     Attributes:
         entries: The entries by key, including tombstones and expired ones.
         results: The results that earlier transactions have saved, by digest.
-        fences: The highest fence of each key: see `Fences`. A store may leave it out if the transaction is read-only, or if
-            the key has a higher version, or a value that never expires.
+        fences: The highest fence of each key: see `Fences`. A store may leave it out if the transaction is read-only,
+            or if the key has a higher version, or a value that never expires.
     """
 
     entries: Mapping[str, Entry]
@@ -52,7 +53,8 @@ class Commit(msgspec.Struct, frozen=True):
     """What a transaction writes.
 
     Attributes:
-        writes: At most one mutation for each key. The core has checked them, so the store writes their entries as they are.
+        writes: At most one mutation for each key. The core has checked them, so the store writes their entries as they
+            are.
         results: Results to save, for digests that have none in the snapshot. The store does not look into them.
             `Store.purge` removes them by the time of the commit.
     """

@@ -109,8 +109,8 @@ def clear_cache(url: Url = LOCAL_URL, token_file: TokenFile = None, yes: Yes = F
 def queue_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Show the messages in the queue, the workers, the dead letters and the lag.
 
-    The lag is the time that an accepted write takes from the node to the store. If it cannot be measured within 5 seconds, the exit
-    code is 1: no worker is running, or the store is down. The token needs the scope admin.
+    The lag is the time that an accepted write takes from the node to the store. If it cannot be measured within 5
+    seconds, the exit code is 1: no worker is running, or the store is down. The token needs the scope admin.
     """
     lag_s, failure = None, ""
     with open_client(url, token_file) as client:
@@ -202,8 +202,8 @@ def replay(
 ) -> None:
     """Put dead letters back on the queue.
 
-    Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite newer
-    values. If the store rejects it again, it is a dead letter again.
+    Do this when the reason for the rejection is gone. A replayed write keeps its version, so it does not overwrite
+    newer values. If the store rejects it again, it is a dead letter again.
 
     \b
     kvctl dead-letters replay 7f3a 7f3b

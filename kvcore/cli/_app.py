@@ -46,7 +46,10 @@ def _edit_usage_errors(ctx: Any) -> Iterator[None]:
 
 
 def _only_selects(command: Any) -> bool:
-    """Return True for a group that passes nothing to its commands. The group of a plugin can have options of its own."""
+    """Return True for a group that passes nothing to its commands.
+
+    The group of a plugin can have options of its own.
+    """
     return isinstance(command, RootGroup) or (isinstance(command, TyperGroup) and not command.params)
 
 

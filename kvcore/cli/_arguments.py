@@ -54,8 +54,8 @@ def _has_terminal() -> bool:
 class FreeTextCommand(TyperCommand):
     """A command whose arguments may begin with a hyphen, such as -5 or a PEM certificate.
 
-    An unknown `--word` is refused, because it is probably a mistyped option. So is `-word` as one of several keys, or as a key
-    before a value. After `--` everything is text.
+    An unknown `--word` is refused, because it is probably a mistyped option. So is `-word` as one of several keys, or
+    as a key before a value. After `--` everything is text.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -80,7 +80,10 @@ class FreeTextCommand(TyperCommand):
             raise
 
     def _refuse_short_options(self, ctx: Any, positionals: list[str]) -> None:
-        """Fail if a key looks like an option. `delete k -p 6379` must not delete three keys, nor `put -x k` write -x."""
+        """Fail if a key looks like an option.
+
+        `delete k -p 6379` must not delete three keys, nor `put -x k` write -x.
+        """
         keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
         for word in filter(_SHORT_OPTION.fullmatch, keys):
             hint = OPTION_HINTS.get(word[:2], "If it is a key, put -- before it.")

@@ -40,13 +40,13 @@ def batch(
 ) -> None:
     """Run many operations from a file.
 
-    Each line is a JSON object in the form of POST /batch: "op" is "put", "get", "delete" or "patch", and "key" is the key. A put has
-    "value" or "value_base64", and optionally "media_type", "ttl", "if_match", "if_none_match" and "idempotency_key". A
-    delete has optionally "if_match" and "idempotency_key". A patch has "increment", "merge" or "ttl", and optionally
-    the conditions and "idempotency_key". The file may be compressed with gzip or zstd.
+    Each line is a JSON object in the form of POST /batch: "op" is "put", "get", "delete" or "patch", and "key" is the
+    key. A put has "value" or "value_base64", and optionally "media_type", "ttl", "if_match", "if_none_match" and
+    "idempotency_key". A delete has optionally "if_match" and "idempotency_key". A patch has "increment", "merge" or
+    "ttl", and optionally the conditions and "idempotency_key". The file may be compressed with gzip or zstd.
 
-    Results are printed as JSON lines. The operations are sent 1,000 at a time and are not atomic. If a line is not valid,
-    kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
+    Results are printed as JSON lines. The operations are sent 1,000 at a time and are not atomic. If a line is not
+    valid, kvctl stops and says on which line to continue. If an operation fails, the exit code is 1.
 
     With --atomic, up to 1,000 operations succeed or fail together. "op" can also be "check", with "if_match",
     "if_none_match", "value" or "value_base64". If a condition is not met, nothing changes and the exit code is 4.

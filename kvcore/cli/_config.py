@@ -180,7 +180,10 @@ def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) ->
 
 
 def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
-    """List the installed plugins, and what their backends support. Plugins that cannot be loaded are listed with the reason."""
+    """List the installed plugins, and what their backends support.
+
+    Plugins that cannot be loaded are listed with the reason.
+    """
     import msgspec
 
     from kvcore.config import resolve

@@ -42,7 +42,9 @@ _ADDRESS: Final = re.compile(r"(?P<host>\[[^\]]+\]|[^:/]*)(?::(?P<port>[0-9]+))?
 
 
 def complete_url(text: str) -> str:
-    """Return the URL for an address without a scheme, such as `host:9000`, `host` or `:9000`. Return other text unchanged.
+    """Return the URL for an address without a scheme, such as `host:9000`, `host` or `:9000`.
+
+    Return other text unchanged.
 
     The default host and port are those of `kvctl serve`. The scheme is https for port 443, and http otherwise.
     """
@@ -95,7 +97,10 @@ def open_client(
 
 
 def format_error(error: KvcoreError, *, unknown_outcome_hint: str = RETRY_HINT) -> str:
-    """Return an error with what the user can do. `unknown_outcome_hint` says that for a write whose outcome is unknown."""
+    """Return an error with what the user can do.
+
+    `unknown_outcome_hint` says that for a write whose outcome is unknown.
+    """
     # The client's message for a 401 names its own argument, which kvctl does not have.
     text = "the node requires a valid token" if isinstance(error, UnauthenticatedError) else str(error)
     if isinstance(error, UnavailableError) and error.outcome == "unknown":

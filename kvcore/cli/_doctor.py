@@ -42,8 +42,8 @@ def doctor(
 ) -> None:
     """Find problems, and say how to solve them. If there is an error, the exit code is 1.
 
-    Without --url it checks the servers of the cache, the queue and the store, with the same settings as `kvctl serve`. It
-    does not change any data, and no node has to run.
+    Without --url it checks the servers of the cache, the queue and the store, with the same settings as `kvctl serve`.
+    It does not change any data, and no node has to run.
 
     With --url it checks running nodes and workers: their health, whether their settings and clocks agree, and whether
     writes reach the store. With a token of the scope admin it checks more, also the other processes of the cluster

@@ -119,7 +119,10 @@ def refuse_host_option(ctx: Any, following: str) -> None:
 
 
 def hint_at_pattern(text: str) -> None:
-    """Print a hint if a key or a prefix looks like a pattern. It is never used as one, because keys can contain a `*`."""
+    """Print a hint if a key or a prefix looks like a pattern.
+
+    It is never used as one, because keys can contain a `*`.
+    """
     if match := re.search(r"[*?]|\[.+\]", text):
         prefix = text[: match.start()]
         print_message(f"{text!r} is not a pattern. For all keys that begin with {prefix!r}, use --prefix {prefix!r}")

@@ -213,8 +213,8 @@ def put(
 ) -> None:
     """Write a key, and print its new version.
 
-    VALUE may begin with a hyphen. Put -- before text that looks like an option, such as --all. If a condition is not met,
-    nothing is written and the exit code is 4.
+    VALUE may begin with a hyphen. Put -- before text that looks like an option, such as --all. If a condition is not
+    met, nothing is written and the exit code is 4.
 
     \b
     kvctl put greeting hello

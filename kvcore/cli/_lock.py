@@ -57,8 +57,8 @@ def lock(
     """Run a command while holding a lock.
 
     The command gets stdin and signals, the fencing token in KV_LOCK_FENCING_TOKEN, and the value of the lock's key in
-    KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits with the code of the command, or
-    with 4 after --timeout.
+    KV_LOCK_HOLDER. It cannot open /dev/tty, and Ctrl-Z does not suspend it. kvctl exits with the code of the command,
+    or with 4 after --timeout.
 
     If the lock is lost, the command's process group gets SIGTERM, then SIGKILL, and the exit code is 5. On Windows, the
     command and its children are ended at once. If kvctl is killed, or paused until the lock is lost, the group gets

@@ -1,4 +1,6 @@
-"""A process that kills the command of `kvctl lock` if kvctl dies or is paused. It runs as a script, without site-packages.
+"""A process that kills the command of `kvctl lock` if kvctl dies or is paused.
+
+It runs as a script, without site-packages.
 
 Each line of stdin has the command's process group and a deadline of `time.monotonic`, which replaces the one before.
 """

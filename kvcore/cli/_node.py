@@ -72,8 +72,8 @@ def worker(
 ) -> None:
     """Run a worker, which moves writes from the queue to the store.
 
-    This needs a queue that several processes can share, such as that of the profile production. You can run any number of
-    workers. SIGTERM and Ctrl-C stop a worker after the current writes.
+    This needs a queue that several processes can share, such as that of the profile production. You can run any number
+    of workers. SIGTERM and Ctrl-C stop a worker after the current writes.
 
     \b
     kvctl worker --profile production

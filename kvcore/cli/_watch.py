@@ -55,9 +55,9 @@ def watch(
 
     If the connection is lost, kvctl reconnects and resumes. It runs until Ctrl-C, SIGTERM or a closed pipe.
 
-    COMMAND gets the document on stdin, and the variables KV_KEY, KV_VERSION and KV_DELETED (true or false). Quote them, as in
-    --exec 'logger "changed: $KV_KEY"'. If COMMAND fails, kvctl exits with 1, and the cursor stays before that change. On SIGTERM, a running
-    COMMAND finishes first.
+    COMMAND gets the document on stdin, and the variables KV_KEY, KV_VERSION and KV_DELETED (true or false). Quote them,
+    as in --exec 'logger "changed: $KV_KEY"'. If COMMAND fails, kvctl exits with 1, and the cursor stays before that
+    change. On SIGTERM, a running COMMAND finishes first.
 
     A printed change counts as handled, even if the reader of a pipe crashes. To handle each change at least once, use
     --exec with --cursor-file.

@@ -49,7 +49,10 @@ class EntryToRestore(msgspec.Struct, frozen=True):
 
 
 class RestoreOutcome(msgspec.Struct, frozen=True):
-    """The result for a key. "newer": the key has a newer version, which is in `version`. "expired": the key has expired."""
+    """The result for a key.
+
+    "newer": the key has a newer version, which is in `version`. "expired": the key has expired.
+    """
 
     key: str
     version: str
@@ -63,7 +66,7 @@ class AdminOperations:
         self._retrier = retrier
 
     def cluster(self) -> Steps[Cluster]:
-        """Return every node, worker and server with its role, version and health, and the traffic of the whole cluster."""
+        """Return every node, worker and server with its role, version and health, and the cluster's traffic."""
         return self._get("/cluster", Data[Cluster])
 
     def config(self) -> Steps[list[Setting]]:
@@ -128,8 +131,8 @@ class AdminOperations:
     def replay(self, ids: Iterable[str]) -> Steps[int]:
         """Put dead letters back on the queue, and return how many existed.
 
-        If the store rejects one again, it becomes a dead letter again. If a response is lost, the client retries the request,
-        and the dead letters that were replayed the first time are not counted.
+        If the store rejects one again, it becomes a dead letter again. If a response is lost, the client retries the
+        request, and the dead letters that were replayed the first time are not counted.
         """
         return self._settle("replay", ids)
 
@@ -153,10 +156,10 @@ class AdminOperations:
                 return removed
 
     def restore(self, entries: Iterable[EntryToRestore]) -> Steps[Sequence[RestoreOutcome | KvcoreError]]:
-        """Write keys with the versions and expiry that they had, in one request, and return the result for each, in order.
+        """Write keys with the versions and expiry that they had, in one request. Return the results in order.
 
-        Newer versions in the store are not replaced. An invalid entry has its error as its result. If an entry may succeed
-        later, the client retries the whole request. The limits are those of a batch.
+        Newer versions in the store are not replaced. An invalid entry has its error as its result. If an entry may
+        succeed later, the client retries the whole request. The limits are those of a batch.
 
         Raises:
             RequestError: an entry or the request is invalid. Nothing was restored.

@@ -53,7 +53,8 @@ class AiohttpTransport:
         )
 
     def __del__(self) -> None:
-        # The program may end, or drop its event loop, without closing the client. That is no reason for aiohttp to log errors.
+        # The program may end, or drop its event loop, without closing the client. That is no reason for aiohttp to log
+        # errors.
         if session := getattr(self, "_session", None):
             session.detach()
 
@@ -91,7 +92,7 @@ class AiohttpTransport:
         await self._session.close()
 
     async def _send_once(self, request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType) -> Any:
-        """Keep aiohttp from repeating a PUT or DELETE by itself, which would hide that the first may have been applied."""
+        """Keep aiohttp from repeating a PUT or DELETE, which would hide that the first may have been applied."""
         try:
             return await handler(request)
         except self._connect_errors as error:

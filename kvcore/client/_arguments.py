@@ -43,7 +43,10 @@ _ALWAYS_JSON_TYPES: Final = frozenset((str, int, bool, type(None), msgspec.Raw))
 
 
 def from_numpy(argument: Any) -> Any:
-    """Return the bool, number or string in a NumPy scalar or an array without dimensions. Return anything else unchanged."""
+    """Return the bool, number or string in a NumPy scalar or an array without dimensions.
+
+    Return anything else unchanged.
+    """
     kind = getattr(getattr(argument, "dtype", None), "kind", None)
     return argument.item() if kind in ("b", "i", "u", "f", "U") and getattr(argument, "ndim", None) == 0 else argument
 

@@ -53,7 +53,8 @@ _encode: Final = msgspec.json.Encoder().encode
 class Written(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a write or delete.
 
-    `stored` is True if the store has it, and False if a durable queue has it. `created` is True for a write with `if_absent`.
+    `stored` is True if the store has it, and False if a durable queue has it. `created` is True for a write with
+    `if_absent`.
     """
 
     key: str
@@ -137,7 +138,10 @@ Patch = Increment | Merge | Expire
 Operation = Put | Get | Delete | Patch | Check
 
 Result = Written | Value | KvcoreError | None
-"""`Put` and `Delete` return `Written`. `Get` and patches return the value. `Check`, and `Get` of a missing key, return None."""
+"""`Put` and `Delete` return `Written`.
+
+`Get` and patches return the value. `Check`, and `Get` of a missing key, return None.
+"""
 
 
 def encode_operation(operation: Operation) -> bytes:
@@ -218,7 +222,8 @@ def parse_results(
 ) -> list[Result]:
     """Return the result of each operation, or raise the error of the whole request.
 
-    A response leaves out white space around JSON. With `exact_values`, such a read has a result for `needs_single_read`.
+    A response leaves out white space around JSON. With `exact_values`, such a read has a result for
+    `needs_single_read`.
     """
     raise_for_status(response)
     items = parse_json(response, wire.BatchResults).data

@@ -179,7 +179,10 @@ def _should_retry(operation: Operation, result: Result) -> bool:
 
 
 def _was_not_applied(result: Result) -> bool:
-    """Return True if an attempt has certainly changed nothing. A `RequestError` can stand for an unreadable response."""
+    """Return True if an attempt has certainly changed nothing.
+
+    A `RequestError` can stand for an unreadable response.
+    """
     return result.outcome == "not-applied" if isinstance(result, UnavailableError) else isinstance(result, AccessError)
 
 

@@ -137,13 +137,15 @@ class Client(_BaseClient[Connections]):
     `headers`: more headers for every request.
     `transport`, `sleep` and `clock` (in seconds) are for kvcore's tests.
 
-    The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if one is invalid.
+    The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if one
+    is invalid.
 
     Every method except a watch retries requests as `retries` says. After that, it raises one of these errors:
 
-    * `UnavailableError`: the node did not respond, or cannot do this now. If `outcome` is "not-applied", nothing was changed.
-      If it is "unknown", the write may have happened, or may still happen. You can safely call the method again, except for
-      conditional writes, patches and transactions. For these, pass the same `idempotency_key` both times.
+    * `UnavailableError`: the node did not respond, or cannot do this now. If `outcome` is "not-applied", nothing was
+      changed. If it is "unknown", the write may have happened, or may still happen. You can safely call the method
+      again, except for conditional writes, patches and transactions. For these, pass the same `idempotency_key` both
+      times.
     * `RateLimitedError`, an `UnavailableError`: this token or address has sent too many requests.
     * `RequestError`: the request is invalid.
     * `UnauthenticatedError`, `ForbiddenError`: the token is missing, unknown, or does not allow this.
@@ -239,7 +241,9 @@ class Client(_BaseClient[Connections]):
             yield self._run_steps(watch.next_page())
 
     def lock(self, name: str, *, ttl_s: float = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
-        """Return a lock on the key `name`, for one `with` block. The block waits for the lock, renews it, and releases it.
+        """Return a lock on the key `name`, for one `with` block.
+
+        The block waits for the lock, renews it, and releases it.
 
         `ttl_s`: the lock expires this many seconds after its last renewal.
         `timeout_s`: how long to wait for it. 0 tries once, and None waits without a limit.

@@ -89,7 +89,10 @@ class AsyncConnections:
 
 
 def _discard(dispatcher: AsyncDispatcher | None) -> None:
-    """Close the transport of a closed event loop, which may not have closed its generators. There is nothing to wait for."""
+    """Close the transport of a closed event loop, which may not have closed its generators.
+
+    There is nothing to wait for.
+    """
     if dispatcher is not None:
         with suppress(StopIteration, RuntimeError):
             dispatcher.close().send(None)

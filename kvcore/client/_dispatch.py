@@ -22,7 +22,10 @@ from kvcore.errors import KvcoreError, UnavailableError, unwrap
 __all__ = ("AsyncDispatcher", "AsyncTransport", "Dispatcher", "Transport")
 
 _MAX_JOINABLE_IN_THREADS: Final = 8
-"""Threads arrive one by one, so only those beyond this number are joined. With fewer, slow calls would delay the others."""
+"""Threads arrive one by one, so only those beyond this number are joined.
+
+With fewer, slow calls would delay the others.
+"""
 _MAX_JOINABLE_IN_TASKS: Final = 32
 """So many full batches stay below the 10,000 items that may wait in a node."""
 _DEADLINE_TOLERANCE_S: Final = 0.05
@@ -240,7 +243,7 @@ def _start_generator(generator: AsyncGenerator[None], loop: asyncio.AbstractEven
 
 
 async def _close_at_end(transport: AsyncTransport) -> AsyncGenerator[None]:
-    """Close a transport with this generator. asyncio closes generators when they are deleted, and before a loop ends."""
+    """Close a transport with this generator. asyncio closes generators on deletion, and before a loop ends."""
     pid = os.getpid()
     try:
         yield

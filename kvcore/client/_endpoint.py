@@ -137,7 +137,10 @@ class Endpoint:
 
 
 def get_connect_timeout_s(timeout_s: float) -> float:
-    """Return how long connecting may take. It ends before the attempt does, so its failure is known as "not-applied"."""
+    """Return how long connecting may take.
+
+    It ends before the attempt does, so its failure is known as "not-applied".
+    """
     return min(timeout_s * 0.9, _MAX_CONNECT_TIMEOUT_S)
 
 
@@ -157,8 +160,8 @@ def _parse_node_url(text: str) -> Url:
 def get_proxy(url: Url, socks_package: tuple[str, str]) -> Url | None:
     """Return the proxy for a URL, or None.
 
-    The variables are HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY, in upper or lower case. Nodes on this machine never
-    need a proxy.
+    The variables are HTTP_PROXY, HTTPS_PROXY, ALL_PROXY and NO_PROXY, in upper or lower case. Nodes on this machine
+    never need a proxy.
 
     Raises:
         SettingsError: the variable does not have the URL of a usable proxy.

@@ -167,7 +167,10 @@ class LockState:
             return None
 
     def _wait_for_change(self, cursor: str, wake_at: float) -> Steps[str | None]:
-        """Wait until the key changes, or until `wake_at`. Return the next cursor, or None if the feed did not respond."""
+        """Wait until the key changes, or until `wake_at`.
+
+        Return the next cursor, or None if the feed did not respond.
+        """
         if not self._watch_slots.acquire(blocking=False):
             return None
         try:

@@ -117,10 +117,9 @@ class Operations:
     ) -> Steps[Value | str | None]:
         """Return the value of a key, or None if the key does not exist.
 
-        `min_version`: return this version or a newer one, and wait up to `wait_s` (at most 10) for it.
-        `from_store`: read from the store, not from the cache.
-        `if_none_match`: a value from an earlier read, or its version. If the key still has this version, the node does not send the
-        value again, and this returns what you passed.
+        `min_version`: return this version or a newer one, and wait up to `wait_s` (at most 10) for it. `from_store`:
+        read from the store, not from the cache. `if_none_match`: a value from an earlier read, or its version. If the
+        key still has this version, the node does not send the value again, and this returns what you passed.
 
         Raises:
             VersionNotReachedError: the key did not reach `min_version` in time.
@@ -184,13 +183,11 @@ class Operations:
 
         This includes dataclasses and msgspec Structs. `Value.json` reads them back by type.
 
-        `ttl_s`: the key expires after this number of seconds, rounded up to whole ones.
-        `ack`: return as soon as a durable queue has the write ("accepted"), or when the store has it ("stored"). By default
-        the node decides.
-        `if_match`: write only if the key has this version, or exists at all ("*").
-        `if_absent`: write only if the key does not exist.
-        `idempotency_key`: makes it safe to repeat a conditional write. True creates one for this call, and False sends none.
-        Pass your own to repeat the write in another call.
+        `ttl_s`: the key expires after this number of seconds, rounded up to whole ones. `ack`: return as soon as a
+        durable queue has the write ("accepted"), or when the store has it ("stored"). By default the node decides.
+        `if_match`: write only if the key has this version, or exists at all ("*"). `if_absent`: write only if the key
+        does not exist. `idempotency_key`: makes it safe to repeat a conditional write. True creates one for this call,
+        and False sends none. Pass your own to repeat the write in another call.
 
         Raises:
             ConditionFailedError: the key has another version, which is in `version`.
@@ -225,8 +222,8 @@ class Operations:
     ) -> Steps[Value]:
         """Add to a counter, and return its new value. A counter is a signed 64-bit integer, and starts at 0.
 
-        `ttl_s` applies only if this creates the key. The other parameters are those of `put`, but `idempotency_key` needs no
-        condition. So an increment counts once, even if the client retries it.
+        `ttl_s` applies only if this creates the key. The other parameters are those of `put`, but `idempotency_key`
+        needs no condition. So an increment counts once, even if the client retries it.
 
         Raises:
             WrongTypeError: the value is not a JSON integer.
@@ -258,7 +255,9 @@ class Operations:
     def expire(
         self, key: str, ttl_s: float | None, *, if_match: str | None = None, idempotency_key: str | bool = True
     ) -> Steps[Value]:
-        """Set the expiry of a key to `ttl_s` seconds from now, or remove it with None. Return the value and its new version.
+        """Set the expiry of a key to `ttl_s` seconds from now, or remove it with None.
+
+        Return the value and its new version.
 
         Raises:
             KeyNotFoundError: the key does not exist.
@@ -286,8 +285,8 @@ class Operations:
     ) -> Steps[dict[str, Written]]:
         """Write any number of values, in a few requests. The parameters are those of `put`.
 
-        This is not a transaction. If a write fails, its error is raised, and the others may have been applied. It is safe to
-        call this again. `batch` returns the result of each write instead.
+        This is not a transaction. If a write fails, its error is raised, and the others may have been applied. It is
+        safe to call this again. `batch` returns the result of each write instead.
         """
         puts = (Put(to_key(key), value, media_type, ttl_s) for key, value in values.items())
         return self._run_many({put.key: put for put in puts}, ack)
@@ -307,16 +306,16 @@ class Operations:
     ) -> Steps[list[Result]]:
         """Run many operations in a few requests, and return the result of each, in the same order.
 
-        This is not a transaction: an operation that fails has its error as its result, and the others continue. Operations
-        are retried under the same rules as single ones. Operations on the same key are done in their order.
+        This is not a transaction: an operation that fails has its error as its result, and the others continue.
+        Operations are retried under the same rules as single ones. Operations on the same key are done in their order.
 
-        `max_operations` and `max_bytes` limit one request. The defaults match those of a node. If a node has lower limits,
-        the client sends smaller requests.
+        `max_operations` and `max_bytes` limit one request. The defaults match those of a node. If a node has lower
+        limits, the client sends smaller requests.
 
         Raises:
             RequestError: an operation is invalid. Nothing was sent.
-            KvcoreError: the first request failed. If a later request fails, its error is the result of its operations, and
-                the remaining operations are not sent.
+            KvcoreError: the first request failed. If a later request fails, its error is the result of its operations,
+                and the remaining operations are not sent.
         """
 
         def read(key: str) -> Steps[Value | None]:
@@ -332,8 +331,8 @@ class Operations:
 
         The operations run in order on one snapshot of the store, and see the writes before them.
 
-        `idempotency_key` covers the whole transaction, so the operations must not have their own. True creates one if the
-        transaction writes, and False sends none. Pass your own to repeat the transaction in another call.
+        `idempotency_key` covers the whole transaction, so the operations must not have their own. True creates one if
+        the transaction writes, and False sends none. Pass your own to repeat the transaction in another call.
 
         Raises:
             ConditionFailedError: nothing was changed. `operations` lists the conditions that failed.
@@ -385,7 +384,8 @@ class Operations:
         """Return a page of the keys that begin with a prefix, in the order of their bytes.
 
         `start`, `end`: only keys with `start <= key < end`, also with `reverse`, which lists in descending order.
-        `delimiter`: keys that have it after the prefix are left out, and their folders are in the `prefixes` of the page.
+        `delimiter`: keys that have it after the prefix are left out, and their folders are in the `prefixes` of the
+        page.
 
         Pass the `cursor` of a page to get the next one. It is None on the last page, works on every node, and does not
         expire. A page can be empty and not be the last.

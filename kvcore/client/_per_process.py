@@ -12,7 +12,10 @@ T = TypeVar("T")
 
 
 class PerProcess(Generic[T]):
-    """A value that each process creates for itself. It compares process ids, because uWSGI runs no `os.register_at_fork` hooks."""
+    """A value that each process creates for itself.
+
+    It compares process ids, because uWSGI runs no `os.register_at_fork` hooks.
+    """
 
     def __init__(self, create: Callable[[], T]) -> None:
         self._create = create

@@ -24,7 +24,10 @@ __all__ = ("Group", "RequestQueue", "Waiter")
 
 _MAX_OPERATIONS: Final = 250
 _MAX_BYTES: Final = 256 << 10
-"""The limits of a joined batch. They are far below those of a node, which can start on one while the next is on its way."""
+"""The limits of a joined batch.
+
+They are far below those of a node, which can start on one while the next is on its way.
+"""
 _SHARED_REFUSALS: Final = (401, 429)
 """Each call would get these statuses alone too."""
 
@@ -57,7 +60,10 @@ class Group:
         self.task: Any = None
 
     def build_batch(self) -> Call[ReceivedResponse] | None:
-        """Return the request of the joined calls, or None if one of them is invalid. Reads of one key share an operation."""
+        """Return the request of the joined calls, or None if one of them is invalid.
+
+        Reads of one key share an operation.
+        """
         joins = self._joins = cast("list[Join]", [waiter.attempt.call.join for waiter in self.waiters])
         operations = {join.operation.key: join.operation for join in joins}
         self._operations = list(operations.values())
@@ -69,7 +75,10 @@ class Group:
         return build_batch_call(payloads, lambda response: response, ack=joins[0].ack, from_store=joins[0].from_store)
 
     def split_reply(self, reply: ReceivedResponse | KvcoreError | None) -> list[object]:
-        """Return what each call gets from the response to the batch, or from its error. None stands for an invalid batch."""
+        """Return what each call gets from the response to the batch, or from its error.
+
+        None stands for an invalid batch.
+        """
         if isinstance(reply, ReceivedResponse) and reply.status == 200:
             try:
                 results = parse_results(self._operations, reply, exact_values=True)
@@ -93,9 +102,10 @@ def _get_reply(join: Join, result: object) -> object:
 
 
 class RequestQueue:
-    """Limits the requests in progress to `max_requests`, and those of calls that can be joined to `max_joinable` of each kind.
+    """Limits requests in progress to `max_requests`, and those of joinable calls to `max_joinable` of each kind.
 
-    Only calls of one kind are joined, so a cached read never waits for a write, and an accepted write never for the store.
+    Only calls of one kind are joined, so a cached read never waits for a write, and an accepted write never for the
+    store.
     """
 
     def __init__(self, max_requests: int, max_joinable: int) -> None:

@@ -40,8 +40,8 @@ MAX_ATTEMPT_S: Final = 1e6
 class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How often a client sends a request, and how long it waits.
 
-    `tries` is the maximum number of attempts. Each may take `try_timeout_s` without receiving anything, and all of them,
-    with the pauses between them, `deadline_s`.
+    `tries` is the maximum number of attempts. Each may take `try_timeout_s` without receiving anything, and all of
+    them, with the pauses between them, `deadline_s`.
 
     The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
     random by up to half. If the node sends `Retry-After`, that time is added.
@@ -61,7 +61,10 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Join(msgspec.Struct, frozen=True):
-    """A call as an operation of a batch. Calls can share a batch if they have the same `kind`, `ack` and `from_store`."""
+    """A call as an operation of a batch.
+
+    Calls can share a batch if they have the same `kind`, `ack` and `from_store`.
+    """
 
     operation: Any
     kind: Literal["read", "write", "conditional"]
@@ -92,7 +95,9 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
 
 
 class Attempt(msgspec.Struct, frozen=True):
-    """A request to send now. It may wait `timeout_s` for the node, and `deadline_s` including the wait for a connection.
+    """A request to send now.
+
+    It may wait `timeout_s` for the node, and `deadline_s` including the wait for a connection.
 
     `is_urgent`: it does not queue behind the other calls of the client.
     """
@@ -208,7 +213,8 @@ class Retrier:
             except UnavailableError as error:
                 delay_s = attempts.next_delay_s(error)
             except KvcoreError as error:
-                # A failed condition covers all attempts, which share an idempotency key. Other refusals cover only the last.
+                # A failed condition covers all attempts, which share an idempotency key. Other refusals cover only the
+                # last.
                 if attempts.may_have_applied and not isinstance(error, ConditionFailedError):
                     raise UnavailableError(f"an attempt failed, and its retry was refused: {error}") from error
                 raise

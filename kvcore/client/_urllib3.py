@@ -72,7 +72,10 @@ class Urllib3Transport:
 
 
 class _IdleConnections:
-    """A stack for urllib3's pool. `queue.LifoQueue` can stay locked after an exception from a signal handler, or a fork."""
+    """A stack for urllib3's pool.
+
+    `queue.LifoQueue` can stay locked after an exception from a signal handler, or a fork.
+    """
 
     def __init__(self, maxsize: int) -> None:
         self._connections: list[Any] = []
@@ -125,7 +128,7 @@ def _apply_deadline(sock: Any) -> None:
 
 
 def _extend_pool(pool_class: Any, endpoint: Endpoint) -> Any:
-    """Return a pool class with our stack, whose connections keep the deadline and raise their own error if they cannot connect.
+    """Return a pool class with our stack, whose connections keep the deadline and raise their own connect error.
 
     urllib3 has the same errors for a failed TLS handshake or proxy as for a connection that breaks after the request.
     """

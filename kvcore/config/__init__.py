@@ -5,8 +5,8 @@
 3. environment variables (`KVCORE_STORE__SQLITE__PATH` is `store.sqlite.path`)
 4. flags
 
-An error names the setting and where its value comes from. Unknown names are errors. A `Secret` such as `password` can come
-from a file, with `password_file`.
+An error names the setting and where its value comes from. Unknown names are errors. A `Secret` such as `password` can
+come from a file, with `password_file`.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ def resolve(
 
     Args:
         plugins: The plugins, which have settings too.
-        file: The TOML file. Default: the file that `KVCORE_CONFIG` names, or `kvcore.toml` in the current folder if it exists.
+        file: The TOML file. Default: the file that `KVCORE_CONFIG` names, or `kvcore.toml` in the current folder if it
+            exists.
         environment: Environment variables. Default: those of the process.
         flags: Text by path, such as "http.port".
 

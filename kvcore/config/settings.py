@@ -162,7 +162,10 @@ ORIGIN_RULE: Final = (
 
 
 def is_origin(text: str) -> bool:
-    """Return True if a browser can send this text as `Origin`. Any page can make it send `null`, so that does not count."""
+    """Return True if a browser can send this text as `Origin`.
+
+    Any page can make it send `null`, so that does not count.
+    """
     return _ORIGIN.fullmatch(text) is not None
 
 

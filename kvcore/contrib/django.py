@@ -117,7 +117,10 @@ class KvcoreCache(BaseCache):
         return too_large
 
     def add(self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Write a value if the key does not exist, atomically. Return False if it exists, or if the value is too large."""
+        """Write a value if the key does not exist, atomically.
+
+        Return False if it exists, or if the value is too large.
+        """
         full_key, ttl_s = self._build_key(key, version), self.get_backend_timeout(timeout)
         data, media_type = _encode(value)
         if ttl_s == 0:

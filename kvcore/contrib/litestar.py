@@ -21,10 +21,11 @@ __all__ = ("KvcoreStore",)
 class KvcoreStore(NamespacedStore):
     """A Litestar store in the keys that begin with `<namespace>/`.
 
-    `url`, `token` and `retries` are those of `AsyncClient`, and all methods can raise its errors. Durations are seconds or
-    a `timedelta`, and are rounded up to whole seconds.
+    `url`, `token` and `retries` are those of `AsyncClient`, and all methods can raise its errors. Durations are seconds
+    or a `timedelta`, and are rounded up to whole seconds.
 
-    Leaving the store as a context manager closes its connections, which its children share. The next call opens new ones.
+    Leaving the store as a context manager closes its connections, which its children share. The next call opens new
+    ones.
 
     Raises:
         SettingsError: `url` is invalid.

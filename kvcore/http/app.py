@@ -116,7 +116,10 @@ def _add_middleware(app: Litestar, instance: Instance, dependencies: dict[str, o
 
 @cache
 def _get_core_litestar() -> Litestar:
-    """Return the application without plugins. It is slow to build and holds no node, so all nodes of a process share it."""
+    """Return the application without plugins.
+
+    It is slow to build and holds no node, so all nodes of a process share it.
+    """
     return _build_node_litestar(())
 
 

@@ -38,8 +38,11 @@ __all__ = (
 logger = logging.getLogger(__name__)
 
 AccessRule = Literal["open", "token", "admin", "all-keys"]
-"""`opt["access"]` of a route: no token; any valid token, since the handler checks each key; a token with the scope admin for all keys;
-a token for all keys."""
+"""`opt["access"]` of a route.
+
+In this order: no token; any valid token, since the handler checks each key; a token with the scope admin for all keys;
+a token for all keys.
+"""
 OpenSetting = Literal["open_console", "open_docs", "open_health", "open_metrics"]
 """`opt["open_if"]` of a route: the setting in `[auth]` that opens it."""
 
@@ -57,9 +60,9 @@ _READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 class RequestAuthorizer:
     """Checks the token of every request, if the node has an authenticator.
 
-    `allowed_hosts` are the names under which clients may reach the node, besides localhost and addresses. None allows any. They
-    protect a node without tokens: a web page could point its own domain at 127.0.0.1 (DNS rebinding), and a browser would
-    then let it use the node.
+    `allowed_hosts` are the names under which clients may reach the node, besides localhost and addresses. None allows
+    any. They protect a node without tokens: a web page could point its own domain at 127.0.0.1 (DNS rebinding), and a
+    browser would then let it use the node.
     """
 
     def __init__(
@@ -126,7 +129,10 @@ class RequestAuthorizer:
         return grant
 
     def _find_rule(self, method: str, path: str) -> AccessRule:
-        """Return the rule of the handler that serves a request. Other methods get the rule that all its handlers share."""
+        """Return the rule of the handler that serves a request.
+
+        Other methods get the rule that all its handlers share.
+        """
         handlers = self._routes.find(path)
         if method in handlers:
             rule = self._get_declared_rule(handlers[method])
@@ -178,7 +184,10 @@ def _is_address(name: str) -> bool:
 
 
 def _build_refusal(scope: HTTPScope, message: str) -> UnauthenticatedError:
-    """Return the error for a request without a valid token. A challenge for Basic would make a browser ask for a password."""
+    """Return the error for a request without a valid token.
+
+    A challenge for Basic would make a browser ask for a password.
+    """
     is_browser = is_from_browser(dict(scope["headers"]))
     return UnauthenticatedError(message) if is_browser else ProgramUnauthenticatedError(message)
 

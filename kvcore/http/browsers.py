@@ -1,7 +1,7 @@
 """Tells the requests of browsers from those of other programs.
 
-A browser that knows Basic credentials adds them to every request for the node, whichever page causes it. So a node never asks a
-browser for them, and accepts them only if the browser says that no other origin is involved.
+A browser that knows Basic credentials adds them to every request for the node, whichever page causes it. So a node
+never asks a browser for them, and accepts them only if the browser says that no other origin is involved.
 """
 
 from __future__ import annotations
@@ -21,5 +21,8 @@ def is_from_browser(headers: Mapping[bytes, bytes]) -> bool:
 
 
 def may_be_cross_origin(headers: Mapping[bytes, bytes]) -> bool:
-    """Return True if a page of another origin may have caused a request. Another port or subdomain is another origin."""
+    """Return True if a page of another origin may have caused a request.
+
+    Another port or subdomain is another origin.
+    """
     return is_from_browser(headers) and headers.get(b"sec-fetch-site") not in (b"same-origin", b"none")

@@ -1,6 +1,7 @@
 """CORS: lets the web pages of some other origins use the API (https://fetch.spec.whatwg.org/#http-cors-protocol).
 
-No response allows credentials, so a page cannot use the cookies or passwords of the browser. It sends a token of its own.
+No response allows credentials, so a page cannot use the cookies or passwords of the browser. It sends a token of its
+own.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """Declares a route once: the signature of its handler defines the parsing, the response and the OpenAPI description.
 
-Litestar accepts unknown and repeated parameters, so the strict readers of `kvcore.http.requests` supply these arguments:
+Litestar accepts unknown and repeated parameters, so the strict readers of `kvcore.http.requests` supply these
+arguments:
 
     path     a Struct with one field: the rest of the path, percent-decoded
     query    a Struct; a handler without it refuses all query parameters

@@ -199,8 +199,8 @@ def check_json_headers(headers: RawHeaders, subject: str) -> None:
     """Check the headers of a request for many keys, or for none.
 
     Raises:
-        InvalidRequestError: there is a condition, or another Content-Type than JSON. A web page cannot make a browser send
-            JSON to another site.
+        InvalidRequestError: there is a condition, or another Content-Type than JSON. A web page cannot make a browser
+            send JSON to another site.
     """
     parsed = parse_write_headers(headers)
     parsed.refuse_condition(subject)

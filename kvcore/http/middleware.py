@@ -1,4 +1,4 @@
-"""What happens to every request before and after its handler: ids and traces, authorization, limits, metrics, the log."""
+"""What happens to every request around its handler: ids and traces, authorization, limits, metrics, the log."""
 
 from __future__ import annotations
 
@@ -74,7 +74,10 @@ _SECURITY_HEADERS: Final = b"cross-origin-resource-policy: same-origin\r\nx-cont
 
 
 class LongLivedResponse(ABC):
-    """A response that waits for events. It does not count as work in progress, and is cancelled if the client disconnects."""
+    """A response that waits for events.
+
+    It does not count as work in progress, and is cancelled if the client disconnects.
+    """
 
     @abstractmethod
     async def respond(self, receive: Receive, send: Send) -> None:
@@ -346,7 +349,7 @@ def _not_found(path: str) -> Response:
 
 
 def _method_not_allowed(method: str, supported: Iterable[str]) -> Response:
-    """Return the response to a method that a path does not support, given those that it has handlers for; also to OPTIONS."""
+    """Return the response to OPTIONS, or to a method that a path does not support, given its methods."""
     methods = {*supported, "OPTIONS"} | ({"HEAD"} if "GET" in supported else set())
     allow = ", ".join(sorted(methods))
     headers = b"allow: %s\r\n" % allow.encode()

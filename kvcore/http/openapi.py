@@ -1,7 +1,7 @@
 """The OpenAPI document: Litestar makes it from the handlers, and msgspec the schemas from their types.
 
-Litestar could also derive parameters and bodies from the signature of a handler. But then it would read the requests itself,
-and less strictly than `kvcore.http.requests`.
+Litestar could also derive parameters and bodies from the signature of a handler. But then it would read the requests
+itself, and less strictly than `kvcore.http.requests`.
 """
 
 from __future__ import annotations
@@ -56,7 +56,10 @@ _EXACTLY_ONE_VALUE: Final[Schema] = {
     "then": {"not": {"required": ["value_base64"]}, "properties": {"media_type": {"enum": [JSON, None]}}},
     "else": {"required": ["value_base64"]},
 }
-"""The rule for requests with an `EmbeddedValue`. Client generators ignore it; they would make a class for each option of a `oneOf`."""
+"""The rule for requests with an `EmbeddedValue`.
+
+Client generators ignore it; they would make a class for each option of a `oneOf`.
+"""
 
 
 def describe_operation(
@@ -69,9 +72,9 @@ def describe_operation(
 ) -> type[Operation]:
     """Return the description of an operation, for the parameter `operation_class` of its handler.
 
-    `responses` has the type of the body for each status, other than problems: a Struct (sent as JSON), bytes, str, or None
-    for no body. `body` is the type of the request body; `Raw` is a JSON merge patch.
-    The first line of the handler's docstring becomes the summary.
+    `responses` has the type of the body for each status, other than problems: a Struct (sent as JSON), bytes, str, or
+    None for no body. `body` is the type of the request body; `Raw` is a JSON merge patch. The first line of the
+    handler's docstring becomes the summary.
     """
     parts: Schema = {
         "parameters": [*_parameters(path, "path"), *_parameters(query, "query"), *_parameters(headers, "header")],

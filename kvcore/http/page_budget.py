@@ -1,7 +1,7 @@
 """The memory that all watchers share for the pages that they are sending (`limits.watcher_bytes`).
 
-As the budget fills, clients that do not read are disconnected, and the pages of the others get shorter. Both continue from
-their cursors. A watcher waits only if a single large change does not fit.
+As the budget fills, clients that do not read are disconnected, and the pages of the others get shorter. Both continue
+from their cursors. A watcher waits only if a single large change does not fit.
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ class Holder(Protocol):
 
 
 class PageBudget:
-    """Counts the encoded changes that watchers hold. Watchers at the same position have the same objects, which count once."""
+    """Counts the encoded changes that watchers hold.
+
+    Watchers at the same position have the same objects, which count once.
+    """
 
     def __init__(self, max_bytes: int, *, clock: Callable[[], float] = time.monotonic) -> None:
         self.used_bytes = 0
@@ -48,7 +51,9 @@ class PageBudget:
         self._turns = asyncio.Semaphore(_PIECES_PER_TURN)
 
     def hold(self, holder: Holder, changes: Sequence[bytes]) -> int:
-        """Count the first changes of a page until `release`, and return their number. It is 0 if the first one does not fit.
+        """Count the first changes of a page until `release`, and return their number.
+
+        It is 0 if the first one does not fit.
 
         A page gets a quarter of the free room, so that many slow clients all get some. Its first change may take more.
         """

@@ -32,8 +32,8 @@ _MAX_HOPS: Final = 16
 class RateLimit:
     """A token bucket for each caller: `rate_per_s` calls per second, and `burst` at once after a pause.
 
-    The state of a bucket is the time at which it will be full again (GCRA, the generic cell rate algorithm). A full bucket
-    is forgotten, and so is the least recently used one when there are too many.
+    The state of a bucket is the time at which it will be full again (GCRA, the generic cell rate algorithm). A full
+    bucket is forgotten, and so is the least recently used one when there are too many.
     """
 
     def __init__(
@@ -122,7 +122,10 @@ class Limiter:
                 raise RateLimitedError("this address sends too many requests", retry_after_s=wait_s)
 
     def check_token(self, grant: Grant) -> None:
-        """Raise RateLimitedError if a token is used for too many requests. Requests without a token have no such limit."""
+        """Raise RateLimitedError if a token is used for too many requests.
+
+        Requests without a token have no such limit.
+        """
         if self._by_token is not None and grant is not UNRESTRICTED and grant is not ANONYMOUS:
             wait_s = self._by_token.take(grant.name)
             if wait_s:
@@ -137,8 +140,8 @@ def _rate_limit(rate_per_s: float | None, burst: int | None) -> RateLimit | None
 class ClientAddressResolver:
     """Finds the caller behind trusted proxies.
 
-    Each proxy appends the address that asked it to `X-Forwarded-For`. So the header is read from its end, as long as the
-    addresses are those of trusted proxies. The client controls anything before them.
+    Each proxy appends the address that asked it to `X-Forwarded-For`. So the header is read from its end, as long as
+    the addresses are those of trusted proxies. The client controls anything before them.
     """
 
     def __init__(self, trusted_proxies: Iterable[str] = ()) -> None:

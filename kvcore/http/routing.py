@@ -1,4 +1,7 @@
-"""Finds the handlers of a path. Authorization and dispatch share this, so they agree on which handler serves a request."""
+"""Finds the handlers of a path.
+
+Authorization and dispatch share this, so they agree on which handler serves a request.
+"""
 
 from __future__ import annotations
 

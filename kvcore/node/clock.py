@@ -1,8 +1,8 @@
 """The hybrid logical clock that stamps every write.
 
-A version is the time in milliseconds, a counter and the node's tag. So versions sort by time if the clocks agree. If they
-do not, a node that has seen a version still stamps higher ones. After Kulkarni and others, "Logical
-Physical Clocks and Consistent Snapshots in Globally Distributed Databases" (2014).
+A version is the time in milliseconds, a counter and the node's tag. So versions sort by time if the clocks agree. If
+they do not, a node that has seen a version still stamps higher ones. After Kulkarni and others, "Logical Physical
+Clocks and Consistent Snapshots in Globally Distributed Databases" (2014).
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ def purge_horizon(settings: Settings, now_ms: int) -> Version:
 class HybridClock:
     """Stamps unique versions, each higher than every version that this node has seen.
 
-    The clock follows the wall clock, and runs ahead of it by at most `max_ahead_ms`. This bound protects a node from the
-    wrong clock of another one. A random tag makes versions unique after a restart, or if the wall clock was set back.
+    The clock follows the wall clock, and runs ahead of it by at most `max_ahead_ms`. This bound protects a node from
+    the wrong clock of another one. A random tag makes versions unique after a restart, or if the wall clock was set
+    back.
     """
 
     def __init__(self, *, max_ahead_ms: int, now_ms: Callable[[], int] = now_ms, tag: str | None = None) -> None:
@@ -131,7 +132,7 @@ class HybridClock:
         return self._last >> _COUNTER_BITS > self._now_ms() + self._max_ahead_ms
 
     def ahead_ms(self) -> int:
-        """Return how far the newest version is ahead of the wall clock, including versions refused in the last minute."""
+        """Return how far the newest version is ahead of the wall clock, with those refused in the last minute."""
         now = self._now_ms()
         refused_ms = self._refused_ms if now - self._refused_at_ms < _SKEW_WINDOW_MS else 0
         return max(0, (self._last >> _COUNTER_BITS) - now, refused_ms - now)

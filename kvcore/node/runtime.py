@@ -217,8 +217,8 @@ async def open_node(
 
     Raises:
         PluginError: a plugin failed.
-        SettingsError: a backend cannot work with its settings, there are no tokens, or other machines could use the node
-            without a token.
+        SettingsError: a backend cannot work with its settings, there are no tokens, or other machines could use the
+            node without a token.
         UnavailableError: a backend cannot be opened now.
     """
     check_exposure(resolved)

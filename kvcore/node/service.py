@@ -171,7 +171,8 @@ class KeyValueService:
     def read_hits(self, keys: Sequence[str], min_versions: Sequence[Version]) -> Awaitable[list[ReadResult | None]]:
         """Return the results of `read` that the cache alone can give. Each key has its own `min_version`, or `ZERO`.
 
-        None: call `read` for this key. It has not been counted in the metrics. With `cache_is_in_process`, this never waits.
+        None: call `read` for this key. It has not been counted in the metrics. With `cache_is_in_process`, this never
+        waits.
         """
         return self._read_path.read_hits(keys, min_versions)
 
@@ -207,7 +208,10 @@ class KeyValueService:
         return await self._prefixes.scan(prefix, key_range or KeyRange(), after=after, limit=limit)
 
     async def scan_folder(self, request: FolderRequest) -> FolderPage:
-        """List the keys and folders directly below a prefix. It sees the same keys as `scan`, and raises the same errors."""
+        """List the keys and folders directly below a prefix.
+
+        It sees the same keys as `scan`, and raises the same errors.
+        """
         return await self._prefixes.scan_folder(request)
 
     async def write(
@@ -319,8 +323,8 @@ class KeyValueService:
 
         A restored entry is stored. Restoring it again is safe. The cache gets no entry that it did not have.
 
-        Errors of single keys: `RequestError` (the entry can never be restored), `UnavailableError` (`outcome` says whether
-        it may have been restored).
+        Errors of single keys: `RequestError` (the entry can never be restored), `UnavailableError` (`outcome` says
+        whether it may have been restored).
         """
         return await self._write_path.restore(entries)
 

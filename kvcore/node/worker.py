@@ -1,8 +1,8 @@
 """The worker: takes writes from the queue, applies them to the store, and refreshes the cache.
 
 It acknowledges a write after both steps, so a crash leads to a redelivery, which is safe. While the store is down, the
-worker keeps what it has received and tries again. If it cannot reach the cache, it leaves the refreshes to other processes: to
-their invalidators, or through the durable channel "refreshes". Any number of workers can run at once.
+worker keeps what it has received and tries again. If it cannot reach the cache, it leaves the refreshes to other
+processes: to their invalidators, or through the durable channel "refreshes". Any number of workers can run at once.
 """
 
 from __future__ import annotations
@@ -69,7 +69,10 @@ class _Backoff:
 
 
 class Worker:
-    """Consumes both channels until it is cancelled. Then it finishes its current deliveries, within `worker.shutdown_s`."""
+    """Consumes both channels until it is cancelled.
+
+    Then it finishes its current deliveries, within `worker.shutdown_s`.
+    """
 
     def __init__(
         self,

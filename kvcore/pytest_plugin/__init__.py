@@ -58,5 +58,6 @@ def kvcore_async_client(kvcore_url: str) -> AsyncClient:
     """Provide an `AsyncClient` of the node at `kvcore_url`."""
     from kvcore.client import AsyncClient
 
-    # The server keeps no connection open, so there is nothing to close. A plain fixture suits every runner and loop scope.
+    # The server keeps no connection open, so there is nothing to close. A plain fixture suits every runner and loop
+    # scope.
     return AsyncClient(kvcore_url)

@@ -35,8 +35,9 @@ _MALFORMED_TOKENS = (
 class AuthenticatorConformance:
     """Opens the authenticator for each test.
 
-    A subclass defines `open_authenticator` and two fixtures. `valid_tokens` maps tokens to their grants. `invalid_tokens` maps
-    descriptions to tokens that must be refused. Both fixtures run before `open_authenticator` is called.
+    A subclass defines `open_authenticator` and two fixtures. `valid_tokens` maps tokens to their grants.
+    `invalid_tokens` maps descriptions to tokens that must be refused. Both fixtures run before `open_authenticator` is
+    called.
     """
 
     pytestmark = pytest.mark.anyio

@@ -147,7 +147,7 @@ class CacheConformance(BackendConformance):
         assert list(await cache.read([prefix])) == [Entry(version(1), value)]
 
     async def test_returns_a_large_value_whole_or_not_at_all(self, cache: Cache, prefix: str) -> None:
-        """An entry that is too large may be left out, even in place of an older one; it is never cut, and nothing older stays."""
+        """An entry that is too large may be left out. It is never cut, and nothing older stays in its place."""
         large = Entry(version(2), bytes(range(256)) * 8192)
         await _fill(cache, {prefix: Entry(version(1), b"small")})
         (is_visible,) = await cache.install([InstallRequest(prefix, large, "", LONG_MS)])
@@ -256,7 +256,7 @@ class CacheConformance(BackendConformance):
     # --- the checkpoint ---
 
     async def test_replaces_only_the_expected_checkpoint(self, cache: Cache, prefix: str) -> None:
-        """Exactly one of many concurrent callers replaces a checkpoint, and an empty string does not match a saved one."""
+        """Exactly one of many concurrent callers replaces a checkpoint. An empty string matches no saved one."""
         if Capability.CHECKPOINT not in self.factory.capabilities:
             return
         keeper = require(cache, Capability.CHECKPOINT)

@@ -322,7 +322,7 @@ class QueueConformance(BackendConformance):
             assert {letter.mutation.key for letter in await dead_letter_queue.dead_letters(1000)} == results.keys()
 
     async def test_lists_dead_letters_oldest_first_if_declared(self, queue: Queue, prefix: str) -> None:
-        """With dead letters: a listing begins with the oldest and has at most as many as asked for; they are counted."""
+        """Dead letters are counted. A listing begins with the oldest, and has at most as many as asked for."""
         dead_letter_queue = self._dead_letters(queue)
         if dead_letter_queue is None:
             return
@@ -389,7 +389,7 @@ class QueueConformance(BackendConformance):
                 await self._assert_empty(queue)
 
     async def test_shares_messages_between_nodes_if_declared(self, settings: msgspec.Struct, prefix: str) -> None:
-        """Nodes that share a queue publish, probe and work for each other; those that do not share see nothing of it."""
+        """Nodes that share a queue publish, probe and work for each other. Other nodes see nothing of it."""
         async with self.open_twice(settings) as (first, second):
             await first.publish("writes", [_mutation(f"{prefix}published", 1)])
             if Capability.SHARED in self.factory.capabilities:

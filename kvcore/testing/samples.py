@@ -55,7 +55,7 @@ MEDIA_TYPES: Final = (JSON, "", "text/plain; charset=utf-8", 'x/y; q="\\"\'%"', 
 
 
 def make_key_of_size(prefix: str, size_bytes: int) -> str:
-    """Return a key that begins with `prefix` and has exactly this size in UTF-8, most of it in characters of four bytes."""
+    """Return a key with a prefix and exactly this size in UTF-8, most of it in characters of four bytes."""
     remaining = size_bytes - len(prefix.encode())
     return prefix + "k" * (remaining % 4) + "\U0001f511" * (remaining // 4)
 

@@ -38,7 +38,7 @@ async def eventually(
 
 
 async def read_all(read: Callable[[Sequence[str]], Awaitable[Sequence[T]]], keys: Sequence[str]) -> list[T]:
-    """Read keys with `Cache.read` or `Store.get`, which may return results for the first ones only, until all are read."""
+    """Read all keys with `Cache.read` or `Store.get`, which may return results for the first ones only."""
     results: list[T] = []
     while len(results) < len(keys):
         chunk = await read(keys[len(results) :])

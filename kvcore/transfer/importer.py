@@ -1,7 +1,7 @@
 """Import: writing the entries of a file in batches, and continuing after an interruption.
 
-Several batches are sent at the same time, but their results are counted in the order of the file. So the number of counted
-entries says where to continue.
+Several batches are sent at the same time, but their results are counted in the order of the file. So the number of
+counted entries says where to continue.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ _MAX_CONCURRENT_BATCHES: Final = 3
 Result = Literal["written", "expired", "newer"] | KvcoreError
 """What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""
 BatchWriter = Callable[[Sequence[Item]], list[Result]]
-"""Writes items and returns the result of each, or raises KvcoreError if the node is unavailable or refuses everything."""
+"""Writes items and returns their results. Raises KvcoreError if the node is unavailable or refuses everything."""
 Batch = list[tuple[Record, Item | Result]]
 """Records, each with the item to send, or with its result if there is nothing to send."""
 
@@ -88,7 +88,9 @@ class ItemWriter:
         self._now_s = now_s
 
     def __call__(self, items: Sequence[Item]) -> list[Result]:
-        """Write items and return the result of each. If the node rejects the batch, bisect it to find the invalid items.
+        """Write items and return the result of each.
+
+        If the node rejects the batch, bisect it to find the invalid items.
 
         Raises:
             KvcoreError: the node is unavailable, or refuses every request.

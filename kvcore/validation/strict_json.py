@@ -121,7 +121,8 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
     `full_body` is the body that contains the document. Error messages give the position in it.
 
     Raises:
-        InvalidRequestError: an object has a member twice, the text is not UTF-8, or a number does not fit into a double.
+        InvalidRequestError: an object has a member twice, the text is not UTF-8, or a number does not fit into a
+            double.
     """
     if not body.isascii():
         try:
@@ -150,7 +151,9 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
 def check_parts(
     body: bytes, parts: Iterable[Mapping[str, msgspec.Raw]], max_bytes: int, outer_members: int = 1
 ) -> None:
-    """Check `{"name": {...}}` or `{"name": [{...}, ...]}` member by member. `parts` has the members of the inner objects.
+    """Check `{"name": {...}}` or `{"name": [{...}, ...]}` member by member.
+
+    `parts` has the members of the inner objects.
 
     Members with more than `max_bytes` are not checked, because they will be refused anyway. `outer_members` is the
     number of members of the outer object, which can also have booleans.

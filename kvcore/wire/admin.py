@@ -122,7 +122,10 @@ class Purged(msgspec.Struct, frozen=True):
 
 
 class Channel(msgspec.Struct, frozen=True):
-    """Messages that wait, messages that are delivered but not acknowledged, and the number of consumers. Null: unknown."""
+    """Messages that wait, messages that are delivered but not acknowledged, and the number of consumers.
+
+    Null: unknown.
+    """
 
     waiting: int | None = None
     unacked: int | None = None

@@ -140,8 +140,8 @@ class Batch(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
 class BatchResult(EmbeddedValue, frozen=True):
     """The result of an operation. `status` is the status that the operation would have had alone.
 
-    A write has `version` and `detail`. A read has `version`, `media_type`, `expires_at` and the value. A patch has all of
-    these. A check has `version` if the key exists. An operation that failed has only `problem`.
+    A write has `version` and `detail`. A read has `version`, `media_type`, `expires_at` and the value. A patch has all
+    of these. A check has `version` if the key exists. An operation that failed has only `problem`.
     """
 
     status: int

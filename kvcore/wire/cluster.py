@@ -79,11 +79,12 @@ class ProcessMetrics(msgspec.Struct, frozen=True, kw_only=True):
 class ClusterMetrics(msgspec.Struct, frozen=True, kw_only=True):
     """What all running nodes and workers did in the last ten seconds. Null: there was nothing to measure.
 
-    `requests_per_s` has the requests for keys by kind: `reads`, `writes`, `deletes`, `listings` and `batches`. The latency is
-    theirs. `errors_per_s` has their errors and those of watchers by status, except 404, 412 and cancellations. `hit_ratio` is
-    the share of reads that the cache served, 0 to 1. `queue_lag_s` is the 99th percentile of the time from accepting a write to
-    storing it, or the age of the oldest write that a worker holds, if that is more. `cache_staleness_s` is the longest time since
-    a node has confirmed that the cache has no stale entries. `detail` says why processes may be missing.
+    `requests_per_s` has the requests for keys by kind: `reads`, `writes`, `deletes`, `listings` and `batches`. The
+    latency is theirs. `errors_per_s` has their errors and those of watchers by status, except 404, 412 and
+    cancellations. `hit_ratio` is the share of reads that the cache served, 0 to 1. `queue_lag_s` is the 99th percentile
+    of the time from accepting a write to storing it, or the age of the oldest write that a worker holds, if that is
+    more. `cache_staleness_s` is the longest time since a node has confirmed that the cache has no stale entries.
+    `detail` says why processes may be missing.
     """
 
     nodes: int
@@ -127,7 +128,10 @@ class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterServer(msgspec.Struct, frozen=True, kw_only=True):
-    """A server of a tier, such as a Redis `master`, `replica` or `sentinel`. An empty `address` or `version` is unknown."""
+    """A server of a tier, such as a Redis `master`, `replica` or `sentinel`.
+
+    An empty `address` or `version` is unknown.
+    """
 
     address: str
     role: str
@@ -137,7 +141,10 @@ class ClusterServer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ClusterTier(msgspec.Struct, frozen=True, kw_only=True):
-    """The cache, queue or store, as the responding node sees it. `degraded`: it works, but a server is not up, or has warnings."""
+    """The cache, queue or store, as the responding node sees it.
+
+    `degraded`: it works, but a server is not up, or has warnings.
+    """
 
     backend: str
     status: Annotated[str, _enum("up", "degraded", "down")]
@@ -148,8 +155,9 @@ class ClusterTier(msgspec.Struct, frozen=True, kw_only=True):
 class Cluster(msgspec.Struct, frozen=True, kw_only=True):
     """All nodes and workers, and the servers of `cache`, `queue` and `store`.
 
-    `degraded`: there are `problems`. `unhealthy`: no node can write. `node` is the id of the node that responds. `queue_waiting`
-    is the number of messages with writes that wait for a worker, or null if it is unknown or there is no queue.
+    `degraded`: there are `problems`. `unhealthy`: no node can write. `node` is the id of the node that responds.
+    `queue_waiting` is the number of messages with writes that wait for a worker, or null if it is unknown or there is
+    no queue.
     """
 
     status: Annotated[str, _enum("healthy", "degraded", "unhealthy")]

@@ -15,9 +15,9 @@ __all__ = ("Alive", "CacheStats", "ComponentHealth", "Health", "NodeCacheStats",
 class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of the cache, queue or store.
 
-    `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is the
-    state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed. `warnings` are settings of the
-    server that void a guarantee.
+    `status` is the result of a ping, which took `ping_ms`. `server` is the name and version of the server. `breaker` is
+    the state of the circuit breaker: closed, open or half-open. `detail` says why the ping failed. `warnings` are
+    settings of the server that void a guarantee.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["up", "down"]})]
@@ -32,9 +32,10 @@ class ComponentHealth(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 class Health(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The health of a node or worker, and of its cache, queue and store, by name.
 
-    `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do its work.
-    `unhealthy`: it cannot; a node still serves reads from its cache. `detail` says what is wrong with the process itself.
-    A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if `ack=accepted` uses its queue.
+    `healthy`: everything works. `degraded`: a component is down, is recovering or has warnings, but the process can do
+    its work. `unhealthy`: it cannot; a node still serves reads from its cache. `detail` says what is wrong with the
+    process itself. A node also has `limits`, `default_ack` for writes without `ack`, and `can_queue_writes` if
+    `ack=accepted` uses its queue.
     """
 
     status: Annotated[str, Meta(extra_json_schema={"enum": ["healthy", "degraded", "unhealthy"]})]

@@ -1,4 +1,7 @@
-"""Reading and writing one key: `/kv`, `/kv/{key}` and `/raw`. Also the parts that other requests and responses share."""
+"""Reading and writing one key: `/kv`, `/kv/{key}` and `/raw`.
+
+Also the parts that other requests and responses share.
+"""
 
 from __future__ import annotations
 
@@ -337,7 +340,7 @@ class PatchBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only
     data: Annotated[PatchData, Meta(examples=[{"key": "visits", "increment": 1}])]
 
 
-# --- responses ----------------------------------------------------------------------------------------------------------
+# --- responses --------------------------------------------------------------------------------------------------------
 
 
 class WrittenVersion(msgspec.Struct, frozen=True):

@@ -314,8 +314,8 @@ def get_problem_name(error: KvcoreError) -> str:
 def build_error(problem: Problem, *, version: str | None = None, retry_after_s: float = 1.0) -> KvcoreError:
     """Return the error that a client raises for a problem.
 
-    `version` is used if the problem does not have one. A type that this client does not know becomes a `RequestError` if
-    the status is below 500, and an `UnavailableError` otherwise.
+    `version` is used if the problem does not have one. A type that this client does not know becomes a `RequestError`
+    if the status is below 500, and an `UnavailableError` otherwise.
     """
     problem_type = _BY_URI.get(problem.type)
     error_class = (problem_type and problem_type.error) or (UnavailableError if problem.status >= 500 else RequestError)

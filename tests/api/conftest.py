@@ -76,7 +76,7 @@ def pgbouncer(database: Database) -> Iterator[tuple[Endpoint, Endpoint]]:
     ]
 )
 def node(request: pytest.FixtureRequest) -> Endpoint:
-    """Provide the embedded node, and in the long run each topology: its NGINX, or a node if the test is about one process."""
+    """Provide the embedded node, and in the long run each topology: its NGINX, or a node for a test of one process."""
     if request.param in ("database_only", "pgbouncer") and request.node.get_closest_marker("needs_cache"):
         pytest.skip("these nodes have no cache")
     endpoints: Endpoint | tuple[Endpoint, Endpoint] = request.getfixturevalue(request.param)

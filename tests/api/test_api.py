@@ -181,7 +181,7 @@ def test_an_expired_key_is_missing_everywhere(client: httpx.Client, request_key:
 
 
 def test_a_read_shows_when_the_value_was_written_and_when_it_expires(request_key: KeyRequest) -> None:
-    """`Last-Modified` and `Expires-At` are set, also with 304; a later write without a time to live removes the expiry."""
+    """`Last-Modified` and `Expires-At` are set, also with 304. A later write without a TTL removes the expiry."""
     earliest = datetime.now(UTC).replace(microsecond=0)
     etag = request_key("PUT", 1, ttl=1000).headers["etag"]
     latest = datetime.now(UTC)

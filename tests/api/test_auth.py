@@ -151,7 +151,7 @@ def test_two_tokens_can_use_the_same_idempotency_key(auth_node: AuthNode, form: 
 
 
 def test_every_operation_is_protected(auth_node: AuthNode) -> None:
-    """Every described operation needs a token unless it is open on purpose, and administration needs `admin` for all keys."""
+    """Every operation needs a token unless it is open on purpose. Administration needs `admin` for all keys."""
     public_paths = {"/health", "/health/live", "/health/ready", "/metrics", "/metrics/cluster", "/metrics/process"}
     for path, item in auth_node.client.get("/docs/openapi.json").json()["paths"].items():
         for method, operation in item.items():
@@ -188,7 +188,7 @@ def test_each_operation_of_a_batch_is_checked(auth_node: AuthNode) -> None:
 
 
 def test_all_refusals_are_alike(auth_node: AuthNode) -> None:
-    """A refusal has the same bytes for every path, existing or not, and for everything that can be wrong with a token."""
+    """A refusal has the same bytes for every path, existing or not, and for every kind of wrong token."""
     bodies_by_status: dict[int, set[str]] = {401: set(), 403: set()}
     targets = ["/kv?key=a/1", "/kv?key=b/missing", "/kv/b/1", "/keys", "/admin/config", "/admin/nothing", "/nothing"]
     tokens = [None, ".", new_token(), auth_node.tokens["expired"], auth_node.tokens["reader"][:-1]]

@@ -80,7 +80,7 @@ def test_an_operation_fails_alone(client: httpx.Client, key: str) -> None:
 
 
 def test_the_largest_batch(client: httpx.Client, key: str) -> None:
-    """A thousand operations and some megabytes are accepted; one more, or a body beyond 8 MiB, is refused as a whole."""
+    """A thousand operations and some megabytes are accepted. One more, or a body beyond 8 MiB, is refused."""
     names = [f"{key}/{number}" for number in range(1000)]
     written = batch(client, *({"op": "put", "key": name, "value": name} for name in names))
     assert {result["status"] for result in written} == {200}

@@ -1,4 +1,4 @@
-"""The Python client where applications use it: forks, threads, event loops, cancellation, proxies and their own types."""
+"""The Python client in applications: forks, threads, event loops, cancellation, proxies and their own types."""
 
 from __future__ import annotations
 

@@ -25,7 +25,7 @@ MEDIA_TYPES = {".css": "text/css", ".js": "text/javascript", ".svg": "image/svg+
 
 
 def test_the_console_runs_only_its_own_files(client: httpx.Client) -> None:
-    """Its policy allows only scripts, styles and requests of this node, and no other page can frame it or learn its address."""
+    """Its policy allows only this node's scripts, styles and requests. No page can frame it or learn its address."""
     headers = client.get("/").headers
     policy = dict(directive.split(" ", 1) for directive in headers["content-security-policy"].split("; "))
     for directive in ("default-src", "base-uri", "form-action", "frame-ancestors"):

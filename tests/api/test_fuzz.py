@@ -65,7 +65,7 @@ def random_request(rng: random.Random) -> bytes:
 
 
 async def run_connection(port: int, rng: random.Random, requests: int) -> list[int]:
-    """Send some requests on one connection, perhaps in parts or not to the end, and return the statuses of the responses."""
+    """Send requests on one connection, perhaps in parts or not to the end, and return the statuses."""
     wire = b"".join(random_request(rng) for _ in range(requests))
     ending = rng.choices(("close", "leave", "half", "stall"), (90, 5, 4, 1))[0]
     if ending == "close":

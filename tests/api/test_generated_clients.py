@@ -1,4 +1,4 @@
-"""The commands and programs of docs/generated-clients.md, which generate clients from the OpenAPI document and use them."""
+"""The commands and programs of docs/generated-clients.md, which generate and use clients from OpenAPI."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def run(script: str, folder: Path) -> str:
 
 @pytest.mark.parametrize(("language", "tool"), [("typescript", "npm"), ("java", "javac"), ("python", "python3")])
 def test_a_generated_client_works(embedded: NodeProcess, tmp_path: Path, language: str, tool: str) -> None:
-    """It puts, gets, lists and deletes, makes a conditional write, and runs a batch with several kinds of operations."""
+    """It puts, gets, lists and deletes, makes a conditional write, and runs a batch of mixed operations."""
     if not shutil.which(tool):
         skip_or_fail(f"{tool} is missing")
     (section,) = re.findall(rf"^## {language}\n(.*?)(?=^## |\Z)", PAGE, re.DOTALL | re.MULTILINE | re.IGNORECASE)

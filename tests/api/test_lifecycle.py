@@ -54,7 +54,7 @@ def test_a_node_that_has_lost_its_database_refuses_writes_and_serves_reads(tmp_p
 
 
 def test_a_draining_node_serves_until_a_second_signal() -> None:
-    """After Ctrl-C it is not ready, and closes each connection with its response; another signal ends even a stalled upload."""
+    """After Ctrl-C it is not ready, and closes connections with their responses. A second signal ends an upload."""
     with (
         running_node({"profile": "memory", "http.drain_s": "3600", "http.shutdown_s": "3600"}) as node,
         make_client(node) as client,

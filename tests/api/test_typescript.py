@@ -1,4 +1,7 @@
-"""The TypeScript client and its Keyv store, installed as an application would. The tests are in the folder `typescript`."""
+"""The TypeScript client and its Keyv store, installed as an application would.
+
+The tests are in the folder `typescript`.
+"""
 
 from __future__ import annotations
 

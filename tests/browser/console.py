@@ -142,8 +142,8 @@ def get_text(client: Client, key: str) -> str | None:
 def collect_errors(context: BrowserContext, url: str, errors: list[str]) -> None:
     """Add the errors of all pages of a context to a list.
 
-    These are errors and warnings in the browser's console, which include violations of the Content-Security-Policy, uncaught
-    exceptions, requests to other hosts, and missing files of the page.
+    These are errors and warnings in the browser's console, which include violations of the Content-Security-Policy,
+    uncaught exceptions, requests to other hosts, and missing files of the page.
     """
 
     def on_console(message: ConsoleMessage) -> None:

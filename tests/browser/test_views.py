@@ -1,4 +1,7 @@
-"""Accessibility of each view, in light mode, in dark mode and on a phone. A screenshot of each is kept in .screenshots."""
+"""Accessibility of each view, in light mode, in dark mode and on a phone.
+
+A screenshot of each is kept in .screenshots.
+"""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ class Service(StrEnum):
 
 
 class Availability(msgspec.Struct, frozen=True):
-    """One service from the moment of a fault on: operations that were served, that failed, and the longest time without one served."""
+    """One service from a fault on: served and failed operations, and the longest time without a served one."""
 
     service: Service
     served: int

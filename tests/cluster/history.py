@@ -1,7 +1,7 @@
 """What clients did and saw while something failed, and the rules that it must obey.
 
-`tests.consistency.checker` checks the values and their order. The rules here add what it does not know: versions, sessions,
-and the cache at rest.
+`tests.consistency.checker` checks the values and their order. The rules here add what it does not know: versions,
+sessions, and the cache at rest.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ class WriteStatus(StrEnum):
 class Write(msgspec.Struct, frozen=True, kw_only=True):
     """A PUT of `value`, or a DELETE (None). Times are monotonic seconds, `version` is that of the acknowledgement.
 
-    `expected` is the condition: None for an unconditional write, `ZERO` for "must not exist", else the version in If-Match.
+    `expected` is the condition: None for an unconditional write, `ZERO` for "must not exist", else the version in
+    If-Match.
     """
 
     client: str
@@ -52,7 +53,10 @@ class KeyState(msgspec.Struct, frozen=True):
 
 
 class Read(msgspec.Struct, frozen=True, kw_only=True):
-    """A GET; `state` is None if the status was not 200 or 404. `in_session`: it sent the newest version that its client knew."""
+    """A GET; `state` is None if the status was not 200 or 404.
+
+    `in_session`: it sent the newest version that its client knew.
+    """
 
     client: str
     key: str
@@ -66,8 +70,8 @@ class Read(msgspec.Struct, frozen=True, kw_only=True):
 class History(msgspec.Struct, kw_only=True):
     """Everything that clients did, and the final state of each key.
 
-    `stored` is what the store has, by key; a key is absent there if it did not reach the highest version acknowledged for it.
-    `cached` is what the cache has, where it has anything.
+    `stored` is what the store has, by key; a key is absent there if it did not reach the highest version acknowledged
+    for it. `cached` is what the cache has, where it has anything.
     """
 
     writes: list[Write] = []

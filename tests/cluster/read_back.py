@@ -21,8 +21,8 @@ _TIMEOUT_S: Final = 60.0  # longer than an abandoned lease
 async def read_back(urls: Sequence[str], history: History) -> None:
     """Add to a history what store and cache have for each of its keys.
 
-    Whatever was accepted gets the time to arrive: the store is asked for the highest version that was acknowledged, and a
-    cache that differs from the store, or does not have the key, is asked again, for 60 s.
+    Whatever was accepted gets the time to arrive: the store is asked for the highest version that was acknowledged, and
+    a cache that differs from the store, or does not have the key, is asked again, for 60 s.
 
     Raises:
         AssertionError: the cache still does not have a key, though asking for it fills it.

@@ -70,7 +70,7 @@ async def count_while_killing(urls: list[str], processes: Sequence[ServerProcess
 
 
 async def increment(connection: Connection, request: str) -> str:
-    """Read the counter and replace it by the next number; return the new version, or "" if another client was faster."""
+    """Replace the counter by the next number. Return the new version, or "" if another client was faster."""
     current = await request_with_retries(connection, "GET", "/kv/counter")
     headers = JSON | {"If-Match": f'"{current.version}"', "Idempotency-Key": request}
     response = await request_with_retries(connection, "PUT", "/kv/counter", headers, b"%d" % (int(current.body) + 1))

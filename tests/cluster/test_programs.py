@@ -135,7 +135,10 @@ def test_ccache_shares_its_results(proxy: NginxProxy, tmp_path: Path) -> None:
 
 
 def test_maven_deploys_with_a_password(proxy: NginxProxy, client: httpx.Client, tmp_path: Path) -> None:
-    """Maven reads the last build number only after a challenge. The file is large enough for NGINX to check the token."""
+    """Maven reads the last build number only after a challenge.
+
+    The file is large enough for NGINX to check the token.
+    """
     required(lambda: find_executable("mvn", package="maven"))
     if not DEPLOY_PLUGIN.exists():
         skip_or_fail("Maven's deploy plugin is not installed (Debian: apt install libmaven-deploy-plugin-java)")

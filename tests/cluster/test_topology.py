@@ -164,7 +164,7 @@ def test_every_node_is_healthy_and_takes_part(topology: Topology, proxy: httpx.C
     wait_until(all_have_responded, timeout_s=60, what="each node has responded")
 
 
-# --- one request in all logs -------------------------------------------------------------------------------------------
+# --- one request in all logs ------------------------------------------------------------------------------------------
 
 
 def wait_for_log_line(logs: Sequence[Path], **members: object) -> dict[str, Any]:
@@ -205,7 +205,7 @@ def test_a_valid_trace_of_the_caller_is_continued(
     assert wait_for_log_line([topology.proxy.access_log], request_id=request_id)["trace_id"] == expected
 
 
-# --- what only the core sees -------------------------------------------------------------------------------------------
+# --- what only the core sees ------------------------------------------------------------------------------------------
 
 
 async def test_a_thousand_readers_of_a_missing_key_cost_one_read_of_the_database(

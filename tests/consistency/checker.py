@@ -1,25 +1,26 @@
 """Checks what clients saw against a register per key, by values and real time. It knows nothing of kvcore.
 
-The operations on a key must have one order in which each read returns the last value written, and each condition has the
-result that its client saw. A refused write is not in this order. A write with an unknown outcome is anywhere after its
-start, or nowhere. An operation comes after all that ended before it began (linearizability), with only these exceptions:
+The operations on a key must have one order in which each read returns the last value written, and each condition has
+the result that its client saw. A refused write is not in this order. A write with an unknown outcome is anywhere after
+its start, or nowhere. An operation comes after all that ended before it began (linearizability), with only these
+exceptions:
 
 1. No-cache reads may miss an accepted write. With faults, conditions and snapshots may too. Unconditional writes and
    final reads may not.
-2. An accepted write may change places with an operation that is at most `skew_s` away. If the key stays cached, it may not
-   change places with a write.
+2. An accepted write may change places with an operation that is at most `skew_s` away. If the key stays cached, it may
+   not change places with a write.
 3. A cached read may be ahead of later reads and conditions, and of unconditional writes that begin within `skew_s`.
 4. Without faults, a cached read may miss writes that were not acknowledged when it began. With faults, it may miss
    whatever was not known to be stored `max_staleness_s` before. An unconfirmed read may miss anything.
-5. A deletion by prefix skips a key that another delete has just removed from the store. So cached reads may miss it until
-   that delete is acknowledged too.
+5. A deletion by prefix skips a key that another delete has just removed from the store. So cached reads may miss it
+   until that delete is acknowledged too.
 
 To record a history:
 
 * Start with keys that do not exist, take all times from one clock, and put each value only once.
 * Record all attempts with one idempotency key as one write, and a deletion by prefix as a delete of each key.
-* Record a transaction key by key. Its reads are snapshots. A write that depends on the old value, such as a patch, has at
-  least the condition "any", which always holds.
+* Record a transaction key by key. Its reads are snapshots. A write that depends on the old value, such as a patch, has
+  at least the condition "any", which always holds.
 * Leave out reads that failed. End with a final read of each key, when the queue is empty.
 * Move on to new keys after about 10,000 operations on each, since the memory grows with the square of that number.
 """
@@ -65,7 +66,10 @@ class Write:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Read:
-    """A read. `value` is None if the key did not exist. A "final" read is a no-cache read after the queue has drained."""
+    """A read.
+
+    `value` is None if the key did not exist. A "final" read is a no-cache read after the queue has drained.
+    """
 
     key: str
     start: float
@@ -180,8 +184,8 @@ _State = tuple[int, int]
 class _Search:
     """A breadth-first search for an order of the operations on one key. Sets of operations are bits of an integer.
 
-    A write is optional if its outcome is unknown and nobody read its value. It gets a place only where another operation
-    needs it, so that many unknown outcomes do not multiply the states.
+    A write is optional if its outcome is unknown and nobody read its value. It gets a place only where another
+    operation needs it, so that many unknown outcomes do not multiply the states.
     """
 
     def __init__(
@@ -319,7 +323,10 @@ class _Search:
         return first.values()
 
     def _optional_candidates(self, todo: int, last: int, unused: int) -> list[int]:
-        """Return the optional writes to try. Of equivalent ones, take the latest: an earlier one fits wherever it does."""
+        """Return the optional writes to try.
+
+        Of equivalent ones, take the latest: an earlier one fits wherever it does.
+        """
         candidates = todo & (self.readers_by_value[None] | self.kinds["failed"] | self.kinds["conditional"])
         ready = self._ready(candidates, todo, ("conditional", *_OBSERVERS))
         ends = {_get_end(self.operations[index]) for index in ready if not self._is_consistent(index, last)}
@@ -368,7 +375,7 @@ class _Search:
 
 
 def _measure_staleness(operations: Sequence[Operation], skew_s: float) -> float:
-    """Return the longest time from a proof that a newer value was stored to the start of a cached read of an older one."""
+    """Return the longest time from proof that a newer value was stored to a cached read of an older one."""
     proofs = [
         operation
         for operation in operations

@@ -29,7 +29,10 @@ def to_checker_condition(condition: Condition) -> checker.Condition:
 
 @dataclass(frozen=True)
 class Outcome:
-    """What a client saw. With "ok", it has a value and a version for each operation. `failed` has the indexes of a 412."""
+    """What a client saw.
+
+    With "ok", it has a value and a version for each operation. `failed` has the indexes of a 412.
+    """
 
     result: checker.Result
     values: Sequence[bytes | None] = ()
@@ -97,7 +100,10 @@ class TransactionClient:
 async def record_transaction(
     client: TransactionClient, keys: Sequence[str], decode: Callable[[bytes], Hashable]
 ) -> list[checker.Operation]:
-    """Run a random transaction or patch, and return what it did to each key. `decode` gives the values of the history."""
+    """Run a random transaction or patch, and return what it did to each key.
+
+    `decode` gives the values of the history.
+    """
     rng = client.rng
     keys = rng.sample(keys, rng.randint(1, len(keys)))
     history: list[checker.Operation] = []

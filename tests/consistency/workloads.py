@@ -1,7 +1,7 @@
 """Workloads of transactions, each with an invariant that it checks only by what its clients saw.
 
-The simulation and the run on real servers share them. They have their own keys, since an unconditional write would break
-an invariant.
+The simulation and the run on real servers share them. They have their own keys, since an unconditional write would
+break an invariant.
 """
 
 from __future__ import annotations
@@ -107,7 +107,10 @@ class WriteSkew(Workload):
 
 
 class Counters(Workload):
-    """Each increment adds 1 to its own digit of a counter. So every value shows how often each increment has counted."""
+    """Each increment adds 1 to its own digit of a counter.
+
+    So every value shows how often each increment has counted.
+    """
 
     _BASE: Final = MAX_ATTEMPTS + 1
     _DIGITS: Final = 30
@@ -144,7 +147,8 @@ class Counters(Workload):
 class Locks(Workload):
     """Holders renew a lock, and commit with a check of it. Some pause beyond its TTL, and then carry on.
 
-    Fencing tokens must rise, and no holder may commit after the next one has the lock. A counter shows the order of commits.
+    Fencing tokens must rise, and no holder may commit after the next one has the lock. A counter shows the order of
+    commits.
     """
 
     def __init__(self, client: TransactionClient, prefix: str) -> None:

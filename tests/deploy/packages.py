@@ -18,11 +18,17 @@ MODELS: Final = {
     "gateway.networking.k8s.io": "@kubernetes-models/gateway-api@0.5.1",
     "monitoring.coreos.com": "@kubernetes-models/prometheus-operator@4.0.0",
 }
-"""Packages with the schemas of custom resources, by API group. Later versions have no schemas that other programs can read."""
+"""Packages with the schemas of custom resources, by API group.
+
+Later versions have no schemas that other programs can read.
+"""
 
 
 def fetch(package: str, folder: Path) -> Path:
-    """Download an npm package into an empty folder and return its archive. Without npm, skip the test, or fail it if `CI` is set."""
+    """Download an npm package into an empty folder and return its archive.
+
+    Without npm, skip the test, or fail it if `CI` is set.
+    """
     npm = required(lambda: find_executable("npm", package="npm"))
     command = [npm, "pack", "--prefer-offline", "--pack-destination", str(folder), package]
     result = subprocess.run(command, capture_output=True, text=True, check=False, timeout=200)

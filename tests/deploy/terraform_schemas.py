@@ -1,7 +1,8 @@
 """Gives Terraform the schemas of providers, so that it can check a configuration without a provider registry.
 
-The schemas are read from the bindings that the CDK Terrain project generates from them and publishes on npm. Terraform gets them from a
-server in this process, through the protocol of provider plugins: github.com/hashicorp/terraform/tree/main/docs/plugin-protocol
+The schemas are read from the bindings that the CDK Terrain project generates from them and publishes on npm. Terraform
+gets them from a server in this process, through the protocol of provider plugins:
+github.com/hashicorp/terraform/tree/main/docs/plugin-protocol
 """
 
 from __future__ import annotations

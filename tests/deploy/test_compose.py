@@ -1,4 +1,4 @@
-"""deploy/compose: its files are valid and fit kvcore. tests/deploy/containers starts the containers, on a Docker engine."""
+"""The files of deploy/compose are valid and fit kvcore. tests/deploy/containers starts them on a Docker engine."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def start(clone: Path, *arguments: str, **variables: str) -> subprocess.Complete
 
 
 def test_the_start_prints_addresses_and_warns_without_a_licence(clone: Path) -> None:
-    """The script prints the consoles and the token, and the environment overrides .env, which overrides the defaults."""
+    """The script prints the consoles and the token. The environment overrides .env, and that the defaults."""
     (clone / ".env").write_text("KVCORE_PORT=1\nRABBITMQ_CONSOLE_PORT=2\n")
     result = start(clone, KVCORE_PORT="3")
     assert re.findall(r"127.0.0.1:(\S+)", result.stdout) == ["3/", "3/docs", "2/", "8081/"]

@@ -78,7 +78,7 @@ def test_kubernetes_accepts_the_resources(overlay: list[Resource], tmp_path: Pat
 
 @pytest.mark.slow
 def test_operators_accept_the_resources(tmp_path: Path) -> None:
-    """Each custom resource has only fields that its published schema has, and so have the alerts for the Prometheus Operator."""
+    """Custom resources, and the alerts for the Prometheus Operator, have only fields of their published schemas."""
     page = (ROOT / "docs/deployment/kubernetes.md").read_text(encoding="utf-8")
     ((script,),) = [re.findall(r"^ *(\{ printf .*alerts\.yml; \}) \| kubectl", page, re.MULTILINE)]
     alerts = subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout

@@ -50,7 +50,10 @@ Shell = Callable[[str], str]
 
 
 def definition(kind: str, folder: Path) -> dict[str, Any]:
-    """Return a definition of a custom resource. Those of the Gateway API have its schemas, the others accept any field."""
+    """Return a definition of a custom resource.
+
+    Those of the Gateway API have its schemas, the others accept any field.
+    """
     group, _, version = CUSTOM_KINDS[kind].partition("/")
     plural = f"{kind.lower()}s"
     schema: dict[str, Any] = {"type": "object", "x-kubernetes-preserve-unknown-fields": True}

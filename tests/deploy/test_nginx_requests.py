@@ -318,7 +318,10 @@ def test_during_maintenance_no_request_reaches_a_node() -> None:
 
 @pytest.mark.parametrize("size", [b"Content-Length: 150000", b"Transfer-Encoding: chunked"])
 def test_a_large_body_is_not_received_without_a_known_token(size: bytes) -> None:
-    """NGINX asks a node first, so nobody without a token can fill the disk. If no node responds, the body is received."""
+    """NGINX asks a node first, so nobody without a token can fill the disk.
+
+    If no node responds, the body is received.
+    """
     refusal = b"HTTP/1.1 401 Unauthorized\r\ncontent-length: 0\r\n\r\n"
     request = request_head(b"POST /batch HTTP/1.1", size, b"Authorization: Bearer wrong")
     with FakeNode(refusal) as node, running_proxy(node.address, limits=LIMITS) as proxy:

@@ -24,7 +24,7 @@ from bench.ycsb import Zipfian
 
 
 def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> LoadStats:
-    """Send 100 requests per second to a server that stalls on the first, responds with these statuses and disconnects."""
+    """Send 100 requests a second to a server that stalls on the first, sends these statuses and disconnects."""
 
     def serve() -> None:
         with listener.accept()[0] as connection:

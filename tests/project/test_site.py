@@ -86,7 +86,10 @@ def test_the_reference_has_each_method_of_each_contract(site: Path) -> None:
 
 
 def test_pages_load_nothing_from_other_servers(site: Path) -> None:
-    """No script, style, font or image has an absolute URL. The theme would fetch Mermaid for a diagram that is not drawn."""
+    """No script, style, font or image has an absolute URL.
+
+    The theme would fetch Mermaid for a diagram that is not drawn.
+    """
     pattern = r'<(?:script|link|img)\b[^>]*(?:src|href)="(?:https?:)?//[^"]*|class="mermaid"'
     pages = [page.read_text(encoding="utf-8") for page in site.rglob("*.html")]
     assert pages

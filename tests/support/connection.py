@@ -104,9 +104,9 @@ class Connection:
 class ProxyConnection(Connection):
     """A connection to NGINX, used as ordinary clients do.
 
-    NGINX may close an idle connection while a request is on its way. So a request on a connection that was used before is sent
-    again if the connection ends before the response begins (RFC 9112, section 9.3.1). Conditional writes carry an
-    Idempotency-Key, as those of `kvcore.client` do.
+    NGINX may close an idle connection while a request is on its way. So a request on a connection that was used before
+    is sent again if the connection ends before the response begins (RFC 9112, section 9.3.1). Conditional writes carry
+    an Idempotency-Key, as those of `kvcore.client` do.
     """
 
     async def request(

@@ -7,8 +7,8 @@ In the top-level conftest.py::
 
     def test_something(redis_servers: RedisServers) -> None: ...
 
-All servers that the selected tests ask for start at the same time, before the first test. A test that stops a server brings it
-back with `restore()`. If a test fails, the report ends with the logs of its servers.
+All servers that the selected tests ask for start at the same time, before the first test. A test that stops a server
+brings it back with `restore()`. If a test fails, the report ends with the logs of its servers.
 
 A test that uses these fixtures gets the marker `servers`. Mark a test yourself only if it starts a server of its own.
 
@@ -70,7 +70,7 @@ def database(pytestconfig: pytest.Config) -> Database:
 
 
 def required(factory: Callable[[], T]) -> T:
-    """Return what `factory` returns; if it needs an executable that is missing, skip the test, or fail if `CI` is set."""
+    """Return what `factory` returns. If an executable is missing, skip the test, or fail if `CI` is set."""
     try:
         return factory()
     except MissingServerError as error:

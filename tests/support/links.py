@@ -1,4 +1,7 @@
-"""A topology in which a single process can be cut off from a server. Each process connects through its own TCP relays."""
+"""A topology in which a single process can be cut off from a server.
+
+Each process connects through its own TCP relays.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A node whose store can be made to reject writes, for tests of dead letters. The node loads this module as a plugin."""
+"""A node whose store can be made to reject writes, for tests of dead letters.
+
+The node loads this module as a plugin.
+"""
 
 from __future__ import annotations
 

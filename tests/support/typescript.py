@@ -23,7 +23,10 @@ ENVIRONMENT: Final = {
 
 
 def run(script: str, folder: Path, **variables: str) -> str:
-    """Run commands that must succeed, and return what they print. Without npm, skip the test, or fail it if `CI` is set."""
+    """Run commands that must succeed, and return what they print.
+
+    Without npm, skip the test, or fail it if `CI` is set.
+    """
     required(lambda: find_executable("npm", package="npm"))
     environment = os.environ | ENVIRONMENT | variables
     result = subprocess.run(

@@ -35,7 +35,8 @@ from kvcore.tracing import REQUEST_CONTEXT, RequestContext
 TRACEPARENT = f"00-{'a1' * 16}-{'b2' * 8}-01"
 OTHER = f"00-{'c3' * 16}-{'d4' * 8}-01"
 
-# Any text, including lone surrogates; above all characters that end lines, change the direction of text or control a terminal.
+# Any text, including lone surrogates; above all characters that end lines, change the direction of text or control a
+# terminal.
 hostile_text = st.text(
     st.one_of(st.characters(exclude_categories=()), st.sampled_from("\n\r\x00\x1b\x7f\x9b\x85\u2028\u202e\ud800\"'\\="))
 )

@@ -1,4 +1,4 @@
-"""An example plugin: remembers the latest mutations that this node applied to the store, and shows them at `GET /audit`."""
+"""An example plugin: shows the latest mutations that this node applied to the store at `GET /audit`."""
 
 from __future__ import annotations
 

@@ -142,7 +142,8 @@ class QueueController(_AdminController):
     async def measure_lag(self, administration: Administration) -> Data[wire.Lag]:
         """Measure how long a write takes through the queue to the store.
 
-        The node sends a probe, which changes nothing. The response is 503 if the probe does not arrive within 5 seconds.
+        The node sends a probe, which changes nothing. The response is 503 if the probe does not arrive within 5
+        seconds.
         """
         return Data(wire.Lag(round(await administration.lag_s(), 6)))
 
@@ -215,7 +216,7 @@ def _audit_log(grant: Grant, action: str) -> Iterator[_AuditRecord]:
         logger.info("%r has asked to %s: %s", grant.name, action, audit.result)
 
 
-# --- converting responses -----------------------------------------------------------------------------------------------
+# --- converting responses ---------------------------------------------------------------------------------------------
 
 
 def _dead_letter_not_found() -> InvalidRequestError:

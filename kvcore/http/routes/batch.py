@@ -91,7 +91,8 @@ class BatchController(Controller):
         """Do many operations.
 
         With `atomic`, they are a transaction: they run in order, and all take effect or none. If conditions fail, the
-        response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no order.
+        response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no
+        order.
         """
         runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
         idempotency_key = runner.check_head(headers)

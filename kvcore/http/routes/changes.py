@@ -77,8 +77,8 @@ class ChangesController(Controller):
     ) -> LongLivedResponse:
         """Watch the keys that begin with a prefix.
 
-        Send the `cursor` of each response as `after` in the next request. With `Accept: text/event-stream`, the response is a
-        stream of Server-Sent Events, one for each change.
+        Send the `cursor` of each response as `after` in the next request. With `Accept: text/event-stream`, the
+        response is a stream of Server-Sent Events, one for each change.
         """
         grant.check("read", query.prefix)
         if query.prefix:
@@ -231,7 +231,10 @@ class _WatchResponse(LongLivedResponse):
         return _Page([change.encoded[form] for change in page.changes], str(page.position), page.more)
 
     async def _next_listing_page(self) -> _Page:
-        """Return existing keys. The position is from before the listing, so the log has everything that the listing misses."""
+        """Return existing keys.
+
+        The position is from before the listing, so the log has everything that the listing misses.
+        """
         prefix = self._query.prefix
         # Get a position, or check that ours has not expired.
         page = await self._feed.read(self._position, prefix, limit=1)

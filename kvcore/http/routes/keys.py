@@ -46,8 +46,8 @@ class KeysController(Controller):
     ) -> KeyPage:
         """List the keys that begin with a prefix.
 
-        The keys are in the order of their bytes. A page can have fewer keys than `limit`. Continue until `cursor` is null.
-        With `delimiter`, the keys in a folder are left out, and the folder appears once in `prefixes`.
+        The keys are in the order of their bytes. A page can have fewer keys than `limit`. Continue until `cursor` is
+        null. With `delimiter`, the keys in a folder are left out, and the folder appears once in `prefixes`.
         """
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant.check("read", query.prefix)
@@ -97,7 +97,10 @@ async def _list_folder(
 
 
 def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanPage:
-    """Return the first keys that have at most `max_bytes` together, but at least one. Values count only `with_values`."""
+    """Return the first keys that have at most `max_bytes` together, but at least one.
+
+    Values count only `with_values`.
+    """
     total = 0
     for count, metadata in enumerate(page.items):
         total += len(_encode(metadata.key)) + with_values * metadata.size_bytes  # JSON escapes control characters
@@ -133,9 +136,9 @@ async def _read_items_with_values(service: KeyValueService, keys: Sequence[str])
 
 # --- cursors ----------------------------------------------------------------------------------------------------------
 
-# A cursor has a digest of the parameters, and a position without the prefix. It does not depend on the node, and does not
-# expire. The position is the last key. With a delimiter it is the bound of the remaining range, because a key would not
-# tell whether its folder was listed.
+# A cursor has a digest of the parameters, and a position without the prefix. It does not depend on the node, and does
+# not expire. The position is the last key. With a delimiter it is the bound of the remaining range, because a key would
+# not tell whether its folder was listed.
 
 
 def _parse_position(query: ListQuery | DeletePageQuery) -> str | None:

@@ -209,8 +209,8 @@ class RawValueController(Controller):
     ) -> Response:
         """Write any bytes.
 
-        The `Content-Type` of the request is stored with them. 201: `If-None-Match: *` created the key. 202: a durable queue
-        has the write, and the store will have it soon.
+        The `Content-Type` of the request is stored with them. 201: `If-None-Match: *` created the key. 202: a durable
+        queue has the write, and the store will have it soon.
         """
         return await _put_raw(service, parser, request.scope, path.key, query, body)
 
@@ -421,7 +421,10 @@ def _build_part_response(value: bytes, part: range, media_type: str, headers: by
 
 @lru_cache(maxsize=4096)  # popular keys are read many times a second
 def _validator_headers(version: Version, now_s: int) -> bytes:
-    """Return `ETag` and `Last-Modified`. The time is never in the future, although another node's clock can be ahead."""
+    """Return `ETag` and `Last-Modified`.
+
+    The time is never in the future, although another node's clock can be ahead.
+    """
     if not version.isalnum():
         raise ValueError("the entry has a damaged version")
     return b'etag: "%s"\r\nlast-modified: %s\r\n' % (

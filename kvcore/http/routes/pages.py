@@ -2,8 +2,8 @@
 
 The pages load nothing from other hosts. Their URLs are relative, so they also work below a path.
 
-The paths of the console's files contain a digest of all of them. So browsers can cache them forever, and a page never mixes two
-versions while nodes are being upgraded.
+The paths of the console's files contain a digest of all of them. So browsers can cache them forever, and a page never
+mixes two versions while nodes are being upgraded.
 """
 
 from __future__ import annotations

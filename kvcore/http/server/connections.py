@@ -50,7 +50,10 @@ class LimitedConnection(ABC):
     held_bytes: int
     """Bytes of responses in memory. The transport keeps all of a response until its last byte is sent."""
     waiting_since: float
-    """When the client began to keep the node waiting. Progress moves it forward. In seconds of the event loop's clock."""
+    """When the client began to keep the node waiting.
+
+    Progress moves it forward. In seconds of the event loop's clock.
+    """
 
     @abstractmethod
     def wait_state(self) -> WaitState | None:
@@ -167,8 +170,8 @@ class ConnectionManager(ServerState):
     def reserve_bytes(self, connection: LimitedConnection, now: float) -> bool:
         """Return True if there is room for what a connection buffers now.
 
-        If too many bytes are buffered, evict those that have buffered the most for the longest. Return False if that is not enough.
-        There is always room for a single large request, even if the limit is lower.
+        If too many bytes are buffered, evict those that have buffered the most for the longest. Return False if that is
+        not enough. There is always room for a single large request, even if the limit is lower.
         """
         while (
             self.buffered_bytes > self.max_buffered_bytes
@@ -197,7 +200,10 @@ class ConnectionManager(ServerState):
             self.check(asyncio.get_running_loop().time())
 
     def check(self, now: float) -> None:
-        """Check every connection. A bug ends the connection that triggers it, so the timeouts of the others still work."""
+        """Check every connection.
+
+        A bug ends the connection that triggers it, so the timeouts of the others still work.
+        """
         for connection in tuple(self._by_activity):
             try:
                 connection.check(now)

@@ -616,7 +616,10 @@ def _parse_shared_query(query: bytes, schema: type[Query]) -> Query:
 
 
 def _parse_read_query(query: bytes) -> tuple[Version, float]:
-    """Return the `min_version` of a read, and the seconds to wait for it. Raise InvalidRequestError if the query is invalid."""
+    """Return the `min_version` of a read, and the seconds to wait for it.
+
+    Raise InvalidRequestError if the query is invalid.
+    """
     match = _MIN_VERSION(query)  # each request has another version, so parse the rest without it
     parsed = _parse_shared_query(match[1] + _ZERO + match[3] if match else query, ReadQuery)
     return Version(match[2].decode() if match else parsed.min_version or ZERO), parsed.wait / 1000

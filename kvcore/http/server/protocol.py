@@ -42,8 +42,9 @@ _HEAD_TOO_LARGE: Final = problem(
 class HttpProtocol(LimitedConnection, UvicornProtocol):
     """One connection.
 
-    It parses requests, passes them to the fast path or the application, responds in order, and lets the client read the last
-    response before the connection closes. The parser calls the methods from `on_message_begin` to `on_message_complete`.
+    It parses requests, passes them to the fast path or the application, responds in order, and lets the client read the
+    last response before the connection closes. The parser calls the methods from `on_message_begin` to
+    `on_message_complete`.
     """
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -101,7 +102,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             try:
                 self.parser.feed_data(data)
             except HttpParserUpgrade as upgrade:
-                # The parser stops after a head that offers another protocol, as Java's HttpClient and `curl --http2` do.
+                # The parser stops after a head that offers another protocol, as Java's HttpClient and `curl --http2`
+                # do.
                 # A server may ignore the offer (RFC 9110, section 7.8): another parser reads the same head without it.
                 data = self._head_without_upgrade() + data[upgrade.args[0] :]
                 self.parser = self._create_parser()
@@ -240,7 +242,10 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             self.manager.fast_path.add(request)
 
     def _send_handler_response(self, response: Response, extra_headers: bytes) -> None:
-        """Write the response of a handler, with extra headers. Through ASGI, it would be taken apart and joined again."""
+        """Write the response of a handler, with extra headers.
+
+        Through ASGI, it would be taken apart and joined again.
+        """
         request = cast("AsgiRequest", self._pending[0])
         request.mark_responded()
         request.keep_alive &= not response.closes_connection
@@ -298,8 +303,9 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
     def close(self) -> None:
         """Close the connection when the client has read its last response.
 
-        If the node closed its socket while the client still sends, the connection would be reset, and the response could be
-        lost (RFC 9112, section 9.6). So it ends its own side only, and ignores what arrives. `check` does the rest.
+        If the node closed its socket while the client still sends, the connection would be reset, and the response
+        could be lost (RFC 9112, section 9.6). So it ends its own side only, and ignores what arrives. `check` does the
+        rest.
         """
         if not self.is_closing():
             self._ignores_input = self._is_half_closed = True
@@ -323,7 +329,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
                 request.disconnect()
 
     def eof_received(self) -> bool:
-        """Return True to keep the connection until a client that sends nothing more, such as `nc -N`, has its responses."""
+        """Return True to keep the connection until a client that has stopped sending has its responses."""
         self._has_eof = True
         complete_requests = [request for request in self._pending if not request.more_body]
         if self._is_half_closed or not complete_requests:

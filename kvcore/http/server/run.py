@@ -89,7 +89,10 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
 
 
 class InstanceServer(UvicornServer):
-    """The server of a node or worker. It prints a startup summary, enforces connection timeouts, and drains before it stops."""
+    """The server of a node or worker.
+
+    It prints a startup summary, enforces connection timeouts, and drains before it stops.
+    """
 
     title = "kvcore"
     pages: tuple[tuple[str, str], ...] = (("health", "/health"), ("metrics", "/metrics"))
@@ -149,7 +152,7 @@ class NodeServer(InstanceServer):
         self.connections.fast_path = FastPath(app, node, self.connections.tasks)
 
     async def drain(self, listeners: list[socket.socket]) -> None:
-        """Serve on until load balancers have noticed, close the port, and give the last connections time for a request."""
+        """Serve until load balancers have noticed, close the port, and let the last connections send a request."""
         if self._feed is not None:
             self._feed.drain()
         if drain_s := self._instance.settings.http.drain_s:
@@ -167,7 +170,10 @@ class NodeServer(InstanceServer):
             await asyncio.sleep(0.05)  # how soon a second signal takes effect
 
     async def _close_port(self, listener: socket.socket) -> None:
-        """Close the port right after accepting all connections that wait. The kernel resets the others, with their requests."""
+        """Close the port right after accepting all connections that wait.
+
+        The kernel resets the others, with their requests.
+        """
         ignore_new_connections(listener)
         await asyncio.sleep(0.01)  # handshakes that have begun can finish
         accepted = []

@@ -55,7 +55,7 @@ def bind_socket(section: str, host: str, port: int) -> socket.socket:
 
 
 def raise_file_limit(max_connections: int) -> int:
-    """Raise the limit of open files as far as needed, and return how many connections it allows, at most `max_connections`.
+    """Raise the limit of open files as needed. Return how many connections it allows, at most `max_connections`.
 
     Half of the open files, at most 1,024, are kept for databases and connections to servers.
     """
@@ -82,7 +82,8 @@ def raise_file_limit(max_connections: int) -> int:
 def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
     """Make the kernel take more data as soon as the client has read a little: see TCP_NOTSENT_LOWAT in tcp(7).
 
-    Otherwise it waits until a third of a buffer of megabytes is free, and a slow client looks like one that does not read.
+    Otherwise it waits until a third of a buffer of megabytes is free, and a slow client looks like one that does not
+    read.
     """
     if _TCP_NOTSENT_LOWAT is not None and (connection := transport.get_extra_info("socket")) is not None:
         with suppress(OSError):  # the connection has just ended

@@ -1,7 +1,7 @@
 """The only module that uses uvicorn's internals.
 
-uvicorn listens, handles signals, and speaks ASGI with the application. The classes for that are not part of its documented
-interface, so `tests/unit/http/test_uvicorn_adapter.py` tests each assumption about them.
+uvicorn listens, handles signals, and speaks ASGI with the application. The classes for that are not part of its
+documented interface, so `tests/unit/http/test_uvicorn_adapter.py` tests each assumption about them.
 """
 
 from __future__ import annotations

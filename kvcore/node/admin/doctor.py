@@ -1,7 +1,7 @@
 """`kvctl doctor`: what is wrong with the servers of each tier, and what to do.
 
-A backend examines its own servers (`BackendFactory.diagnose`). This module checks what all have in common: whether a backend
-works, whether the clocks agree, and whether a plugin is broken.
+A backend examines its own servers (`BackendFactory.diagnose`). This module checks what all have in common: whether a
+backend works, whether the clocks agree, and whether a plugin is broken.
 """
 
 from __future__ import annotations

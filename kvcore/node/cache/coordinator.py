@@ -31,7 +31,10 @@ __all__ = ("CacheCoordinator", "EntryCallback", "Leases", "build_refreshes")
 logger = logging.getLogger(__name__)
 
 _BACKGROUND_TIMEOUT_S: Final = 1.0
-"""The timeout of calls that no client waits for. It is short, because other processes may be able to reach the cache."""
+"""The timeout of calls that no client waits for.
+
+It is short, because other processes may be able to reach the cache.
+"""
 _SCAN_TIMEOUT_S: Final = 2.0
 _WRITER: Final = "w"
 """How the lease ids of writers begin. Those of readers are hex digits."""
@@ -165,8 +168,8 @@ class CacheCoordinator:
     ) -> Sequence[Entry | None]:
         """Take the leases on keys, `load` their entries from the store, and cache them. None: another reader fills it.
 
-        A key with a writer's lease is loaded, but not cached. Waiting would not help: the write may fail, and the writers
-        of a hot key take the lease from each other before any of them fills it.
+        A key with a writer's lease is loaded, but not cached. Waiting would not help: the write may fail, and the
+        writers of a hot key take the lease from each other before any of them fills it.
 
         Like `Store.get`, this may return results for the first keys only. It raises only the errors of `load`.
         """
@@ -211,7 +214,10 @@ class CacheCoordinator:
         return self._peeks.iter_results(keys)
 
     async def reserve(self, keys: Iterable[str]) -> Leases:
-        """Announce writes: take the leases on keys, also from others. If the cache does not respond, none is granted."""
+        """Announce writes: take the leases on keys, also from others.
+
+        If the cache does not respond, none is granted.
+        """
         leases = Leases(_WRITER + self._new_lease_id(), self._release)
         if not self.exists:
             return leases

@@ -1,8 +1,8 @@
 """Keeps the cache in step with the store's change log, and knows whether the cache can be trusted.
 
-Writers update the cache themselves. The invalidator repairs what they could not, because they crashed or were cut off. In
-each round it reads the high watermarks of the log, and makes sure that the *checkpoint* in the cache has reached them. This confirms
-that the cache has nothing older than the store had when the round began.
+Writers update the cache themselves. The invalidator repairs what they could not, because they crashed or were cut off.
+In each round it reads the high watermarks of the log, and makes sure that the *checkpoint* in the cache has reached
+them. This confirms that the cache has nothing older than the store had when the round began.
 
 Every node and worker does this, and skips what another has done. So there is no leader, and clocks need not agree.
 """
@@ -55,8 +55,9 @@ class _OwnCheckpoint:
 class Invalidator:
     """Repairs the cache while `run` runs.
 
-    If the cache ends with this process, only this process can leave it stale. The invalidator then sleeps until `distrust_cache` is
-    called, and stays awake afterwards. It also sleeps if the store has no change log, and clears the cache after each `distrust_cache`.
+    If the cache ends with this process, only this process can leave it stale. The invalidator then sleeps until
+    `distrust_cache` is called, and stays awake afterwards. It also sleeps if the store has no change log, and clears
+    the cache after each `distrust_cache`.
 
     Attributes:
         follows_log: It never sleeps, and neither do those of other processes.
@@ -211,7 +212,10 @@ class Invalidator:
             raise
 
     async def _repair(self, log: ChangeLogReader, checkpoint: str, watermarks: HighWatermarks) -> Position | None:
-        """Refresh the next keys in the log. Return the position after them, or None if the log does not have the checkpoint."""
+        """Refresh the next keys in the log.
+
+        Return the position after them, or None if the log does not have the checkpoint.
+        """
         try:
             versions, position = await log.versions(Position.parse(checkpoint), watermarks)
         except (RequestError, CursorExpiredError):

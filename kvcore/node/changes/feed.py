@@ -1,10 +1,10 @@
 """The change feed of a node: one poller serves all watchers.
 
-In each round, the poller reads the high watermarks of the log. Watchers at the same position share one read: first the keys from
-the log, then the current entries of those keys that one of them wants. Only watchers with a match wake up.
+In each round, the poller reads the high watermarks of the log. Watchers at the same position share one read: first the
+keys from the log, then the current entries of those keys that one of them wants. Only watchers with a match wake up.
 
-Nothing is kept for later. Every entry that a watcher gets was read after it asked, so versions cannot go back, even if the
-watcher comes from another node.
+Nothing is kept for later. Every entry that a watcher gets was read after it asked, so versions cannot go back, even if
+the watcher comes from another node.
 """
 
 from __future__ import annotations
@@ -95,7 +95,9 @@ class Feed:
         """Watchers that start from the beginning take turns too."""
 
     async def read(self, after: Position | None, prefix: str, *, limit: int = MAX_CHANGES, wait_s: float = 0) -> Page:
-        """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one. If `after` is None, start now.
+        """Return up to `limit` changes of keys with a prefix, and wait up to `wait_s` for one.
+
+        If `after` is None, start now.
 
         Raises:
             CursorExpiredError: the log does not continue from this position.

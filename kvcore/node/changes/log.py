@@ -32,7 +32,8 @@ class Position(NamedTuple):
 
     Attributes:
         numbers: The last record of each partition, without the zeros at the end.
-        checksum: A checksum of the epoch and the times of these records. After a restore, other records have the same numbers.
+        checksum: A checksum of the epoch and the times of these records. After a restore, other records have the same
+            numbers.
         partial: If only the first keys of one of these records were read: its partition, and how many keys.
     """
 
@@ -67,7 +68,10 @@ class LogEntry(NamedTuple):
 
 
 class ChangeLogReader:
-    """The log of a store with the capability CHANGES. All methods raise UnavailableError if the store does not respond."""
+    """The log of a store with the capability CHANGES.
+
+    All methods raise UnavailableError if the store does not respond.
+    """
 
     def __init__(self, store: Tier[Store], deadline_s: float = DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
@@ -89,7 +93,9 @@ class ChangeLogReader:
         )
 
     async def read(self, after: Position, watermarks: HighWatermarks) -> Iterator[LogEntry]:
-        """Return the next keys after a position, oldest first. `watermarks` must have been read after the position was made.
+        """Return the next keys after a position, oldest first.
+
+        `watermarks` must have been read after the position was made.
 
         Raises:
             CursorExpiredError: the log does not continue from this position.
@@ -129,7 +135,7 @@ class ChangeLogReader:
     async def _next_records(
         self, after: Position, watermarks: HighWatermarks
     ) -> tuple[list[int], dict[int, int], list[tuple[RecordId, int, ChangeRecord]]]:
-        """Return the number and the time that a position has in each partition, and the next records with their times."""
+        """Return a position's number and time in each partition, and the next records with their times."""
         numbers = [*after.numbers, *[0] * (len(watermarks.numbers) - len(after.numbers))]
         if len(numbers) > len(watermarks.numbers) or any(
             number > end for number, end in zip(numbers, watermarks.numbers, strict=True)
@@ -176,7 +182,10 @@ class ChangeLogReader:
         return remaining
 
     async def _find_first(self, partition: int, end: int) -> int:
-        """Find the first record of a partition by bisection. A scan would have to pass all rows that the database has not vacuumed."""
+        """Find the first record of a partition by bisection.
+
+        A scan would have to pass all rows that the database has not vacuumed.
+        """
         low = 1
         while low < end:
             middle = (low + end) // 2
@@ -211,7 +220,10 @@ def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks) -> list[list
 def _merge_by_time(
     partitions: list[list[RecordId]], headers: dict[RecordId, ChangeRecordHeader], watermarks: HighWatermarks
 ) -> Iterator[RecordId]:
-    """Merge partitions by time. Stop where one has further records, since these may be older than those of the others."""
+    """Merge partitions by time.
+
+    Stop where one has further records, since these may be older than those of the others.
+    """
     cutoff_ids = {ids[-1] for ids in partitions} - set(_record_ids(watermarks.numbers))
     size_bytes = 0
     for record_id in heapq.merge(*partitions, key=lambda record_id: headers[record_id].at_us):

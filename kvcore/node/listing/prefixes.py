@@ -86,7 +86,10 @@ class PrefixOperations:
         return await require(self._store.backend, Capability.LISTING).scan(key_range, limit)
 
     async def _fence(self, prefix: str) -> None:
-        """Store the accepted writes under a prefix, so that a listing finds them. Fence off those that the cache lost."""
+        """Store the accepted writes under a prefix, so that a listing finds them.
+
+        Fence off those that the cache lost.
+        """
         fences = require(self._store.backend, Capability.FENCES)
         version, started_ms = self._clock.stamp(), self._clock.now_ms()
         with read_only_call():

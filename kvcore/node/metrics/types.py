@@ -1,7 +1,7 @@
 """Counters, gauges and histograms that are cheap enough for every request.
 
-Those of prometheus_client lock a mutex for each value, and search the buckets of a histogram one by one. A node counts in
-one thread only. `MetricFamilies` gives the values to prometheus_client, which writes them out.
+Those of prometheus_client lock a mutex for each value, and search the buckets of a histogram one by one. A node counts
+in one thread only. `MetricFamilies` gives the values to prometheus_client, which writes them out.
 """
 
 from __future__ import annotations
@@ -93,7 +93,10 @@ class Histogram:
         self._sum += value
 
     def buckets(self) -> dict[float, float]:
-        """Return the number of values in each bucket by its upper bound. Those above all bounds count for the last bucket."""
+        """Return the number of values in each bucket by its upper bound.
+
+        Those above all bounds count for the last bucket.
+        """
         counts: dict[float, float] = dict(zip(self._bounds, self._counts, strict=False))
         counts[self._bounds[-1]] += self._counts[-1]
         return counts

@@ -340,7 +340,9 @@ class ReadPath:
         return self._build_results(dict.fromkeys(timed_out, error) | newer, cache_statuses, now_ms)
 
     async def wait_for_versions(self, min_versions: Mapping[str, Version], wait_s: float) -> set[str]:
-        """Wait until the store has these versions, or newer ones. Return the keys for which it does not have them in time.
+        """Wait until the store has these versions, or newer ones.
+
+        Return the keys for which it does not have them in time.
 
         Raises:
             OverloadedError: too many requests wait for a version.

@@ -98,7 +98,8 @@ class Batcher(Generic[Item, Result]):
 
     * `call` returns results or errors in the order of its items. It may return those of the first items only: the rest
       is queued again.
-    * With `coalesce`, equal waiting items are sent once. An item never joins a running call, whose result may be too old.
+    * With `coalesce`, equal waiting items are sent once. An item never joins a running call, whose result may be too
+      old.
     * A caller that stops waiting never cancels a bulk call. Its items are left out of further calls.
     * Items keep their order. `item_size` returns the bytes of an item; a call takes at most `batch_bytes`, or one item.
     * With `traced`, `REQUEST_CONTEXT` has the traces of all requests during a bulk call.
@@ -145,8 +146,8 @@ class Batcher(Generic[Item, Result]):
         Args:
             items: The items.
             deadline_at: A time of the event loop. Items that have no result by then get `UnavailableError`.
-            on_result: Called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and of all
-                items that have none yet.
+            on_result: Called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and
+                of all items that have none yet.
         """
         if not items:
             return

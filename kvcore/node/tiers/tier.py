@@ -1,7 +1,7 @@
 """A tier of a running node: its backend behind a deadline and a circuit breaker.
 
-A call to a broken tier takes at most the deadline. After a few failures in a row the breaker opens, and calls fail at once
-until a trial call succeeds.
+A call to a broken tier takes at most the deadline. After a few failures in a row the breaker opens, and calls fail at
+once until a trial call succeeds.
 """
 
 from __future__ import annotations
@@ -63,7 +63,8 @@ class Tier(Generic[B]):
         settings: The name of the backend, and the deadline of its calls.
         tuning: The other limits of its calls.
         clock: Returns seconds, for the circuit breaker.
-        call_observer: Returns the function that is called with the outcome of each call, given the name of the operation.
+        call_observer: Returns the function that is called with the outcome of each call, given the name of the
+            operation.
         on_state_change: Called with each new state of the circuit breaker.
         on_refused: Called for each call that the circuit breaker refused.
         tracer: Makes a span for each call.
@@ -149,7 +150,8 @@ class Tier(Generic[B]):
                 raise
             except (KeyboardInterrupt, GeneratorExit):
                 raise
-            # A bug in a backend must not stop the node. SystemExit and panics of Rust extensions are not an `Exception`.
+            # A bug in a backend must not stop the node. SystemExit and panics of Rust extensions are not an
+            # `Exception`.
             except BaseException as error:
                 task = asyncio.current_task()
                 if isinstance(error, asyncio.CancelledError) and (task is None or task.cancelling()):
@@ -185,7 +187,10 @@ class Tier(Generic[B]):
     def guarded_slow(
         self, operation: str, deadline_s: float, call: Callable[P, Awaitable[Result]]
     ) -> Callable[P, Awaitable[Result]]:
-        """Return `guarded` for an operation that may be slow. Missing the deadline does not open the circuit breaker."""
+        """Return `guarded` for an operation that may be slow.
+
+        Missing the deadline does not open the circuit breaker.
+        """
         deadline_s = max(deadline_s, self.settings.deadline_s)
         return self.guarded(operation, call, deadline_s=deadline_s, slow_is_failure=False)
 
@@ -221,7 +226,10 @@ class Tier(Generic[B]):
         coalesce: bool = False,
         observe: Callable[[int], None] | None = None,
     ) -> Batcher[Item, Result]:
-        """Return a batcher over `call`, with this tier's limits. `item_size` returns the approximate size of an item in bytes."""
+        """Return a batcher over `call`, with this tier's limits.
+
+        `item_size` returns the approximate size of an item in bytes.
+        """
         return Batcher(
             call,
             name=self.name,

@@ -177,7 +177,8 @@ class Evaluation:
         now_ms: The time before the store was asked. It decides expiry, so that a slow reply expires no key.
         horizon: See `kvcore.node.clock.purge_horizon`.
         has_queue: A version that the store lacks may be that of a queued write.
-        max_bytes: The max size of the values that one request reads and updates. A group ends when it reaches this size.
+        max_bytes: The max size of the values that one request reads and updates. A group ends when it reaches this
+            size.
 
     Attributes:
         results: One result for each request that has run, in order.
@@ -202,7 +203,8 @@ class Evaluation:
         self.saved_results: dict[bytes, bytes] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
-        # A deletion by prefix does not find a key that has expired. A renewal that began earlier must not bring it back.
+        # A deletion by prefix does not find a key that has expired. A renewal that began earlier must not bring it
+        # back.
         for key, fence in snapshot.fences.items():
             if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(clock.now_ms()):
                 self._entries[key] = Entry(entry.version)

@@ -34,8 +34,8 @@ class Check(msgspec.Struct, frozen=True, gc=False):
 class Patch(msgspec.Struct, frozen=True, gc=False):
     """An update of a key: add `increment` to a counter, apply the JSON merge patch `merge`, or only set the TTL.
 
-    `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the patch
-    creates the key. `condition` and `idempotency_key` are as in `Write`, but the key needs no condition.
+    `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the
+    patch creates the key. `condition` and `idempotency_key` are as in `Write`, but the key needs no condition.
     """
 
     key: str

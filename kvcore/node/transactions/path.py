@@ -259,7 +259,10 @@ class TransactionPath:
         return [self._repeat_once(pending) or copy_error(error) for pending in group]
 
     def _repeat_once(self, pending: PendingTransaction) -> Deferral | None:
-        """Let a request with an idempotency key outlive a broken connection. After a timeout, a repeat only adds load."""
+        """Let a request with an idempotency key outlive a broken connection.
+
+        After a timeout, a repeat only adds load.
+        """
         age_s = asyncio.get_running_loop().time() - (pending.deadline_at - self._limits.write_deadline_s)
         if not pending.digest or pending.in_doubt or age_s >= self._settings.store.deadline_s / 2:
             return None
@@ -275,7 +278,8 @@ class TransactionPath:
         transaction = Transaction(
             keys=sorted({operation.key for pending in group for operation in pending.operations}),
             value_keys=frozenset(key for pending in group for key in pending.value_keys),
-            # A refused request runs alone, and reads only its saved result. That may be a little larger than its values.
+            # A refused request runs alone, and reads only its saved result. That may be a little larger than its
+            # values.
             max_bytes=_UNLIMITED_BYTES if group[0].refusal else self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),

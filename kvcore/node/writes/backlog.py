@@ -42,7 +42,9 @@ class Backlog:
         self._direct_writer = direct_writer
 
     async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
-        """Store the cached entries that are newer than the stored ones, given their versions. Return the stored versions.
+        """Store the cached entries that are newer than the stored ones, given their versions.
+
+        Return the stored versions.
 
         This does not depend on the workers. `deadline_at` is a time of the event loop.
 

@@ -78,10 +78,12 @@ class QueuedWriter:
     ) -> dict[Version, ApplyResult | KvcoreError]:
         """Make accepted writes visible to the next read: in the cache, or else in the store.
 
-        Return the results of those that must not get 202, by version: a fence has stopped them, or the store is overloaded.
+        Return the results of those that must not get 202, by version: a fence has stopped them, or the store is
+        overloaded.
         """
         installed = await self._cache.install_accepted(writes)
-        # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the write.
+        # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the
+        # write.
         now_s = asyncio.get_running_loop().time()
         cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
         remaining = [

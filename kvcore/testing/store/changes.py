@@ -24,7 +24,10 @@ class ChangeLogTests(StoreFixtures):
 
     @pytest.fixture
     def replace_store(self, settings: msgspec.Struct, tmp_path: Path) -> Callable[[], msgspec.Struct]:
-        """Return a function that returns the settings of an empty store. The default deletes the files in `tmp_path`."""
+        """Return a function that returns the settings of an empty store.
+
+        The default deletes the files in `tmp_path`.
+        """
 
         def delete_files() -> msgspec.Struct:
             for path in list(tmp_path.rglob("*")):

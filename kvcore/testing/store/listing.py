@@ -27,7 +27,10 @@ class ListingTests(StoreFixtures):
     """A listing has the keys that exist, in order, and comes to its end, in pages of any size."""
 
     async def test_lists_live_keys_with_their_metadata(self, store: Store, prefix: str, write: Write) -> None:
-        """A listing has the version, size, media type and expiry of each key. It omits tombstones and expired entries."""
+        """A listing has the version, size, media type and expiry of each key.
+
+        It omits tombstones and expired entries.
+        """
         if (listing := self.get_listing(store)) is None:
             return
         live = Entry(version(1), b"12345", "text/plain", FUTURE_MS)
@@ -125,7 +128,10 @@ class ListingTests(StoreFixtures):
 
     @pytest.mark.parametrize("reverse", [False, True])
     async def test_a_range_includes_its_start_but_not_its_end(self, store: Store, prefix: str, reverse: bool) -> None:
-        """The bounds mean the same in both directions. They need not exist, and the range may be empty or have no end."""
+        """The bounds mean the same in both directions.
+
+        They need not exist, and the range may be empty or have no end.
+        """
         if (listing := self.get_listing(store)) is None:
             return
         keys = [prefix + name for name in ("b", "b\x01", "d")]
@@ -184,7 +190,7 @@ class ListingTests(StoreFixtures):
         assert [item.key for item in await scan_all(listing, prefix, reverse=True)] == live[::-1]
 
     async def test_lists_each_stable_key_once(self, store: Store, prefix: str, write: Write) -> None:
-        """While keys are written, deleted and purged, a listing has each key that existed all the time once, and none twice."""
+        """During writes, deletes and purges, a listing has each key that always existed, and none twice."""
         if (listing := self.get_listing(store)) is None:
             return
         stable_keys, rng, numbers = [f"{prefix}{n:03}" for n in range(100)], random.Random(1), itertools.count(2)
@@ -249,7 +255,10 @@ async def scan_all(
     reverse: bool = False,
     during_scan: Callable[[], Awaitable[None]] = _noop,
 ) -> list[KeyMetadata]:
-    """List to the end, in pages of up to `limit`; `during_scan` happens during each. Each page must keep the contract."""
+    """List to the end, in pages of up to `limit`; `during_scan` happens during each.
+
+    Each page must keep the contract.
+    """
     key_range = KeyRange(reverse=reverse).with_prefix(prefix)
     items: list[KeyMetadata] = []
     while True:

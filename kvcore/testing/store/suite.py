@@ -56,7 +56,10 @@ WRITES: Final[dict[str, Entry]] = {
 
 
 class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, ChangeLogTests):
-    """Tests for every store. It may contain other keys; the suite purges expired values, tombstones, results and fences."""
+    """Tests for every store.
+
+    It may contain other keys; the suite purges expired values, tombstones, results and fences.
+    """
 
     # --- the newest version wins ---
 
@@ -182,7 +185,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, 
     # --- round trips ---
 
     async def test_reads_many_large_values(self, store: Store, prefix: str, write: Write) -> None:
-        """However large values are together, all can be read, large and small ones mixed; versions come without them."""
+        """However large values are together, all can be read, mixed with small ones. Versions come without them."""
         size_bytes = min(1 << 20, store.limits.max_value_bytes)
         entries = {f"{prefix}{n}": Entry(version(n + 1), bytes(size_bytes if n % 3 else n)) for n in range(40)}
         for key, entry in entries.items():

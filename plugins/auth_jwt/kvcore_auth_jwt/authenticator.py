@@ -40,8 +40,8 @@ class _VerifiedToken(msgspec.Struct, frozen=True, gc=False):
 class JwtAuthenticator:
     """Accepts currently valid tokens that the provider signed for this audience.
 
-    Verifying a signature takes 50 to 200 µs, so results are cached by digest until the token expires or the keys change. Timing reveals
-    no secret because the keys are public.
+    Verifying a signature takes 50 to 200 µs, so results are cached by digest until the token expires or the keys
+    change. Timing reveals no secret because the keys are public.
     """
 
     def __init__(

@@ -46,8 +46,8 @@ class KeySet:
 def build_key_parser(algorithms: Collection[str], file: str) -> Callable[[bytes], KeySet]:
     """Return the function that reads a JWK Set. `file` is its name, for messages.
 
-    The function skips keys for other algorithms (RFC 7517), so the result can be empty. It raises `SettingsError` for an invalid JWK
-    Set or duplicate key ids.
+    The function skips keys for other algorithms (RFC 7517), so the result can be empty. It raises `SettingsError` for
+    an invalid JWK Set or duplicate key ids.
     """
 
     def parse(content: bytes) -> KeySet:

@@ -10,7 +10,10 @@ from msgspec import Meta
 __all__ = ("Algorithm", "JwtSettings")
 
 Algorithm = Literal["RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"]
-"""Asymmetric algorithms only. With a shared secret (such as HS256), anyone who can read the key file could forge tokens."""
+"""Asymmetric algorithms only.
+
+With a shared secret (such as HS256), anyone who can read the key file could forge tokens.
+"""
 
 
 class JwtSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -28,7 +28,8 @@ from kvcore.model import ZERO, Entry, Version
 
 __all__ = ("MemoryCache", "MemoryCacheSettings", "open_cache")
 
-# The memory of a slot in CPython 3.11 to 3.13, without its strings and value. A test compares this with real allocations.
+# The memory of a slot in CPython 3.11 to 3.13, without its strings and value. A test compares this with real
+# allocations.
 _SLOT_BYTES: Final = 250
 
 

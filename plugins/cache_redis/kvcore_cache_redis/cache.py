@@ -70,8 +70,8 @@ T = TypeVar("T")
 class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status):
     """A cache in Redis.
 
-    With a server in cluster mode it acts like a cache that evicts everything at once. Errors would make the workers queue
-    their refreshes forever.
+    With a server in cluster mode it acts like a cache that evicts everything at once. Errors would make the workers
+    queue their refreshes forever.
     """
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
@@ -166,7 +166,10 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
         await self._monitor.master().add_counts(hits=hits, misses=misses)
 
     async def stats(self) -> CacheStats:
-        """Return the statistics. The memory and the evictions for memory are those of the whole server, or 0 without INFO."""
+        """Return the statistics.
+
+        The memory and the evictions for memory are those of the whole server, or 0 without INFO.
+        """
         master = self._monitor.master()
         info: dict[str, Any] = {}
         with translate_errors(str(master), "unknown"), suppress(exceptions.ResponseError):

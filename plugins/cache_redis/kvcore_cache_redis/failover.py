@@ -1,15 +1,16 @@
 """Finds the master, checks it, and replaces it after a failover.
 
-One task does this, and calls use the master that it has found, or fail at once. It guarantees, for servers with Sentinels:
+One task does this, and calls use the master that it has found, or fail at once. It guarantees, for servers with
+Sentinels:
 
-* A node uses a master only for `CHECK_VALID_S` after a successful check: the server said that it is the master and accepts writes,
-  and no Sentinel that replied knew of a newer failover. Checks run twice a second, and when a call fails. So a node soon
-  leaves a former master that was paused or cut off and still considers itself the master.
-* A new generation is used only `CHECK_VALID_S` after a node has first seen it. By then, no node uses the previous generation,
-  so no node can miss the refreshes of another.
+* A node uses a master only for `CHECK_VALID_S` after a successful check: the server said that it is the master and
+  accepts writes, and no Sentinel that replied knew of a newer failover. Checks run twice a second, and when a call
+  fails. So a node soon leaves a former master that was paused or cut off and still considers itself the master.
+* A new generation is used only `CHECK_VALID_S` after a node has first seen it. By then, no node uses the previous
+  generation, so no node can miss the refreshes of another.
 
-Limitation: a node that is cut off together with a former master, from all Sentinels that know of the failover, uses that
-server until it refuses writes. `min-replicas-to-write` limits that time.
+Limitation: a node that is cut off together with a former master, from all Sentinels that know of the failover, uses
+that server until it refuses writes. `min-replicas-to-write` limits that time.
 """
 
 from __future__ import annotations
@@ -159,7 +160,10 @@ class MasterMonitor:
         return list(dict.fromkeys(reply.master for reply in valid_replies if reply.epoch == newest))
 
     async def _query_sentinel(self, sentinel: Address) -> _SentinelReply | UnavailableError:
-        """Ask a Sentinel for the master. One that does not reply costs `connect_timeout_s`, while the others are asked."""
+        """Ask a Sentinel for the master.
+
+        One that does not reply costs `connect_timeout_s`, while the others are asked.
+        """
         name = self._settings.master_name
         try:
             with translate_errors(f"Sentinel {sentinel}", "not-applied"):

@@ -1,7 +1,7 @@
 """Counts the keys of the cache, and enforces `max_keys`.
 
-Both scan the slots, so keys of other applications never count. An index would slow down every write, and would keep the names
-of keys that Redis has evicted.
+Both scan the slots, so keys of other applications never count. An index would slow down every write, and would keep the
+names of keys that Redis has evicted.
 """
 
 from __future__ import annotations

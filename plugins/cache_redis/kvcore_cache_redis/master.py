@@ -1,14 +1,14 @@
 """The connections to a Redis master, and the check that it still is the master, in the same generation.
 
-Every key contains the name of a generation, and a new generation begins with an empty cache. So nothing comes back that a node has
-replaced or forgotten. A new generation begins when the server restarts or is promoted: it may have loaded an old snapshot, or missed
-the last writes as a replica. `lua/generation.lua` decides this in the server.
+Every key contains the name of a generation, and a new generation begins with an empty cache. So nothing comes back that
+a node has replaced or forgotten. A new generation begins when the server restarts or is promoted: it may have loaded an
+old snapshot, or missed the last writes as a replica. `lua/generation.lua` decides this in the server.
 
-If the server forbids INFO, a generation has a random name and a *marker*: a script with that name in it. Since 7.0, Redis neither
-saves nor replicates scripts. So a server that does not know the marker was restarted or promoted.
+If the server forbids INFO, a generation has a random name and a *marker*: a script with that name in it. Since 7.0,
+Redis neither saves nor replicates scripts. So a server that does not know the marker was restarted or promoted.
 
-The record of the generation is the hash `<namespace>.era`. It also has the counters, and the checkpoint in a field that is
-named after the generation.
+The record of the generation is the hash `<namespace>.era`. It also has the counters, and the checkpoint in a field that
+is named after the generation.
 """
 
 from __future__ import annotations
@@ -229,8 +229,8 @@ class Master:
 class Pool:
     """Up to `size` connections, for one call at a time each.
 
-    Unlike the pools of redis-py, it opens connections in a task, not in the calls. So a call with a short deadline does not
-    interrupt a handshake, and no call fails because one more connection cannot be opened.
+    Unlike the pools of redis-py, it opens connections in a task, not in the calls. So a call with a short deadline does
+    not interrupt a handshake, and no call fails because one more connection cannot be opened.
     """
 
     def __init__(self, connect: Callable[[], Awaitable[Connection]], size: int) -> None:

@@ -41,7 +41,10 @@ class ServerSurvey:
         self._layout = None if url is None else _Layout(0, url.address, frozenset())
 
     async def run(self) -> Sequence[ServerState]:
-        """Return the servers by address, then the Sentinels. If no Sentinel replies, ask the servers that they last named."""
+        """Return the servers by address, then the Sentinels.
+
+        If no Sentinel replies, ask the servers that they last named.
+        """
         replies = await asyncio.gather(*map(self._ask_sentinel, self._sentinels))
         layouts = [layout for _, layout in replies if layout is not None]
         self._layout = layout = max(layouts, key=lambda layout: layout.epoch, default=self._layout)

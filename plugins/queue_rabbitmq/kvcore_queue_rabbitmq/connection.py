@@ -34,8 +34,8 @@ _CLOSE_TIMEOUT_S: Final = 0.5
 class RabbitConnection(aio_pika.Connection, TransportFactory):
     """A connection that can be closed at once.
 
-    aio-pika closes a connection with a handshake. If the server hangs, that takes seconds, and so do all calls that wait for
-    a reply.
+    aio-pika closes a connection with a handshake. If the server hangs, that takes seconds, and so do all calls that
+    wait for a reply.
     """
 
     driver: Driver
@@ -93,7 +93,8 @@ class RabbitConnection(aio_pika.Connection, TransportFactory):
     async def inspect(self, queue: str) -> tuple[int, int]:
         """Return how many messages wait in a queue, and how many consumers it has.
 
-        If the queue is missing, this raises `UnavailableError` and ends the connection. The next connection declares the queue.
+        If the queue is missing, this raises `UnavailableError` and ends the connection. The next connection declares
+        the queue.
         """
         with translate_errors("not-applied"):
             declaration = (await asyncio.shield(in_background(self.control.get_queue(queue)))).declaration_result
@@ -133,8 +134,8 @@ async def connect(settings: RabbitSettings, host: str, tls: ssl.SSLContext | Non
 def in_background(call: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
     """Start a call of aio-pika that continues if its caller is cancelled.
 
-    If a call that waits for a reply is cancelled, aiormq stops reading its channel. If more than ten frames then arrive on it,
-    the whole connection stops.
+    If a call that waits for a reply is cancelled, aiormq stops reading its channel. If more than ten frames then arrive
+    on it, the whole connection stops.
     """
     task = asyncio.get_running_loop().create_task(call)
     task.add_done_callback(lambda _: task.cancelled() or task.exception())  # else asyncio logs an unused exception

@@ -30,7 +30,7 @@ __all__ = ("RabbitConsumer", "UnackedCounter")
 logger = logging.getLogger(__name__)
 
 _PREFETCH: Final = 64
-"""Maximum number of messages that a consumer holds: enough to receive more while it works, few enough for its memory."""
+"""How many messages a consumer holds: enough to receive more while it works, few enough for its memory."""
 _SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
 _REPLY_TIMEOUT_S: Final = 0.3
@@ -85,8 +85,9 @@ class RabbitDelivery:
 class RabbitConsumer:
     """A consumer of a queue: see `kvcore.backends.Queue.consume`.
 
-    RabbitMQ can lose a subscription silently, so a consumer that receives nothing for `idle_s` subscribes again. If a queue is
-    deleted and declared again, messages can also get stuck on the old subscription. Only closing its channel releases them.
+    RabbitMQ can lose a subscription silently, so a consumer that receives nothing for `idle_s` subscribes again. If a
+    queue is deleted and declared again, messages can also get stuck on the old subscription. Only closing its channel
+    releases them.
     """
 
     def __init__(
@@ -116,7 +117,10 @@ class RabbitConsumer:
         self._failure_reason = ""
 
     async def subscribe(self) -> None:
-        """Start to receive messages, or start again. Raises `UnavailableError` if the server refuses or does not reply."""
+        """Start to receive messages, or start again.
+
+        Raises `UnavailableError` if the server refuses or does not reply.
+        """
         self._subscribe_task = in_background(self._subscribe())
         if not (await asyncio.wait({self._subscribe_task}, timeout=_SUBSCRIBE_TIMEOUT_S))[0]:
             self._fail(f"no reply within {_SUBSCRIBE_TIMEOUT_S:g} s")
@@ -191,7 +195,10 @@ class RabbitConsumer:
         self._changed.set()
 
     async def _unpack(self, message: IncomingMessage) -> None:
-        """Add the mutations of a message to those that are ready. A message that cannot be read becomes a dead letter."""
+        """Add the mutations of a message to those that are ready.
+
+        A message that cannot be read becomes a dead letter.
+        """
         try:
             parent = UnackedMessage(message)
         except msgspec.DecodeError as error:

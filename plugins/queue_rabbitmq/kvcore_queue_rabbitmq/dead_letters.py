@@ -28,8 +28,8 @@ _REQUEUE_TIMEOUT_S: Final = 2.0
 class DeadLetterQueue:
     """The queue for dead letters.
 
-    AMQP cannot read a queue without taking its messages, so all that are not removed are returned at the end. While one node
-    lists dead letters, another one sees fewer.
+    AMQP cannot read a queue without taking its messages, so all that are not removed are returned at the end. While one
+    node lists dead letters, another one sees fewer.
     """
 
     def __init__(self, connection: RabbitConnection, publisher: Publisher, settings: RabbitSettings) -> None:
@@ -103,7 +103,8 @@ class DeadLetterQueue:
 def _parse_dead_letters(message: AbstractIncomingMessage) -> list[DeadLetter]:
     """Return the dead letters in a message. If it cannot be read, return its content as a value at version `ZERO`.
 
-    A worker publishes each dead letter as a message, with a reason. RabbitMQ moves messages as they are, with all their mutations.
+    A worker publishes each dead letter as a message, with a reason. RabbitMQ moves messages as they are, with all their
+    mutations.
     """
     message_id = message.message_id or hashlib.sha256(message.body).hexdigest()[:24]
     try:

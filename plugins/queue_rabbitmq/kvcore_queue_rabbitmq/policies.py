@@ -1,8 +1,8 @@
 """Undoes and reports what policies of RabbitMQ do to the queues.
 
-AMQP does not show policies, and a limit in a policy wins over a higher one in the arguments of a queue. But no policy can
-change where a queue sends the messages that it removes, or remove a message that a consumer holds. So every process consumes
-`<prefix>.dead`, and puts its messages back.
+AMQP does not show policies, and a limit in a policy wins over a higher one in the arguments of a queue. But no policy
+can change where a queue sends the messages that it removes, or remove a message that a consumer holds. So every process
+consumes `<prefix>.dead`, and puts its messages back.
 """
 
 from __future__ import annotations
@@ -105,7 +105,8 @@ class PolicyGuard:
     ) -> AbstractIncomingMessage | None:
         """Read from the queues without consumers, which a policy with `expires` would delete otherwise.
 
-        Return the write to hold until the next call, if its queue is full. A nack would count towards its delivery limit.
+        Return the write to hold until the next call, if its queue is full. A nack would count towards its delivery
+        limit.
         """
         if letter := await self._get_if_idle(channel, self._settings.dead_letter_queue):
             await letter.nack()

@@ -1,7 +1,7 @@
 """The format of messages, publishing them, and receiving the replies to probes.
 
-A message is a version byte, then a list in msgpack. Later releases only append fields to the structs of `kvcore.model`, so different
-releases can read each other's messages.
+A message is a version byte, then a list in msgpack. Later releases only append fields to the structs of `kvcore.model`,
+so different releases can read each other's messages.
 """
 
 from __future__ import annotations
@@ -64,7 +64,10 @@ def get_message_id(message: AbstractIncomingMessage) -> str:
 
 
 class Publisher:
-    """Publishes messages over one connection. Each message is persistent, confirmed, and refused if its queue is missing."""
+    """Publishes messages over one connection.
+
+    Each message is persistent, confirmed, and refused if its queue is missing.
+    """
 
     def __init__(self, connection: RabbitConnection, settings: RabbitSettings) -> None:
         self.connection = connection
@@ -164,8 +167,8 @@ class Publisher:
     async def _handle_failure(self, queue: str, error: DeliveryError | TimeoutError) -> UnavailableError:
         """Return why a message was not confirmed. Unless the queue may be full, close the connection.
 
-        The next connection declares a missing queue. It also finds the new leader of a queue: a channel that used the queue while
-        its leader was lost waits for the old leader forever, or refuses all messages.
+        The next connection declares a missing queue. It also finds the new leader of a queue: a channel that used the
+        queue while its leader was lost waits for the old leader forever, or refuses all messages.
         """
         outcome: FailureOutcome = "unknown"
         if isinstance(error, TimeoutError):

@@ -52,7 +52,8 @@ _MAX_PING_BACKLOG: Final = 100
 class Session(NamedTuple):
     """What runs on two connections to one host.
 
-    During a memory or disk alarm RabbitMQ blocks connections that publish, so consumers need another one to drain the queues.
+    During a memory or disk alarm RabbitMQ blocks connections that publish, so consumers need another one to drain the
+    queues.
     """
 
     publisher: Publisher
@@ -104,7 +105,10 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
             await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
 
     async def _run_session(self, host: str) -> None:
-        """Connect to a host, and use it until a connection is lost. Raises `UnavailableError` or `TimeoutError` then."""
+        """Connect to a host, and use it until a connection is lost.
+
+        Raises `UnavailableError` or `TimeoutError` then.
+        """
         settings, loop = self._settings, asyncio.get_running_loop()
         async with (
             asyncio.timeout(settings.connect_timeout_s) as deadline,
@@ -221,7 +225,10 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
 
 @asynccontextmanager
 async def open_rabbitmq(settings: RabbitSettings, *, idle_s: float = 5.0) -> AsyncIterator[RabbitQueue]:
-    """Yield the queue when it is connected, when each host was tried, or after 3 s. Raises `SettingsError` for unusable TLS files."""
+    """Yield the queue when it is connected, when each host was tried, or after 3 s.
+
+    Raises `SettingsError` for unusable TLS files.
+    """
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
     settings = settings.expanded()
     queue = RabbitQueue(settings, tls_context(settings), idle_s)

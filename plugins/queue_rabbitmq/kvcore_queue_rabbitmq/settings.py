@@ -23,8 +23,8 @@ _PORTS: Final = {"amqp": 5672, "amqps": 5671}
 _DELIVERY_LIMIT: Final = 1000
 """How often a write is delivered before it becomes a dead letter.
 
-Without a limit, a message that crashes every worker would stop all writes. The default of RabbitMQ 4, 20, is too low: a worker that
-crashes, or waits for the store for 30 minutes, returns all messages that it holds.
+Without a limit, a message that crashes every worker would stop all writes. The default of RabbitMQ 4, 20, is too low: a
+worker that crashes, or waits for the store for 30 minutes, returns all messages that it holds.
 """
 _NO_LIMIT: Final = 1_000_000_000
 

@@ -207,7 +207,9 @@ class Connection(AsyncConnection[TupleRow]):
 async def connect_to_any(
     settings: PgwireSettings, hosts: Sequence[str], check: ConnectionCheck, should_retry: Callable[[], bool]
 ) -> Connection:
-    """Connect to the first of the servers that works. If one has no free connection, try again as long as `should_retry()`.
+    """Connect to the first of the servers that works.
+
+    If one has no free connection, try again as long as `should_retry()`.
 
     Raises:
         UnavailableError: None of them works. The message has the reason for each.

@@ -49,7 +49,10 @@ class Retry(Enum):
 
 
 class Failure(msgspec.Struct, frozen=True):
-    """What an error means. `reason` may say what an operator can do, after a colon; `evidence` is the message itself."""
+    """What an error means.
+
+    `reason` may say what an operator can do, after a colon; `evidence` is the message itself.
+    """
 
     retry: Retry
     reason: str

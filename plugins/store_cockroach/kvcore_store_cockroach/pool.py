@@ -122,7 +122,10 @@ class Database:
         return await self.call(lambda connection: connection.run(name, parameters), on_in_doubt=on_in_doubt)
 
     async def call(self, action: Callable[[Connection], Awaitable[T]], *, on_in_doubt: Callable[[], None]) -> T:
-        """Call `action` with a connection, with the retries and errors of `run`. `on_in_doubt` may raise to stop them."""
+        """Call `action` with a connection, with the retries and errors of `run`.
+
+        `on_in_doubt` may raise to stop them.
+        """
         attempt = 0
         while True:
             attempt += 1

@@ -1,12 +1,13 @@
 """Locks a database, so that only one process uses it.
 
-The lock is a record lock on a byte of the database file that SQLite does not use. So it works through links, bind mounts and
-shared volumes. (`flock` would block SQLite's own locks on macOS and NFS.)
+The lock is a record lock on a byte of the database file that SQLite does not use. So it works through links, bind
+mounts and shared volumes. (`flock` would block SQLite's own locks on macOS and NFS.)
 
 All record locks of a process on a file belong together:
 
 * Closing any descriptor of the file releases all of them. So this module never opens a file twice.
-* When SQLite releases its last lock, it releases all. In write-ahead-log mode it keeps one. So call `lock` again in that mode.
+* When SQLite releases its last lock, it releases all. In write-ahead-log mode it keeps one. So call `lock` again in
+  that mode.
 """
 
 from __future__ import annotations

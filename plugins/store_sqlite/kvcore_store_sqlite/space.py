@@ -72,7 +72,10 @@ class DiskSpace:
             yield
 
     def truncate_wal(self) -> None:
-        """Try to move the write-ahead log into the database file, and to free its space. A running backup prevents this."""
+        """Try to move the write-ahead log into the database file, and to free its space.
+
+        A running backup prevents this.
+        """
         if not self._wal_bytes():
             return
         self._writer.set_busy_timeout(_READER_TIMEOUT_MS)
@@ -83,7 +86,7 @@ class DiskSpace:
         self._writer.set_busy_timeout(0)
 
     def _required_bytes(self, free_bytes: int = 0) -> tuple[int, int]:
-        """Return by how many bytes the database file has yet to grow, and the spare space for all of it but `free_bytes`."""
+        """Return how many bytes the database file has yet to grow, and the spare space for all but `free_bytes`."""
         size = self._writer.execute("PRAGMA page_count").get * self._page_bytes
         used = size - free_bytes
         spare = max(min(used + _MIN_SPARE_BYTES, _DEFAULT_SPARE_BYTES), min(used // 16, _MAX_SPARE_BYTES))

@@ -1,12 +1,13 @@
 """Markers that show whether a write-ahead log belongs to the database file beside it.
 
-SQLite applies any valid WAL that it finds. If somebody copies a backup over the database file and leaves the old WAL, SQLite
-mixes both without an error. So the file and the WAL have a marker. Each WAL starts with a new marker, which later moves into the
-file. The upper half of a marker repeats the lower half of the previous one. So the file has the newest marker of its WAL, or the
-one before.
+SQLite applies any valid WAL that it finds. If somebody copies a backup over the database file and leaves the old WAL,
+SQLite mixes both without an error. So the file and the WAL have a marker. Each WAL starts with a new marker, which
+later moves into the file. The upper half of a marker repeats the lower half of the previous one. So the file has the
+newest marker of its WAL, or the one before.
 
 The marker is the schema cookie, which SQLite only compares, and increases by 1 when the schema changes:
-https://www.sqlite.org/fileformat2.html#schema_cookie. A copy by VACUUM INTO has 1 more, and belongs to no WAL of the source.
+https://www.sqlite.org/fileformat2.html#schema_cookie. A copy by VACUUM INTO has 1 more, and belongs to no WAL of the
+source.
 """
 
 from __future__ import annotations
@@ -33,7 +34,10 @@ class WalMarkers(NamedTuple):
 
     @classmethod
     def read(cls, file: int, connection: apsw.Connection) -> Self:
-        """Read the markers, given a descriptor of the database file. If another process may write, call this in a transaction."""
+        """Read the markers, given a descriptor of the database file.
+
+        If another process may write, call this in a transaction.
+        """
         newest = connection.pragma("schema_version") & 0xFFFF_FFFF
         return cls(int.from_bytes(os.pread(file, 4, _OFFSET), "big"), newest)
 

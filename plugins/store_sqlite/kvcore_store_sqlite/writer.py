@@ -146,7 +146,10 @@ class DiskWriter:
                 self._database.truncate_wal()
 
     def _trim_change_log_early(self) -> bool:
-        """Remove old records before they expire, since no delete would free their space. Return False if there are none."""
+        """Remove old records before they expire, since no delete would free their space.
+
+        Return False if there are none.
+        """
         self._write(
             lambda: (None, changelog.shorten(self._connection)), partial(self._space.may_borrow, frees_space=True)
         )

@@ -1,7 +1,7 @@
 """Opens the tracer and exports finished spans.
 
-A thread sends spans in batches from a bounded queue. Spans are dropped if the queue is full or the collector is unavailable for several
-seconds. Requests never wait for an export.
+A thread sends spans in batches from a bounded queue. Spans are dropped if the queue is full or the collector is
+unavailable for several seconds. Requests never wait for an export.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A mixed load at a fixed rate. Most keys are new and expire soon, so whatever a node keeps for each key shows as growth."""
+"""A mixed load at a fixed rate.
+
+Most keys are new and expire soon, so whatever a node keeps for each key shows as growth.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +24,10 @@ from kvcore.errors import ConditionFailedError, KeyNotFoundError, LockTimeoutErr
 _MAX_TTL_S: Final = 4
 _MAX_IN_PROGRESS: Final = 8
 _MAX_CONNECTIONS: Final = 3
-"""Both are low, because a pause of the machine causes a burst. Its connections and memory would stay, and look like growth."""
+"""Both are low, because a pause of the machine causes a burst.
+
+Its connections and memory would stay, and look like growth.
+"""
 _LARGE_BYTES: Final = 200_000
 _LARGE_KEYS: Final = 20
 _STUCK_WATCHERS: Final = 8
@@ -137,7 +143,7 @@ class Load:
     def _value(self) -> bytes:
         return self._random.randbytes(self._random.choice((10, 100, 1000, 5000)))
 
-    # --- operations -------------------------------------------------------------------------------------------------------
+    # --- operations ---------------------------------------------------------------------------------------------------
 
     async def _get(self) -> None:
         await self._client.get(self._random.choice((self._hot_key(), self._recent_key, f"none/{next(self._numbers)}")))
@@ -224,7 +230,7 @@ class Load:
             await loop.sock_sendall(connection, request)
             yield
 
-    # --- watchers ---------------------------------------------------------------------------------------------------------
+    # --- watchers -----------------------------------------------------------------------------------------------------
 
     async def _watch_without_reading(self) -> None:
         while True:

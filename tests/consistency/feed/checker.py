@@ -1,7 +1,7 @@
 """Compares what watchers saw with what the store holds.
 
-A run has rounds. Each round writes keys of its own during one fault, and then compares them. The same watchers follow all
-rounds, and two more join in each. At the end, all keys are compared again.
+A run has rounds. Each round writes keys of its own during one fault, and then compares them. The same watchers follow
+all rounds, and two more join in each. At the end, all keys are compared again.
 """
 
 from __future__ import annotations
@@ -41,7 +41,10 @@ class Checker:
     totals: Totals = field(default_factory=Totals)
 
     async def run(self, faults: Iterable[Callable[[], Awaitable[None]]]) -> None:
-        """Run a round for each fault, and add the results to `totals`. A watcher that is stuck or gets 410 ends the run."""
+        """Run a round for each fault, and add the results to `totals`.
+
+        A watcher that is stuck or gets 410 ends the run.
+        """
         a, b = _PREFIXES
         make_watcher = partial(Watcher, totals=self.totals)
         watchers = [

@@ -1,4 +1,7 @@
-"""Watchers that keep a copy of the store. They use HTTP directly, so `kvcore.client` cannot hide a mistake of a node."""
+"""Watchers that keep a copy of the store.
+
+They use HTTP directly, so `kvcore.client` cannot hide a mistake of a node.
+"""
 
 from __future__ import annotations
 

@@ -107,7 +107,7 @@ class Scenario:
     api_crashes: int = 0
     worker_crashes: int = 0
     deferred: int = 0
-    """Refreshes that go to the channel "refreshes" because the worker cannot reach the cache, unless the log covers them."""
+    """Refreshes that a worker without a cache sends to the channel "refreshes", unless the log covers them."""
     lost: int = 0
     """Refreshes that a worker forgets. The product's workers never do."""
     rejected: int = 0
@@ -445,7 +445,7 @@ class _Model:
                 state = state._replace(checkpoint=end, confirmed=max(state.confirmed, end))
         yield f"I{i + 1} {name}", state._replace(rounds=_put(state.rounds, i, next_round))
 
-    # --- the product's functions, by number -----------------------------------------------------------------------------
+    # --- the product's functions, by number ---------------------------------------------------------------------------
 
     def _apply_commit(self, store: int, number: int) -> tuple[int, int]:
         """Return what the store holds after an apply, and the version that it reports."""

@@ -1,4 +1,7 @@
-"""Checks reads, writes and transactions on private servers that are killed, paused and cut off. Exits with 1 on a violation."""
+"""Checks reads, writes and transactions on private servers that are killed, paused and cut off.
+
+Exits with 1 on a violation.
+"""
 
 from __future__ import annotations
 

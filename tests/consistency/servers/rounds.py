@@ -1,7 +1,8 @@
 """Records the history of one round: a load during one fault, and then the final state of each key.
 
-Writers share two keys and move on to new ones after a few writes, because further writes would hide a lost write or a stale
-entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` run beside them.
+Writers share two keys and move on to new ones after a few writes, because further writes would hide a lost write or a
+stale entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` run
+beside them.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the simulation: `python -m tests.consistency.simulation --seeds 10000`, or `--seed 17` to see every step of one run."""
+"""Runs the simulation: `python -m tests.consistency.simulation --seeds 10000`. `--seed 17` shows each step of a run."""
 
 from __future__ import annotations
 

@@ -57,7 +57,10 @@ class Network:
 
 
 class Link:
-    """A backend as one process sees it. A request that was sent takes effect even if its caller has given up or crashed."""
+    """A backend as one process sees it.
+
+    A request that was sent takes effect even if its caller has given up or crashed.
+    """
 
     in_process = False
 

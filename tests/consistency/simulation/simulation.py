@@ -1,13 +1,14 @@
 """Runs real nodes and workers on shared in-memory backends in virtual time, and checks what their clients saw.
 
-A seed decides everything, including which faults and operations a run has at all: a few kinds at a time reach states that
-an even mix rarely does (Groce and others, "Swarm Testing", 2012). Clients write for a moment. Reads and faults go on for
-longer than the staleness bound. Then the faults end, and the cache must come to agree with the store.
+A seed decides everything, including which faults and operations a run has at all: a few kinds at a time reach states
+that an even mix rarely does (Groce and others, "Swarm Testing", 2012). Clients write for a moment. Reads and faults go
+on for longer than the staleness bound. Then the faults end, and the cache must come to agree with the store.
 
 Even seeds add transactions: on the keys of the other writes, and in one of `tests.consistency.workloads`.
 
-Beside the history, a run checks that an idempotency key serves one request, that a condition waits for a queued version,
-that no lease outlives its attempt while the cache is reachable, and that only a fault makes a transaction fail with 503.
+Beside the history, a run checks that an idempotency key serves one request, that a condition waits for a queued
+version, that no lease outlives its attempt while the cache is reachable, and that only a fault makes a transaction fail
+with 503.
 
 Not simulated: HTTP, expiry except of locks, purged tombstones, and a store or queue that loses confirmed data.
 """
@@ -433,7 +434,10 @@ class _Clients:
             self.violations.append(f"a transaction got 503 without a fault: {response}")
 
     def _check_failed_condition(self, write: Write, found: str | None) -> None:
-        """A 412 names the version that it has found. So it is a read too, and shows whether it was ahead of the queue."""
+        """A 412 names the version that it has found.
+
+        So it is a read too, and shows whether it was ahead of the queue.
+        """
         values = {item.etag: item.value for item in self.history if item.key == write.key and item.etag}
         if found is None or found in values:
             read = Read(key=write.key, start=write.start, end=write.end, value=found and values[found], etag=found)
@@ -600,7 +604,10 @@ def _capture_errors(violations: list[str]) -> Iterator[None]:
 def simulate(
     seed: int, *, faults: Sequence[str] = (), operations: Sequence[str] = (), workload: str | None = None
 ) -> Run:
-    """Run a seed, which chooses the faults and operations unless they are given. The same arguments give the same run."""
+    """Run a seed, which chooses the faults and operations unless they are given.
+
+    The same arguments give the same run.
+    """
     rng = random.Random(seed)
     candidates = rng.choices(((), _BENIGN_FAULTS, _BENIGN_FAULTS + _FAULTS), (1, 3, 6))[0]
     run = Run(

@@ -57,7 +57,10 @@ class Engine:
 
 @contextmanager
 def engine(folder: Path) -> Iterator[Engine]:
-    """Provide an engine. If it has to be started, it keeps its files in `folder`, and the network is restored at the end."""
+    """Provide an engine.
+
+    If it has to be started, it keeps its files in `folder`, and the network is restored at the end.
+    """
     system_engine = Engine(is_private=False)
     if shutil.which("docker") and system_engine.is_running():
         yield system_engine

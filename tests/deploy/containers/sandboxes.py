@@ -1,7 +1,7 @@
 """The services of compose.yaml without an engine or images: this machine's programs, in Linux namespaces.
 
-A service gets its command, environment, user, volumes, host name and address, a read-only root, and no capabilities. The network has
-no link to that of the machine. Memory limits, restart policies and published ports are ignored.
+A service gets its command, environment, user, volumes, host name and address, a read-only root, and no capabilities.
+The network has no link to that of the machine. Memory limits, restart policies and published ports are ignored.
 """
 
 from __future__ import annotations

@@ -85,7 +85,7 @@ def test_an_expression_names_what_exists(expression: str, samples: dict[str, Map
 
 @pytest.mark.parametrize(("panel", "target"), TARGETS.values(), ids=TARGETS)
 def test_a_panel_shows_what_was_selected(panel: dict[str, Any], target: dict[str, Any]) -> None:
-    """A panel asks the selected data source for the selected jobs and instances, and its legend shows existing labels."""
+    """A panel asks the selected data source for the selected jobs and instances. Its legend has real labels."""
     assert panel["datasource"] == target["datasource"] == {"type": "prometheus", "uid": "${datasource}"}
     names = parse_names(target["expr"])
     for label in ("job", "instance"):

@@ -183,7 +183,7 @@ async def test_a_full_server_evicts_pending_writes_last(start_redis: StartRedis,
 
 
 async def test_a_full_server_keeps_no_stale_entry(private_server: ServerProcess, make_settings: MakeSettings) -> None:
-    """Without memory, older entries and leases are removed, and nothing is added, even after a removal in the same call."""
+    """Without memory, older entries and leases are removed. Nothing is added, even after such a removal."""
     async with open_redis(make_settings(private_server)) as cache:
         await fill(cache, dict.fromkeys([*"abcde", "kept"], VALUE))
         await cache.reserve([ReserveRequest("leased", "theirs", True, LONG_TTL_MS)])
@@ -208,7 +208,7 @@ async def test_a_full_server_keeps_no_stale_entry(private_server: ServerProcess,
 async def test_a_full_server_is_available(
     private_server: ServerProcess, make_settings: MakeSettings, policy: str
 ) -> None:
-    """With any policy the memory stays bounded, and a node can connect and save a checkpoint without any free memory."""
+    """With any policy the memory stays bounded, and a node can connect and save a checkpoint when it is full."""
     redis_command(private_server.port, "CONFIG", "SET", "maxmemory", "4mb", "maxmemory-policy", policy)
     async with open_redis(make_settings(private_server)) as cache:
         for start in range(0, 1000, 20):

@@ -162,7 +162,7 @@ async def test_a_new_master_starts_with_an_empty_cache(
 async def test_an_interruption_keeps_entries_and_checkpoint(
     private_server: ServerProcess, make_settings: MakeSettings
 ) -> None:
-    """A server that no node reached for a while stays in its generation, and can be read as soon as it is found again."""
+    """A server that no node reached for a while keeps its generation, and is read as soon as it is found."""
     async with open_redis(make_settings(private_server, connect_timeout_s=1.0)) as cache:
         await fill(cache, "key", OLD)
         assert await cache.save_checkpoint("", "saved")

@@ -71,7 +71,7 @@ async def test_truncating_the_log_changes_its_epoch(store: PgwireStore, execute:
 @local_only
 @pytest.mark.servers
 async def test_a_promotion_changes_the_epoch() -> None:
-    """An ordinary user sees it at once, and a restart changes the epoch only if the server refuses the WAL functions."""
+    """An ordinary user sees it at once. A restart changes the epoch only if the WAL functions are refused."""
     with required(PostgresServer) as server:
         (node,) = server.nodes
         server.execute("CREATE USER ordinary PASSWORD 'ordinary'")

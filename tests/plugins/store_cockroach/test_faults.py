@@ -194,7 +194,10 @@ async def test_calls_keep_waiting_for_connections_that_work(
 
 
 async def test_replaces_lost_and_old_connections(test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    """If a server closes all connections unnoticed, one call is repeated, and none fails. Old connections are replaced too."""
+    """If a server closes all connections unnoticed, one call is repeated, and none fails.
+
+    Old connections are replaced too.
+    """
 
     async def get_connection(store: PgwireStore) -> Connection:
         async with store._database._connection() as connection:

@@ -47,7 +47,10 @@ def plan_nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
 
 @pytest.mark.parametrize("name", [*STATEMENTS, "log_watermarks"])
 async def test_no_statement_reads_a_whole_table(database: Database, shared_db: CockroachSettings, name: str) -> None:
-    """Each looks up keys in an index, however large the table is, and a listing needs no sorting. CockroachDB refuses any other."""
+    """Each looks up keys in an index, however large the table is, and a listing needs no sorting.
+
+    CockroachDB refuses any other.
+    """
     text = sql.statement(name, "CockroachDB" if database.kind == "cockroachdb" else "PostgreSQL")
     parameters = {match[1]: TYPES[match[2]] for match in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
     async with await connect(shared_db, shared_db.hosts[0]) as connection:

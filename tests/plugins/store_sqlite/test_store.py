@@ -69,7 +69,7 @@ async def test_one_call_scans_a_limited_number_of_keys(store: SqliteStore, monke
 
 
 async def test_a_read_ends_when_the_values_are_large_together(store: SqliteStore) -> None:
-    """A call returns about `MAX_READ_BYTES`, for the first keys that it was asked for; one value may be larger than that."""
+    """A call returns about `MAX_READ_BYTES`, for the first of its keys. One value may be larger than that."""
     entries = {f"{number}": Entry(version(1), bytes(size << 20)) for number, size in enumerate((1, 5, 2, 2, 2, 1))}
     await store.apply([Mutation(key, entry) for key, entry in entries.items()])
     for keys, count in (("012345", 2), ("102345", 1), ("x2345x", 4), ("05", 2)):

@@ -72,7 +72,7 @@ async def test_a_purge_of_large_results_takes_several_calls(
 async def test_a_purge_finds_what_a_transaction_has_written(
     store: SqliteStore, database: DatabaseFile, prefix: str
 ) -> None:
-    """It frees expired values and removes tombstones, whether the transaction has created their rows or replaced them."""
+    """It frees expired values and removes tombstones, whether the transaction created or replaced their rows."""
     expired, deleted = Entry(version(2), bytes(1000), expires_at_ms=1), Entry(version(2))
     await commit_entries(store, {prefix + key: ENTRIES[key] for key in "ab"})
     entries = {prefix + key: entry for key, entry in zip("abcd", [expired, deleted] * 2, strict=True)}

@@ -133,7 +133,7 @@ def test_the_client_and_kvctl_work_without_extras(wheel: Path, tmp_path: Path, v
 @pytest.mark.slow
 @pytest.mark.parametrize("framework", ["django==4.2.*", "django", "litestar==2.12.* sniffio", "litestar"])
 def test_an_adapter_works_without_extras(wheel: Path, tmp_path: Path, framework: str) -> None:
-    """The documented configuration works beside an old and the newest version of its framework, without the other one."""
+    """The documented configuration works with an old and the newest version of its framework, without the other."""
     python = str(install(tmp_path, str(wheel), *framework.split()) / "python")
     name = framework.partition("=")[0]
     with running_node(sys.executable, "-m", "kvcore.cli", "serve", "--profile", "memory") as url:

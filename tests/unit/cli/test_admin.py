@@ -233,7 +233,10 @@ def test_an_import_stops_if_the_server_is_not_a_node(node: FakeNode, tmp_path: P
 
 
 def test_a_pipe_can_be_imported(memory_node: MemoryNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The shell gives one for <(command). Files cannot be written beside it, so the failed lines go to the current folder."""
+    """The shell gives one for <(command).
+
+    Files cannot be written beside it, so the failed lines go to the current folder.
+    """
     monkeypatch.chdir(tmp_path)
     reader, writer = os.pipe()
     os.write(writer, b'{"key":"a","value":1}\nno\n')

@@ -127,7 +127,7 @@ def test_text_is_converted_to_the_type_of_the_setting(name: str, text: str, expe
     ],
 )
 def test_variables_are_taken_as_platforms_make_them(name: str, text: str, port: int) -> None:
-    """Docker keeps quotation marks and empty variables; Kubernetes adds some for each Service, whatever it is called."""
+    """Docker keeps quotation marks and empty variables. Kubernetes adds some for each Service, of any name."""
     assert resolve_settings(environment={name: text}).settings.http.port == port
 
 

@@ -25,7 +25,10 @@ __all__ = ("open_app", "serve_node")
 async def open_app(
     plugin: object | None = None, *, tuning: Tuning = TUNING, **settings: str
 ) -> AsyncIterator[tuple[Node, Any]]:
-    """Yield a node on the memory profile, or on the fakes of a plugin, and its app. `limits__page_bytes` sets `limits.page_bytes`."""
+    """Yield a node on the memory profile, or on the fakes of a plugin, and its app.
+
+    `limits__page_bytes` sets `limits.page_bytes`.
+    """
     overrides = {name.replace("__", "."): value for name, value in settings.items()}
     if plugin is None:
         plugins, clock = load_plugins(), None

@@ -87,7 +87,7 @@ class FakeLoop:
 
 
 class ProtocolHarness:
-    """Connections to an application that reads each body and responds at once, or, if it `paused`, in `finish_requests`."""
+    """Connections to an application that reads each body and responds at once or, if `paused`, in `finish_requests`."""
 
     def __init__(
         self, *, app: App | None = None, paused: bool = False, connections: int = 10, buffered_bytes: int = 1 << 20

@@ -34,7 +34,10 @@ async def test_only_the_preflight_of_a_configured_origin_needs_no_token() -> Non
 
 @pytest.mark.parametrize("is_on", [True, False])
 async def test_each_response_has_the_headers_for_its_own_origin(is_on: bool) -> None:
-    """That holds for errors too, and for requests that arrive together. Without the setting there are no such headers."""
+    """That holds for errors too, and for requests that arrive together.
+
+    Without the setting there are no such headers.
+    """
     origins = ("Accept: */*", f"Origin: {ORIGIN}", "Origin: https://other.example")
     async with open_server(http__cors_origins=ORIGINS if is_on else "[]", auth__tokens=TOKENS) as server:
         for line in ("PUT /kv/a", "GET /kv/a", "GET /kv/missing", "GET /nothing", "GET /health/live", "GET /"):

@@ -8,7 +8,10 @@ from tests.unit.http.protocol_harness import CLOSE, GET, PUT, ProtocolHarness
 
 
 async def test_a_draining_connection_ends_with_its_next_response() -> None:
-    """That response says `connection: close`. Later requests are ignored, and the client has time to read the response."""
+    """That response says `connection: close`.
+
+    Later requests are ignored, and the client has time to read the response.
+    """
     harness = ProtocolHarness()
     protocol, transport = harness.connect(GET)
     await harness.finish_requests()

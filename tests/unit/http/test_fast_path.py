@@ -96,7 +96,10 @@ class TracerPlugin(FakePlugin):
 async def open_server(
     *, fast_path: bool = True, in_process: bool = False, tracer: Any = None, tuning: Tuning = TUNING, **settings: str
 ) -> AsyncIterator[Server]:
-    """Yield a server. With `in_process`, its cache is inside the process. At the end, nothing may count as in progress."""
+    """Yield a server.
+
+    With `in_process`, its cache is inside the process. At the end, nothing may count as in progress.
+    """
     plugin = FakePlugin() if tracer is None else TracerPlugin(tracer)
     settings |= {} if tracer is None else {"tracing__exporter": "fake"}
     async with AsyncExitStack() as stack:
@@ -284,7 +287,7 @@ VOLATILE_PARTS = re.compile(rb"[0-9a-f]{24,48}|\b[0-9a-f]{8}-[0-9a-f]+|(?<=\ndat
 async def run_scripts(
     scripts: list[Script], settings: dict[str, str], *, store_fails: bool, fast_path: bool, in_process: bool = False
 ) -> list[Any]:
-    """Return what the clients that stay get, without versions, generated ids and the date, and what the store has of them."""
+    """Return what the remaining clients get, without versions, generated ids and dates, and what the store has."""
     async with open_server(
         fast_path=fast_path,
         in_process=in_process,
@@ -399,7 +402,7 @@ def put_forms(key: str, value: bytes, *headers: str) -> list[bytes]:
 
 @pytest.mark.parametrize("settings", SETTINGS[1:], ids=["direct", "queue"])
 def test_both_paths_write_alike_with_every_condition(settings: dict[str, str]) -> None:
-    """In each form and with each idempotency key: on a missing and an existing key, in a retry, and with a new value."""
+    """In each form and with each idempotency key: on a missing and an existing key, retried, and changed."""
     scripts = [
         Script([*start, first, first, changed], 1, "waits")
         for condition in CONDITIONS
@@ -442,7 +445,10 @@ def fill(server: Server, *keys: str, entry: Entry | None = None) -> None:
 
 @pytest.mark.parametrize("in_process", [False, True])
 def test_both_paths_read_alike_in_every_state_of_a_key(in_process: bool) -> None:
-    """Each query and each header, for keys that are cached, outdated, deleted, large or missing. The counts agree too."""
+    """Each query and each header, for keys that are cached, outdated, deleted, large or missing.
+
+    The counts agree too.
+    """
     states = ("cached", "outdated", "deleted", "large", "future", "stored", "missing")
     variants = [(query, "X-Empty:") for query in UNUSUAL_QUERIES]
     variants += [("wait=1", header) for header in UNUSUAL_HEADERS if header.startswith(("If-", "Cache-", "Range"))]
@@ -754,7 +760,10 @@ async def test_a_read_does_not_wait_for_the_lease_on_another_key() -> None:
 
 
 async def test_a_key_that_is_read_twice_gets_one_response_for_each_request() -> None:
-    """A second response would be taken for that of the next request. Here the cache fails between two parts of a group."""
+    """A second response would be taken for that of the next request.
+
+    Here the cache fails between two parts of a group.
+    """
     async with open_server(tuning=Tuning(cache=TierTuning(failures=1, batch=1, in_flight=1))) as server:
         await server.statuses(request("PUT /kv/a", b"1"))
         server.cache.faults.planned += (None, None, "before")

@@ -129,7 +129,7 @@ async def test_folders_end_at_the_right_key(lister: Lister) -> None:
 
 
 async def test_a_cursor_belongs_to_its_parameters(lister: Lister) -> None:
-    """A cursor is refused with another range, direction or delimiter, and that of a listing without them keeps its format."""
+    """A cursor is refused with another range, direction or delimiter. Without these, it keeps its format."""
     lister.store = await build_store(dict.fromkeys("abc", LIVE))
     queries = ["prefix=", "start=a", "end=z", "reverse=true", "delimiter=/", "delimiter=z", "other_delimiter=z"]
     cursors = {query: (await lister.client.get(f"/keys?limit=1&{query}")).json()["cursor"] for query in queries}

@@ -38,7 +38,7 @@ def anyio_backend() -> str:
 
 @asynccontextmanager
 async def open_app(*handlers: Any, tokens: bool = False, earlier: Sequence[Any] = ()) -> AsyncIterator[Any]:
-    """Yield the application of a node whose plugin has these routes. pluggy calls another one, with `earlier`, first."""
+    """Yield the application of a node whose plugin has these routes. pluggy first calls one with `earlier`."""
     plugins = load_plugins(
         extra=[
             ("routes", SimpleNamespace(kvcore_routes=hookimpl(lambda: handlers))),

@@ -1,4 +1,7 @@
-"""Limits of a connection: how long it waits for its client, how much it holds, and what it refuses. The clock is the test's own."""
+"""Limits of a connection: how long it waits for its client, how much it holds, and what it refuses.
+
+The clock is the test's own.
+"""
 
 from __future__ import annotations
 
@@ -107,7 +110,7 @@ async def test_a_client_that_reads_too_slowly_is_disconnected(bytes_per_s: int, 
 
 
 async def test_buffered_bytes_are_released_in_every_case() -> None:
-    """Requests and unread responses count until the response, until the client has read it, or until the connection ends."""
+    """Requests and unread responses count until the response, until it is read, or until the connection ends."""
     harness = ProtocolHarness(paused=True)
     first = PUT % 10 + b"0123456789"
     harness.connect(first)
@@ -170,7 +173,7 @@ async def test_a_single_large_body_is_always_accepted(parts: list[bytes]) -> Non
 
 @pytest.mark.parametrize("payload", [PUT % 20 + bytes(10), CHUNKED + b"a\r\n" + bytes(10) + b"malformed"])
 async def test_an_upload_beside_a_very_large_body_is_refused_once(payload: bytes) -> None:
-    """A second response, about the buffer limit or for what follows, would break the connection before the client reads the first."""
+    """A second response, about the limit or a later request, would break the connection before the first is read."""
     harness = ProtocolHarness(paused=True, buffered_bytes=1000)
     harness.connect(PUT % 1500 + bytes(1500))
     _, transport = harness.connect(payload)
@@ -180,7 +183,7 @@ async def test_an_upload_beside_a_very_large_body_is_refused_once(payload: bytes
 
 
 async def test_the_client_with_the_most_unread_bytes_is_evicted() -> None:
-    """When connections hold too much, the one with the largest unread response is disconnected, and no request is refused."""
+    """When connections hold too much, the one with the largest unread response is closed. No request is refused."""
     harness = ProtocolHarness(buffered_bytes=1000)
     transports = []
     for unread_bytes in (300, 360, 330):
@@ -201,7 +204,7 @@ async def test_the_client_with_the_most_unread_bytes_is_evicted() -> None:
 
 
 async def test_an_incomplete_head_counts_as_buffered() -> None:
-    """A head takes room like a body, also behind a completed request, and releases it when it is complete, refused or lost."""
+    """A head takes room like a body, also behind a completed request, until it is complete, refused or lost."""
     harness = ProtocolHarness(buffered_bytes=100_000)
     protocol, _ = harness.connect(GET + b"GET /" + b"a" * 40_000)
     await harness.finish_requests()
@@ -226,7 +229,7 @@ async def test_an_idle_connection_keeps_nothing_of_its_last_request() -> None:
 
 @pytest.mark.parametrize(("close_state", "responses"), [("", 3), ("lost", 0), ("closed", 0)])
 async def test_requests_wait_until_the_client_reads_earlier_responses(close_state: str, responses: int) -> None:
-    """If the connection ends first, they are dropped: sent again and done twice, a write could replace a newer value."""
+    """If the connection ends first, they are dropped. Sent again, a write could replace a newer value."""
     harness = ProtocolHarness()
     protocol, transport = harness.connect()
     protocol.pause_writing()
@@ -267,7 +270,10 @@ async def test_a_client_that_keeps_the_node_waiting_is_evicted_for_another(paylo
 
 
 async def test_a_new_connection_is_refused_while_all_others_are_in_use() -> None:
-    """It gets a 503 and its requests are ignored. A client that has just got a response counts as using its connection."""
+    """It gets a 503 and its requests are ignored.
+
+    A client that has just got a response counts as using its connection.
+    """
     harness = ProtocolHarness(connections=2)
     transports = [harness.connect(GET)[1] for _ in range(2)]
     await harness.finish_requests()
@@ -280,7 +286,7 @@ async def test_a_new_connection_is_refused_while_all_others_are_in_use() -> None
 
 
 async def test_slow_uploads_are_evicted_for_other_requests() -> None:
-    """The one that has held the most for the longest is refused with an error that says so, and another client is served."""
+    """The one that has held the most for the longest gets an error that says so, and another client is served."""
     harness = ProtocolHarness(buffered_bytes=1000)
     transports = []
     for size in (250, 500, 50):
@@ -362,7 +368,10 @@ UPGRADE_HEADERS = b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2
 
 @pytest.mark.parametrize("chunk_size", [1, 1000], ids=["byte by byte", "at once"])
 async def test_an_offer_to_upgrade_is_ignored(chunk_size: int) -> None:
-    """The request, its body and those behind it are served in HTTP/1.1. Java's HttpClient makes this offer by default."""
+    """The request, its body and those behind it are served in HTTP/1.1.
+
+    Java's HttpClient makes this offer by default.
+    """
     requests: list[tuple[bool, bytes]] = []
 
     async def app(scope: Any, receive: Any, send: Any) -> None:

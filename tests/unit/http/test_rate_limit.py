@@ -40,7 +40,7 @@ def scope(path: str = "/kv", client: str = "192.0.2.1", *forwarded: bytes) -> An
 
 @pytest.mark.parametrize("rate_per_s", [0.1, 3, 7, 1000])
 def test_a_caller_that_waits_for_the_delay_is_allowed(rate_per_s: float) -> None:
-    """After a pause `burst` calls are admitted at once, and then one whenever the returned delay has passed, not before."""
+    """After a pause `burst` calls are admitted at once, and then one after each returned delay, not before."""
     clock = Clock()
     rate = RateLimit(rate_per_s, 5, clock=clock)
     assert [rate.take("a") for _ in range(5)] == [0] * 5
@@ -120,7 +120,10 @@ def test_a_busy_caller_is_not_forgotten(monkeypatch: pytest.MonkeyPatch) -> None
 def test_the_caller_is_the_last_address_that_is_no_trusted_proxy(
     client: str, forwarded: list[bytes], caller: str
 ) -> None:
-    """`X-Forwarded-For` is read from its end, and only from trusted proxies. An IPv6 network of 64 bits is one caller."""
+    """`X-Forwarded-For` is read from its end, and only from trusted proxies.
+
+    An IPv6 network of 64 bits is one caller.
+    """
     request = scope("/kv", client, *forwarded)
     assert ClientAddressResolver(("10.0.0.0/8", "fd00::/8")).caller(request) == caller
     assert ClientAddressResolver().caller(request) == ClientAddressResolver().caller(

@@ -102,7 +102,7 @@ async def test_a_purge_removes_limited_batches() -> None:
 
 @pytest.mark.parametrize("is_used", [False, True])
 async def test_the_lag_probe_changes_nothing(is_used: bool) -> None:
-    """Store, cache, dead letters and the count of mutations stay as they were, even if a client uses the probe's key."""
+    """Store, cache, dead letters and the count of mutations do not change, even if a client uses the same key."""
     cluster = FakeCluster()
     metrics = Metrics()
     async with cluster.run_worker():

@@ -99,7 +99,7 @@ async def test_health_depends_on_which_tiers_respond(down: str, status: str, wor
 async def test_a_background_task_that_crashes_is_restarted_and_shows_in_health(
     bug: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node is degraded after one crash, unhealthy if restarts do not help, and healthy when the task works again."""
+    """The node is degraded after one crash, unhealthy if restarts do not help, and healthy when the task works."""
 
     async def crash() -> None:
         raise bug

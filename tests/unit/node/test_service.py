@@ -324,7 +324,7 @@ async def test_conditions_on_existence_count_accepted_writes(exists: bool) -> No
 
 
 async def test_any_number_of_missing_keys_is_created_at_once() -> None:
-    """Checking that the store has caught up with the cache does not count as waiting for a version, which is limited."""
+    """Checking that the store has caught up with the cache does not count towards the limit on waiting."""
     cluster = FakeCluster(settings=make_settings(limits=LimitSettings(concurrent_requests=4)))
     keys = [f"key {number}" for number in range(100)]
     async with cluster.run_worker():
@@ -416,7 +416,7 @@ async def test_a_failed_condition_names_no_version_of_a_deleted_key() -> None:
 async def test_a_write_without_a_response_says_what_to_do(
     condition: Condition | None, idempotency_key: bytes, advice: str
 ) -> None:
-    """A conditional write without an idempotency key must not be repeated blindly: its own effect might make it fail."""
+    """A conditional write without an idempotency key must not be repeated: its own effect might make it fail."""
     cluster = FakeCluster(with_queue=False, settings=make_settings(limits=LimitSettings(write_deadline_s=0.1)))
     cluster.fail(store="hang")
     with pytest.raises(UnavailableError, match=advice) as exc_info:

@@ -1004,7 +1004,7 @@ class _UsesTheDefaults(MemoryStore, Status):
     apply = Store.apply
 
 
-# --- the tests ----------------------------------------------------------------------------------------------------------
+# --- the tests --------------------------------------------------------------------------------------------------------
 
 FACTORIES: dict[type[Any], BackendFactory[Any]] = {Cache: CACHE, Queue: QUEUE, Store: STORE}
 

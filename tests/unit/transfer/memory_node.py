@@ -50,8 +50,8 @@ class Batch(msgspec.Struct):
 class MemoryNode:
     """Keeps keys in memory.
 
-    `invalid_keys`: keys for which it refuses the whole batch. `forbidden_keys`: keys that fail alone. `on_request` is called with each
-    request, and may raise.
+    `invalid_keys`: keys for which it refuses the whole batch. `forbidden_keys`: keys that fail alone. `on_request` is
+    called with each request, and may raise.
     """
 
     def __init__(self) -> None:
