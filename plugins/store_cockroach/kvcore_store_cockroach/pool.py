@@ -25,6 +25,7 @@ from psycopg.types.numeric import Int8
 from psycopg_pool import AsyncConnectionPool
 
 from kvcore.backends import PoolStats
+from kvcore.backoff import exponential_delays
 from kvcore.errors import RejectedError, UnavailableError
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
 from kvcore_store_cockroach.errors import Retry, classify_error, translate_errors, unavailable
@@ -46,7 +47,8 @@ _MAX_WAITING: Final = 1000
 _PARTITIONS: Final = 16
 """Number of change log partitions. The migrations and log_watermarks.sql have the same number."""
 _MAX_ATTEMPTS: Final = 8
-_RETRY_DELAY_S: Final = 0.0025
+_MIN_RETRY_DELAY_S: Final = 0.005
+_MAX_RETRY_DELAY_S: Final = 0.32
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
 
 T = TypeVar("T")
@@ -126,9 +128,9 @@ class Database:
 
         `on_in_doubt` may raise to stop them.
         """
-        attempt = 0
+        attempt, delays = 0, exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         while True:
-            attempt += 1
+            attempt, delay_s = attempt + 1, next(delays)
             try:
                 async with self._connection() as connection:
                     return await action(connection)
@@ -143,7 +145,7 @@ class Database:
             if failure.retry is Retry.NEVER or attempt == _MAX_ATTEMPTS:
                 raise unavailable(failure)
             if failure.retry is Retry.SAME_CONNECTION or attempt > 1:  # another connection often helps at once
-                await asyncio.sleep(random.uniform(0.5, 1.5) * _RETRY_DELAY_S * 2**attempt)  # noqa: S311 - not used for security
+                await asyncio.sleep(random.uniform(0.5, 1.5) * delay_s)  # noqa: S311 - not used for security
             self._retries += 1
 
     @asynccontextmanager
