@@ -150,7 +150,7 @@ def test_an_earlier_installation_is_refused(clone: Path) -> None:
     (clone / "deploy/compose/secrets").mkdir()
     (clone / "deploy/compose/secrets/database_password").touch()
     result = start(clone)
-    assert (result.returncode, "compose.md" in result.stderr) == (1, True)
+    assert (result.returncode, "--keep-versions" in result.stderr) == (1, True)
 
 
 def test_down_removes_the_volumes_of_both_databases(clone: Path) -> None:

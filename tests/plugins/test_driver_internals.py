@@ -67,7 +67,7 @@ async def test_aio_pika_passes_kwargs_to_aiormq(monkeypatch: pytest.MonkeyPatch)
     assert "ssl_shutdown_timeout" in open_connection.call_args.kwargs
 
 
-@pytest.mark.parametrize(("connection_class", "task_count"), [(aio_pika.Connection, 1), (rabbitmq.Connection, 0)])
+@pytest.mark.parametrize(("connection_class", "task_count"), [(aio_pika.Connection, 1), (rabbitmq.RabbitConnection, 0)])
 async def test_aio_pika_starts_a_task_in_del(connection_class: Any, task_count: int) -> None:
     """The plugin's connection starts none."""
     tasks_before = asyncio.all_tasks()

@@ -110,7 +110,7 @@ class FakeCluster:
 
     def worker(self, **overrides: Any) -> Worker:
         """Return a worker that is not running."""
-        arguments = {"metrics": Metrics(), "tuning": self.tuning} | self._tiers() | overrides
+        arguments: dict[str, Any] = {"metrics": Metrics(), "tuning": self.tuning} | self._tiers() | overrides
         arguments["cache"] = self._coordinator(arguments, arguments["metrics"], "worker")
         return Worker(self.settings, **arguments)
 
@@ -123,9 +123,9 @@ class FakeCluster:
         by_kind = {"cache": self.cache, "queue": self.queue, "store": self.store} | backends
         clock = asyncio.get_running_loop().time
         return {
-            kind: Tier(kind, by_kind[kind], getattr(self.settings, kind), tuning=self.tuning, clock=clock)
+            kind: Tier(kind, by_kind[kind], getattr(self.settings, kind), tuning=self.tuning, clock=clock)  # type: ignore[arg-type]  # the keys are kinds
             for kind in by_kind
-        }  # type: ignore[arg-type]  # the keys are kinds
+        }
 
     @asynccontextmanager
     async def run_worker(self, **overrides: Any) -> AsyncIterator[asyncio.Task[None]]:

@@ -43,7 +43,7 @@ async def test_translates_every_exception_of_the_driver(
     kind: type[psycopg.Error], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each has an explanation, and the caller learns whether the statement may have run."""
-    monkeypatch.setattr(pool, "_RETRY_DELAY_S", 0.0)
+    monkeypatch.setattr(pool, "_MIN_RETRY_DELAY_S", 0.0)
     if state := kind.sqlstate:
         assert state in _BY_STATE or state[:2] in _BY_STATE
     retry = classify_error(kind("words")).retry
