@@ -37,7 +37,7 @@ class KeyMetadata(msgspec.Struct, frozen=True, gc=False):
 
 
 class ScanPage(msgspec.Struct, frozen=True, gc=False):
-    """A page of a listing. `after` is the last key that was read, even a deleted one. None: this is the last page."""
+    """A page of a listing. `after` is the last key that was read, even if not listed. None: this is the last page."""
 
     items: Sequence[KeyMetadata]
     after: str | None
@@ -159,9 +159,9 @@ class Listing(Protocol):
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return the first `limit` existing keys of a range in byte order of UTF-8, descending if it is `reverse`.
 
-        A call takes a fraction of a second at most. If there are many tombstones, it may return fewer keys, or none,
-        and where to continue. The cost must not depend on the size of the range: the core makes a small call for each
-        folder.
+        The cost must not depend on the size of the range: the core makes a small call for each folder. It should not
+        depend on tombstones or the sizes of values either. A call takes a fraction of a second at most. So if it has to
+        pass many keys, such as expired ones that await the purge, it may return fewer, or none, and where to continue.
         """
         ...
 

@@ -69,7 +69,7 @@ async def scan_folder(scan: Callable[[KeyRange, int], Awaitable[ScanPage]], requ
         rest = rest.after(page.after)
         if page.after is None or rest.is_empty:
             return FolderPage(items, folders, None)
-        if not page.items or loop.time() > deadline_at:  # an empty scan has passed many deleted keys
+        if not page.items or loop.time() > deadline_at:  # an empty scan has passed many expired keys
             return FolderPage(items, folders, rest)
         # Expect more of the same kind. One item beyond the limit shows whether there is another page.
         missing = request.limit - len(items) - len(folders) + 1

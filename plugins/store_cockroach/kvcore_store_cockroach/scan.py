@@ -1,7 +1,7 @@
-"""Lists keys along the primary key, in short steps.
+"""Lists keys along the index of live keys, in short steps.
 
-A scan that ran until the page was full could read millions of deleted keys. So each statement reads a bounded number of
-rows, each call ends after a third of a second, and the next call continues.
+The index has no tombstones, but it has expired keys until the purge reaches them, and millions can expire at once. So
+each statement reads a bounded number of rows, each call ends after a third of a second, and the next call continues.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
                 return ScanPage(items, after)
             after, _, size_bytes, _, expires_at_ms = row
             read_bytes += len(after)
+            # Another program may have removed a value without setting `deleted_at_ms`.
             if size_bytes is not None and (expires_at_ms is None or expires_at_ms > now_ms):
                 items.append(KeyMetadata(*row))
         if len(rows) < count:
@@ -45,12 +46,12 @@ async def scan(database: Database, key_range: KeyRange, limit: int) -> ScanPage:
         if time.monotonic() > deadline_at or read_bytes > MAX_READ_BYTES:
             return ScanPage(items, after)
         key_range = key_range.after(after)
-        extra_rows = min(extra_rows * 10, _STEP_ROWS)  # take larger steps through deleted keys
+        extra_rows = min(extra_rows * 10, _STEP_ROWS)  # take larger steps through expired keys
         count = limit - len(items) + extra_rows
 
 
 async def _next_rows(database: Database, key_range: KeyRange, count: int) -> Sequence[TupleRow]:
-    """Return the next keys, deleted ones included, without their values."""
+    """Return the next keys, expired ones included, without their values."""
     parameters: dict[str, Any] = {"start": key_range.start, "limit": Int8(count)}
     if key_range.end is None:
         return await database.run("scan_rest_reverse" if key_range.reverse else "scan_rest", parameters)

@@ -44,6 +44,7 @@ from kvcore.model import (
     version_ms,
 )
 from kvcore_store_memory.expiry_heap import ExpiryHeap
+from kvcore_store_memory.sorted_keys import SortedKeys
 
 __all__ = ("MemoryStore", "MemoryStoreSettings", "open_store")
 
@@ -73,11 +74,8 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._expiring: ExpiryHeap[str] = ExpiryHeap()
         self._tombstones: ExpiryHeap[str] = ExpiryHeap()
         self._result_times: ExpiryHeap[bytes] = ExpiryHeap()
-        # Sorted before each scan. Python's order of strings is the byte order of UTF-8.
-        self._keys: list[str] = []
-        self._sorted = True
-        self._purged: set[str] = set()
-        """The items of `_keys` that have no entry any more."""
+        self._live_keys = SortedKeys()
+        """The keys that are not tombstones."""
         self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
         self._high_watermark = self._log_bytes = 0
         self._epoch = secrets.randbits(63)
@@ -112,11 +110,11 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         items: list[KeyMetadata] = []
         key: str | None = None
         now_ms = self._now_ms()
-        for number, next_key in enumerate(self._keys_in(key_range)):
+        for number, next_key in enumerate(self._live_keys.within(key_range)):
             if len(items) == limit or number == _MAX_SCAN_KEYS:
                 return ScanPage(items, key)
-            key, entry = next_key, self._entries.get(next_key)
-            if entry is not None and entry.value is not None and entry.is_live(now_ms):
+            key, entry = next_key, self._entries[next_key]
+            if entry.value is not None and entry.is_live(now_ms):
                 items.append(KeyMetadata(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms))
         return ScanPage(items, None)
 
@@ -133,7 +131,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._append({key: entry.version for key, entry in expired.items()})
         removed = len(expired)
         for key in self._tombstones.take(before_ms, limit - removed):
-            self._remove(key)
+            del self._entries[key]
             removed += 1
         for digest in self._result_times.take(before_ms, limit - removed):
             del self._results[digest]
@@ -195,32 +193,15 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
                 yield version
 
     def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
-        if key in self._purged:
-            self._purged.remove(key)
-        elif stored is None:
-            self._keys.append(key)
-            self._sorted = False
         self._entries[key] = entry
         deleted = entry.value is None
+        if stored is None or stored.value is None:
+            if not deleted:
+                self._live_keys.add(key)
+        elif deleted:
+            self._live_keys.remove(key)
         self._expiring.set(key, None if deleted else entry.expires_at_ms)
         self._tombstones.set(key, max(version_ms(entry.version), entry.expires_at_ms or 0) if deleted else None)
-
-    def _remove(self, key: str) -> None:
-        del self._entries[key]
-        self._purged.add(key)
-        if len(self._purged) > len(self._entries):
-            self._keys = [live_key for live_key in self._keys if live_key in self._entries]
-            self._purged.clear()
-
-    def _keys_in(self, key_range: KeyRange) -> Iterator[str]:
-        """Return the keys of a range, in its direction."""
-        if not self._sorted:
-            self._keys.sort()
-            self._sorted = True
-        keys = self._keys
-        end = len(keys) if key_range.end is None else bisect_left(keys, key_range.end)
-        indexes = range(bisect_left(keys, key_range.start), end)
-        return map(keys.__getitem__, indexes[::-1] if key_range.reverse else indexes)
 
 
 def _memory_bytes(header: ChangeRecordHeader, record: ChangeRecord) -> int:

@@ -71,7 +71,7 @@ def write(connection: apsw.Connection, mutations: Sequence[Mutation]) -> set[str
         cursor.execute(statement("upsert", _table(key)), _row(mutation, ids.get(key)))
         if connection.changes():  # RETURNING would need a temporary table for each row
             written.add(key)
-    _finish_writes(connection, [mutation for mutation in mutations if mutation.key in written], ids)
+    _add_large_values(connection, [mutation for mutation in mutations if mutation.key in written], ids)
     return written
 
 
@@ -81,7 +81,7 @@ def put(connection: apsw.Connection, mutations: Sequence[Mutation]) -> None:
     rows = {mutation.key: _row(mutation, ids.get(mutation.key)) for mutation in mutations}
     for table, keys in _by_table(list(rows)):
         connection.executemany(statement("put", table), [rows[key] for key in keys])
-    _finish_writes(connection, mutations, ids)
+    _add_large_values(connection, mutations, ids)
 
 
 def _assign_large_ids(connection: apsw.Connection, mutations: Sequence[Mutation]) -> dict[str, int]:
@@ -89,14 +89,10 @@ def _assign_large_ids(connection: apsw.Connection, mutations: Sequence[Mutation]
     return dict(zip(keys, count(connection.execute(statement("next_large")).get), strict=False)) if keys else {}
 
 
-def _finish_writes(connection: apsw.Connection, written: Sequence[Mutation], ids: Mapping[str, int]) -> None:
-    """Add the large values, and free the space of the deleted ones."""
+def _add_large_values(connection: apsw.Connection, written: Sequence[Mutation], ids: Mapping[str, int]) -> None:
     if ids:
         large = [(ids[mutation.key], mutation.entry.value) for mutation in written if mutation.key in ids]
         connection.executemany(statement("large"), large)
-    deleted = [mutation.key for mutation in written if mutation.entry.value is None]
-    for table, keys in _by_table(deleted):
-        connection.execute(statement("repack", table), (apsw.carray(tuple(keys)),))
 
 
 def _by_table(keys: Sequence[str]) -> Iterable[tuple[str, Iterable[str]]]:

@@ -126,7 +126,7 @@ class SqliteStore(Store):
         return [entries[key].version if key in entries else None for key in keys]
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
-        """Return up to `limit` existing keys. A call ends early after many deleted or long keys."""
+        """Return up to `limit` existing keys. A call ends early after many long keys, or expired ones."""
         query = statement("scan_reverse" if key_range.reverse else "scan")
         stop = b"" if key_range.end is None else key_range.end  # SQLite sorts blobs after all text
         now, max_rows = self._now_ms(), max(limit, _MAX_SCAN_KEYS) + 1
@@ -137,9 +137,9 @@ class SqliteStore(Store):
             for number, row in enumerate(self._reader.execute(query, bindings), start=1):
                 if len(items) == limit or number == max_rows or characters > _MAX_SCAN_CHARACTERS:
                     return ScanPage(items, after)
-                after, _, size_bytes, _, expires_at_ms = row
+                after, _, _, _, expires_at_ms = row
                 characters += len(after)
-                if size_bytes is not None and (expires_at_ms is None or expires_at_ms > now):
+                if expires_at_ms is None or expires_at_ms > now:
                     items.append(KeyMetadata(*row))
         return ScanPage(items, None)
 

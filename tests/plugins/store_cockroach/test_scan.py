@@ -1,26 +1,34 @@
-"""Listings of large tables: many short statements, each along the primary key."""
+"""Listings of large tables: many short statements, each along the index of live keys."""
 
 from __future__ import annotations
+
+import random
 
 import pytest
 
 from kvcore.backends import KeyRange
 from kvcore.model import Entry, Mutation, Version
 from kvcore_store_cockroach import CockroachSettings, scan
-from kvcore_store_cockroach.connection import connect
+from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.store import PgwireStore
-from tests.plugins.store_cockroach.calls import postgresql_only
+from tests.plugins.store_cockroach.calls import postgresql_only, query
 from tests.support.folder_cost import assert_folder_cost_is_constant
+from tests.support.listing_cost import REMOVALS, add_live_keys, add_removed_keys, list_in_every_way
 
 pytestmark = pytest.mark.slow
 
 OLD = Version(f"{99:012x}" + "f" * 12)
+WORK = """
+SELECT sum(pg_stat_get_xact_tuples_returned(oid)), sum(pg_stat_get_xact_blocks_fetched(oid))
+FROM pg_class
+WHERE relnamespace IN ('public'::regnamespace, 'pg_toast'::regnamespace)
+"""
 
 
 async def test_a_listing_continues_after_its_time_limit(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Among many deleted keys a call may find nothing; the next calls find every key that exists, in order."""
+    """Among many expired keys a call may find nothing; the next calls find every key that exists, in order."""
     monkeypatch.setattr(scan, "_MAX_CALL_S", -1.0)
-    await store.apply([Mutation(f"{n:04}", Entry(OLD, None if n % 100 else b"")) for n in range(1000)])
+    await store.apply([Mutation(f"{n:04}", Entry(OLD, b"", expires_at_ms=1 if n % 100 else None)) for n in range(1000)])
     page = await store.scan(KeyRange().after("0001"), 2)
     assert (page.items, page.after) == ([], "0004")
     keys, after = [], page.after
@@ -29,6 +37,55 @@ async def test_a_listing_continues_after_its_time_limit(store: PgwireStore, monk
         keys += [item.key for item in page.items]
         after = page.after
     assert keys == [f"{n:04}" for n in range(100, 1000, 100)]
+
+
+async def count_work(store: PgwireStore, connection: Connection) -> tuple[int, int]:
+    """Return the rows and the pages that the listings read on a connection."""
+    async with connection.transaction():
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(store._database, "run", connection.run)
+            ((rows, pages),) = await (await connection.execute(WORK)).fetchall()
+            await list_in_every_way(store)
+            ((later_rows, later_pages),) = await (await connection.execute(WORK)).fetchall()
+    return int(later_rows - rows), int(later_pages - pages)
+
+
+@postgresql_only
+@pytest.mark.parametrize("removal", REMOVALS)
+async def test_tombstones_cost_a_listing_nothing(store: PgwireStore, test_db: CockroachSettings, removal: str) -> None:
+    """The plans are from when there were none. Until a vacuum, only the first listing checks the deleted rows."""
+    await add_live_keys(store)
+    async with await connect(test_db, test_db.hosts[0]) as connection:
+        await connection.execute("ALTER TABLE kvcore_entries SET (autovacuum_enabled = off)")
+        await connection.execute("VACUUM ANALYZE kvcore_entries")
+        rows, pages = await count_work(store, connection)
+        await add_removed_keys(store, removal)
+        await count_work(store, connection)
+        later_rows, later_pages = await count_work(store, connection)
+        assert later_rows == rows
+        assert later_pages < 10 * pages  # each of the scans may still pass the dozen or two pages of the index
+        await connection.execute("VACUUM kvcore_entries")
+        later_rows, later_pages = await count_work(store, connection)
+        assert later_rows == rows
+        assert later_pages < 3 * pages
+
+
+@postgresql_only
+async def test_a_listing_reads_no_values(store: PgwireStore, test_db: CockroachSettings) -> None:
+    """Large values take the same work as small ones."""
+    await add_live_keys(store)
+    async with await connect(test_db, test_db.hosts[0]) as connection:
+        await count_work(store, connection)  # makes the plans
+        work = await count_work(store, connection)
+        await add_live_keys(store, random.Random(1).randbytes(1 << 20), 2)
+        assert await count_work(store, connection) == work
+
+
+@postgresql_only
+async def test_a_vacuum_soon_removes_deleted_keys_from_the_index(test_db: CockroachSettings) -> None:
+    """The table asks for it early, and does not let it skip the indexes."""
+    ((options,),) = await query(test_db, "SELECT reloptions FROM pg_class WHERE relname = 'kvcore_entries'")
+    assert options == ["autovacuum_vacuum_scale_factor=0.01", "vacuum_index_cleanup=on"]
 
 
 @postgresql_only

@@ -49,7 +49,7 @@ def plan_nodes(plan: dict[str, Any]) -> Iterator[dict[str, Any]]:
 async def test_no_statement_reads_a_whole_table(database: Database, shared_db: CockroachSettings, name: str) -> None:
     """Each looks up keys in an index, however large the table is, and a listing needs no sorting.
 
-    CockroachDB refuses any other.
+    CockroachDB refuses any other. Listings use the index of live keys, and nothing else does.
     """
     text = sql.statement(name, "CockroachDB" if database.kind == "cockroachdb" else "PostgreSQL")
     parameters = {match[1]: TYPES[match[2]] for match in re.finditer(r"%\((\w+)\)b::([a-z0-9]+(?:\[\])?)", text)}
@@ -64,6 +64,8 @@ async def test_no_statement_reads_a_whole_table(database: Database, shared_db: C
         if node.get("Relation Name") in OWN_TABLES and node["Node Type"] != "ModifyTable":
             assert "Index Cond" in node
         assert node["Node Type"] != "Sort" or not name.startswith("scan")
+    indexes = {node.get("Index Name") for node in plan_nodes(plans[0]["Plan"])}
+    assert ("kvcore_entries_live" in indexes) == name.startswith("scan")
 
 
 def test_a_statement_changes_each_table_once() -> None:

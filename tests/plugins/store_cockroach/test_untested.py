@@ -22,6 +22,7 @@ from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import calls, locking, postgresql_only, put
 
 README = Path(__file__).parents[3] / "plugins/store_cockroach/README.md"
+INDEX_HINT = "@kvcore_entries_live"
 FOLDER = Path(sql.__file__).parent
 STATEMENTS = {
     path.relative_to(FOLDER).with_suffix("").as_posix().removeprefix("cockroachdb/")
@@ -87,7 +88,10 @@ async def test_the_readme_lists_what_no_test_runs(
 
     def record_statement(name: str, kind: str = "PostgreSQL") -> str:
         used.add(name)
-        return statement(name, kind)
+        text = statement(name, kind)
+        if INDEX_HINT in text:
+            commands[INDEX_HINT] = False
+        return text.replace(INDEX_HINT, "")
 
     async def skip_unknown_variables(connection: Connection, query: Any, *arguments: Any, **keywords: Any) -> Any:
         if not (command := re.match(r"SET \w+", query if isinstance(query, str) else query.as_string())):

@@ -59,9 +59,9 @@ async def test_a_key_exists_until_the_millisecond_of_its_expiry(store: SqliteSto
 
 
 async def test_one_call_scans_a_limited_number_of_keys(store: SqliteStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A listing of many deleted keys takes several calls, so that the event loop is never blocked for long."""
+    """A listing of many expired keys takes several calls, so that the event loop is never blocked for long."""
     monkeypatch.setattr(module, "_MAX_SCAN_KEYS", 3)
-    await store.apply([Mutation(f"{number}", Entry(version(1))) for number in range(7)])
+    await store.apply([Mutation(f"{number}", Entry(version(1), b"", expires_at_ms=1)) for number in range(7)])
     await store.apply([put(key) for key in ("7", "8", "9")])
     pages = [await store.scan(KeyRange().after(after), 2) for after in (None, "2", "5", "8")]
     assert [page.after for page in pages] == ["2", "5", "8", None]
@@ -376,6 +376,9 @@ async def test_refuses_writes_that_a_restart_would_lose(
     if (suffix, damage) == ("-shm", truncate):
         pytest.skip("SQLite maps this file into memory: the process would crash, and lose nothing")
     await store.apply([put("key")])
+    if (suffix, damage) == ("", truncate):
+        # This cuts off a part of the schema. A running node has it in memory, from its first read of the current WAL.
+        await store.get(["other"])
     store._writer.committed_at = float("-inf")  # as a second later
     damage(Path(f"{path}{suffix}"))
     for call in (store.apply([put("late")]), store.purge(version(9), 1), store.ping()):

@@ -22,7 +22,7 @@ const MAX_REQUESTS = 20;
 export async function listFolder(prefix, cursor, isBackground = false) {
   /** @type {[string, KeyMetadata | null][]} */
   const items = [];
-  // A page can be short or empty if there are many deleted keys.
+  // A page can be short or empty if many keys have just expired.
   for (let requests = 0; requests < MAX_REQUESTS && items.length < PAGE_SIZE; requests += 1) {
     const query = new URLSearchParams({ prefix, ...DELIMITERS, limit: String(PAGE_SIZE - items.length) });
     if (cursor !== null) query.set("cursor", cursor);

@@ -24,6 +24,7 @@ __all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "statement")
 _FOLDER: Final = resources.files(__package__)
 _MAX_HEX_BYTES: Final = 1024
 """The server parses a constant in hex faster than a call of `decode`. For larger values, the shorter base64 wins."""
+_LIVE_KEY: Final = "(CASE WHEN deleted_at_ms IS NULL THEN key END)"
 _FRAGMENTS: Final = {
     # Text that sorts by its bytes.
     "text": {"PostgreSQL": 'TEXT COLLATE "C"', "CockroachDB": "STRING"},
@@ -40,6 +41,11 @@ _FRAGMENTS: Final = {
     # PostgreSQL needs an array to look up the rows of a subquery by key.
     "in": {"PostgreSQL": "= ANY", "CockroachDB": "IN"},
     "array": {"PostgreSQL": "ARRAY", "CockroachDB": ""},
+    # A listing must use the index of live keys, whatever the statistics say. CockroachDB takes a hint. PostgreSQL has
+    # none, so there the index is on an expression: no other index can serve a listing, and it serves nothing else.
+    "live_key": {"PostgreSQL": _LIVE_KEY, "CockroachDB": "key"},
+    "is_live": {"PostgreSQL": f"{_LIVE_KEY} IS NOT NULL", "CockroachDB": "deleted_at_ms IS NULL"},
+    "live_hint": {"PostgreSQL": "", "CockroachDB": "@kvcore_entries_live"},
     # Only on CockroachDB can a migration run twice: see `schema`.
     "if_not_exists": {"PostgreSQL": "", "CockroachDB": "IF NOT EXISTS"},
 }

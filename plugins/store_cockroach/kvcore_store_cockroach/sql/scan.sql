@@ -1,7 +1,8 @@
--- Lists the next keys, including expired keys and tombstones (which have no size).
+-- Lists the next keys that are not tombstones, including expired ones. Filtering those here would make it unbounded.
 SELECT key, version, octet_length(value), media_type, expires_at_ms
-FROM kvcore_entries
-WHERE key >= %(start)b::text
-    AND key < %(end)b::text
-ORDER BY key
+FROM kvcore_entries{live_hint}
+WHERE {is_live}
+    AND {live_key} >= %(start)b::text
+    AND {live_key} < %(end)b::text
+ORDER BY {live_key}
 LIMIT %(limit)b::int8;

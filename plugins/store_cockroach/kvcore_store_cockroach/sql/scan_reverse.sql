@@ -1,7 +1,8 @@
 -- As scan.sql, in descending order.
 SELECT key, version, octet_length(value), media_type, expires_at_ms
-FROM kvcore_entries
-WHERE key >= %(start)b::text
-    AND key < %(end)b::text
-ORDER BY key DESC
+FROM kvcore_entries{live_hint}
+WHERE {is_live}
+    AND {live_key} >= %(start)b::text
+    AND {live_key} < %(end)b::text
+ORDER BY {live_key} DESC
 LIMIT %(limit)b::int8;

@@ -1,5 +1,4 @@
--- Turns entries into tombstones. They keep their expiry, from which the retention counts. For `key = key`, see
--- repack.sql.
+-- Turns entries into tombstones. They keep their expiry, from which the retention counts.
 UPDATE {table}
-SET key = key, value = NULL, size = NULL, large_id = NULL
+SET value = NULL, size = NULL, large_id = NULL
 WHERE key IN (SELECT record.key FROM json_each(:record) AS record);

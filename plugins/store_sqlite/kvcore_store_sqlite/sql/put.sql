@@ -1,5 +1,5 @@
 -- A write that a transaction has already checked.
-INSERT INTO {table} (key, version, value, media_type, expires_at, size, large_id)
-VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7)
+INSERT INTO {table} (key, version, value, media_type, expires_at, size, large_id, is_tombstone)
+VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?6 IS NULL)
 ON CONFLICT (key) DO UPDATE
     SET version = ?2, value = ?3, media_type = ?4, expires_at = ?5, size = ?6, large_id = ?7;

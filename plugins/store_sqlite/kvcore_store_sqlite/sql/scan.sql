@@ -1,7 +1,10 @@
--- Lists the next keys, including expired keys and tombstones (which have no size). Filtering them here would make the
--- scan unbounded.
-SELECT key, version, size, media_type, expires_at FROM kvcore_entries WHERE key >= :start AND key < :stop
+-- Lists the next keys that have a value, including expired ones. Filtering those here would make the scan unbounded.
+SELECT key, version, size, media_type, expires_at
+FROM kvcore_entries INDEXED BY kvcore_entries_live
+WHERE NOT is_tombstone AND key >= :start AND key < :stop
 UNION ALL
-SELECT key, version, size, media_type, expires_at FROM kvcore_long_entries WHERE key >= :start AND key < :stop
+SELECT key, version, size, media_type, expires_at
+FROM kvcore_long_entries INDEXED BY kvcore_long_entries_live
+WHERE NOT is_tombstone AND key >= :start AND key < :stop
 ORDER BY key
 LIMIT :limit;

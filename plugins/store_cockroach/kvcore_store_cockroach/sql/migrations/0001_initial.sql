@@ -16,7 +16,11 @@ CREATE TABLE {if_not_exists} kvcore_entries (
     deleted_at_ms INT8 -- tombstones only: when the key was deleted or expired
 );
 
--- For the purge. No index mentions `value` or `version`, so PostgreSQL can overwrite a key without changing an index.
+-- For listings. No index mentions `value` or `version`, so PostgreSQL can overwrite a key without changing an index.
+CREATE INDEX {if_not_exists} kvcore_entries_live ON kvcore_entries ({live_key})
+WHERE {is_live};
+
+-- For the purge.
 CREATE INDEX {if_not_exists} kvcore_entries_expiring ON kvcore_entries (expires_at_ms)
 WHERE expires_at_ms IS NOT NULL AND deleted_at_ms IS NULL;
 

@@ -1,6 +1,3 @@
--- Keep comments outside the statements, because SQLite would store them. The schema then fits into the first page, so a
--- node can still read the latest writes from the WAL if somebody truncates the file.
-
 -- "kvcr": tells `file`, and this plugin, whose database this is.
 PRAGMA application_id = 1802920818;
 
@@ -14,6 +11,7 @@ CREATE TABLE kvcore_migrations (
 -- expires_at: Unix time in milliseconds.
 -- size: of the value, in bytes. NULL: a tombstone.
 -- large_id: the row of `kvcore_large_values` that has the value. NULL: it is here.
+-- is_tombstone: whether `size` is NULL, for the index of listings.
 CREATE TABLE kvcore_entries (
     key TEXT NOT NULL PRIMARY KEY COLLATE BINARY,
     version TEXT NOT NULL,
@@ -21,6 +19,7 @@ CREATE TABLE kvcore_entries (
     expires_at INTEGER,
     size INTEGER,
     large_id INTEGER,
+    is_tombstone INTEGER NOT NULL DEFAULT 0,
     value BLOB
 ) STRICT, WITHOUT ROWID;
 
@@ -32,6 +31,7 @@ CREATE TABLE kvcore_long_entries (
     expires_at INTEGER,
     size INTEGER,
     large_id INTEGER,
+    is_tombstone INTEGER NOT NULL DEFAULT 0,
     value BLOB
 ) STRICT, WITHOUT ROWID;
 
@@ -51,12 +51,26 @@ CREATE INDEX kvcore_long_entries_tombstones ON kvcore_long_entries
 CREATE INDEX kvcore_long_entries_expiring ON kvcore_long_entries
     (expires_at) WHERE expires_at IS NOT NULL AND size IS NOT NULL;
 
+-- What a listing reads. SQLite writes an index whenever a statement sets one of its columns, even to the same value. So
+-- a condition on `size` would double the pages that an overwrite writes.
+CREATE INDEX kvcore_entries_live ON kvcore_entries (key) WHERE NOT is_tombstone;
+CREATE INDEX kvcore_long_entries_live ON kvcore_long_entries (key) WHERE NOT is_tombstone;
+
+-- These set `is_tombstone` only when it changes. `key = key` removes and inserts the row, which frees the space of a
+-- deleted value: SQLite merges nearly empty pages when a row is removed, but not when it shrinks.
+CREATE TRIGGER kvcore_entries_toggled AFTER UPDATE OF size ON kvcore_entries
+WHEN new.is_tombstone <> (new.size IS NULL)
+BEGIN UPDATE kvcore_entries SET key = key, is_tombstone = size IS NULL WHERE key = new.key; END;
+CREATE TRIGGER kvcore_long_entries_toggled AFTER UPDATE OF size ON kvcore_long_entries
+WHEN new.is_tombstone <> (new.size IS NULL)
+BEGIN UPDATE kvcore_long_entries SET key = key, is_tombstone = size IS NULL WHERE key = new.key; END;
+
 -- A large value is deleted with its row.
-CREATE TRIGGER kvcore_entries_replaced AFTER UPDATE ON kvcore_entries WHEN old.large_id IS NOT NULL
+CREATE TRIGGER kvcore_entries_replaced AFTER UPDATE OF large_id ON kvcore_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 CREATE TRIGGER kvcore_entries_removed AFTER DELETE ON kvcore_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
-CREATE TRIGGER kvcore_long_entries_replaced AFTER UPDATE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
+CREATE TRIGGER kvcore_long_entries_replaced AFTER UPDATE OF large_id ON kvcore_long_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;

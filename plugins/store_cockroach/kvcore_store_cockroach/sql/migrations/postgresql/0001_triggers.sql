@@ -6,6 +6,10 @@ LOCK TABLE kvcore_entries IN SHARE ROW EXCLUSIVE MODE;
 -- Compression would slow down large batches.
 ALTER TABLE kvcore_changes ALTER keys SET STORAGE EXTERNAL, ALTER versions SET STORAGE EXTERNAL;
 
+-- A deleted key stays in the index of listings until a vacuum. By default, that waits until a fifth of all rows are
+-- dead, and skips the indexes if the dead rows are on few pages, as those of a queue are.
+ALTER TABLE kvcore_entries SET (autovacuum_vacuum_scale_factor = 0.01, vacuum_index_cleanup = on);
+
 CREATE FUNCTION kvcore_log_changes() RETURNS trigger
 LANGUAGE plpgsql
 SECURITY DEFINER -- other programs need no privileges on the log
