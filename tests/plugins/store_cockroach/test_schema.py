@@ -101,7 +101,10 @@ async def test_a_development_database_is_refused_untouched(
         with monkeypatch.context() as patch:
             patch.setattr(schema, "migrations", earlier)
             await migrate(empty_db)
-    before, remedy = await dump(empty_db), "`kvctl export` with that version.*`kvctl import.* new database"
+    before, remedy = (
+        await dump(empty_db),
+        "`kvctl export --output keys.jsonl` with that version.*`kvctl import.* new database",
+    )
     with pytest.raises(UnavailableError, match=remedy):
         await migrate(empty_db)
     async with open_store(empty_db) as store:

@@ -124,9 +124,11 @@ def test_refuses_a_development_database(
 
     before = read_files()
     assert ("kv.db-wal" in before) == has_wal
-    with pytest.raises(SettingsError, match=r"the version that made it.*kvctl export.*new database.*kvctl import"):
+    with pytest.raises(
+        SettingsError, match=r"the version that made it.*kvctl export.*move the file away.*kvctl import"
+    ):
         DatabaseFile(path)
     result = CliRunner().invoke(app, command.split())
     assert result.exit_code == 1
-    assert "`kvctl export`" in result.output
+    assert "`kvctl export --output keys.jsonl`" in result.output
     assert read_files() == before
