@@ -10,6 +10,7 @@
     │   ├── KeyTooLongError
     │   ├── ValueTooLargeError
     │   ├── ResponseTooLargeError   read fewer keys at once
+    │   ├── TooMuchWorkError        merge or compare less JSON at once
     │   ├── KeyNotFoundError        the expiry of a missing key cannot be changed
     │   ├── WrongTypeError          the value is not a counter, or not JSON
     │   ├── CounterOverflowError    the result does not fit into 64 bits
@@ -72,6 +73,7 @@ __all__ = (
     "RequestError",
     "ResponseTooLargeError",
     "SettingsError",
+    "TooMuchWorkError",
     "UnauthenticatedError",
     "UnavailableError",
     "UnsupportedError",
@@ -130,6 +132,10 @@ class ValueTooLargeError(RequestError):
 
 class ResponseTooLargeError(RequestError):
     """The values of one request are too large together. This one was left out."""
+
+
+class TooMuchWorkError(RequestError):
+    """The merges and comparisons of one request need too much work on JSON. Nothing was changed."""
 
 
 class KeyNotFoundError(RequestError):

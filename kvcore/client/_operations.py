@@ -248,6 +248,7 @@ class Operations:
 
         Raises:
             WrongTypeError: the value is not JSON.
+            TooMuchWorkError: the value or the patch is too large for a merge of this depth.
             ConditionFailedError: the key has another version.
         """
         return self._patch(Merge(to_key(key), patch, ttl_s, if_match, if_absent), idempotency_key)

@@ -114,7 +114,7 @@ def build_patch(data: PatchData, grant: Grant, headers: WriteHeaders) -> Patch:
 
 
 def convert_patch(data: PatchData | PatchOperation, condition: Condition | None, idempotency_key: bytes) -> Patch:
-    """Convert the body of a patch, or an operation of a batch, to a `Patch`.
+    """Convert the body of a patch, or an operation of a batch, to a `Patch`. Its JSON must have been checked.
 
     Raises:
         InvalidRequestError: it changes nothing, or has both `increment` and `merge`.
@@ -125,7 +125,7 @@ def convert_patch(data: PatchData | PatchOperation, condition: Condition | None,
         raise InvalidRequestError("a patch can have either increment or merge: keep a counter in a separate key")
     if increment is None and merge is None and data.ttl is UNSET:
         raise InvalidRequestError("a patch needs increment, merge or ttl")
-    return Patch(data.key, increment, merge, data.ttl, condition, idempotency_key)
+    return Patch(data.key, increment, merge, data.ttl, condition, idempotency_key, is_merge_checked=True)
 
 
 def build_patch_response(patch: Patch, result: Entry | KvcoreError) -> Response:

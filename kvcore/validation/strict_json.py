@@ -11,7 +11,7 @@ import math
 import re
 from collections.abc import Callable, Iterable, Mapping
 from itertools import accumulate
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeVar, TypeVarTuple
 
 import msgspec
 
@@ -20,6 +20,7 @@ from kvcore.validation.json_errors import describe_duplicate_member, describe_js
 
 __all__ = (
     "MAX_DEPTH",
+    "call_without_gc",
     "check_content",
     "check_depth",
     "check_json",
@@ -30,6 +31,7 @@ __all__ = (
 )
 
 T = TypeVar("T")
+Args = TypeVarTuple("Args")
 
 MAX_DEPTH: Final = 64
 _ENVELOPE_DEPTH: Final = 2
@@ -139,7 +141,7 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
     if not (has_large_exponent or has_many_digits) and body.count(b":") < 2:
         return  # nothing can be wrong
     try:
-        encoded = _reencode(body, _decode_extreme_floats if has_large_exponent else _decode)
+        encoded = call_without_gc(len(body), _reencode, body, _decode_extreme_floats if has_large_exponent else _decode)
     except (msgspec.DecodeError, ValueError):
         raise invalid_json(describe_number_overflow(full_body or body)) from None
     if _count_colons(body) != encoded.count(b":"):
@@ -178,15 +180,19 @@ def invalid_json(reason: str) -> InvalidRequestError:
     return InvalidRequestError(f"the body is not valid JSON: {reason}", problem="invalid-json")
 
 
-def _reencode(body: bytes, decode: Callable[[bytes], Any]) -> bytes:
-    """Decode a document, and encode it again."""
-    if len(body) < _GC_PAUSE_MIN_BYTES or not gc.isenabled():
-        return _encode(decode(body))
+def call_without_gc(size_bytes: int, call: Callable[[*Args], T], *args: *Args) -> T:
+    """Return `call(*args)`, which decodes `size_bytes` of JSON and keeps none of the objects."""
+    if size_bytes < _GC_PAUSE_MIN_BYTES or not gc.isenabled():
+        return call(*args)
     gc.disable()  # it would scan a million new objects repeatedly, and free none
     try:
-        return _encode(decode(body))
+        return call(*args)
     finally:
         gc.enable()
+
+
+def _reencode(body: bytes, decode: Callable[[bytes], Any]) -> bytes:
+    return _encode(decode(body))
 
 
 def _extract_brackets(body: bytes) -> bytes:

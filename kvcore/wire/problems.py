@@ -25,6 +25,7 @@ from kvcore.errors import (
     RejectedError,
     RequestError,
     ResponseTooLargeError,
+    TooMuchWorkError,
     UnauthenticatedError,
     UnavailableError,
     UnsupportedError,
@@ -179,6 +180,14 @@ _TYPES: Final = (
         "Response too large",
         "The values that a batch reads have more than `limits.page_bytes` bytes together. Read this key in another request.",
         ResponseTooLargeError,
+    ),
+    ProblemType(
+        "too-much-work",
+        413,
+        "Too much work",
+        "The merges and comparisons of a request need too much work on JSON. Nothing was changed. Use fewer"
+        " operations or smaller values, or replace the value with `if_match`.",
+        TooMuchWorkError,
     ),
     ProblemType(
         "key-too-long", 414, "Key too long", "The key has more than `limit_bytes` bytes in UTF-8.", KeyTooLongError

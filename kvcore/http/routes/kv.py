@@ -286,7 +286,13 @@ class RawValueController(Controller):
             return problem("unsupported-media-type", detail, b"accept-patch: %s\r\n" % MERGE_PATCH.encode())
         merge = await body.read(service.validator.limits.max_value_bytes, too_large="value-too-large")
         await parser(check_json, merge)
-        patch = Patch(path.key, merge=merge, condition=headers.condition, idempotency_key=headers.idempotency_key)
+        patch = Patch(
+            path.key,
+            merge=merge,
+            condition=headers.condition,
+            idempotency_key=headers.idempotency_key,
+            is_merge_checked=True,
+        )
         (result,) = await service.patch([patch], caller=grant.name)
         return build_patch_response(patch, result)
 

@@ -225,15 +225,18 @@ class Tier(Generic[B]):
         item_size: Callable[[Item], int],
         coalesce: bool = False,
         observe: Callable[[int], None] | None = None,
+        in_flight: int | None = None,
     ) -> Batcher[Item, Result]:
         """Return a batcher over `call`, with this tier's limits.
 
-        `item_size` returns the approximate size of an item in bytes.
+        `item_size` returns the approximate size of an item in bytes. `in_flight` replaces that of the tier.
         """
+        if in_flight is None:
+            in_flight = self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight
         return Batcher(
             call,
             name=self.name,
-            in_flight=self.settings.in_flight if isinstance(self.settings, StoreSettings) else self.tuning.in_flight,
+            in_flight=in_flight,
             batch=self.tuning.batch,
             waiting=self.tuning.waiting,
             batch_bytes=self.tuning.batch_bytes,

@@ -19,18 +19,20 @@ from kvcore.errors import (
     KeyNotFoundError,
     RequestError,
     ResponseTooLargeError,
+    TooMuchWorkError,
     UnavailableError,
     WrongTypeError,
 )
 from kvcore.model import JSON, ZERO, Entry, Mutation, Version, successor, version_stamp
 from kvcore.node.clock import HybridClock
-from kvcore.node.transactions.json_values import increment_counter, is_same_json, merge_patch
+from kvcore.node.transactions.json_values import JsonWork
 from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.requests import Write
 from kvcore.validation.entries import EntryValidator
 
 __all__ = (
+    "UNLIMITED_BYTES",
     "Deferral",
     "Evaluation",
     "PendingTransaction",
@@ -39,7 +41,21 @@ __all__ = (
     "response_too_large_error",
 )
 
+UNLIMITED_BYTES: Final = 1 << 62
+
 _NEVER_WRITTEN: Final = Entry(ZERO)
+
+# Work on JSON, in the steps of `json_values`.
+_REQUEST_STEPS: Final = 32 << 20
+"""A request that needs more is refused: about 0.1 s at worst. The limit rises with the size of the values."""
+_STEPS_PER_BYTE: Final = 4
+"""Enough to merge into all the values that a request may update."""
+_GROUP_STEPS: Final = 8 << 20
+"""A group ends after this much."""
+_SHARED_STEPS: Final = 512 << 10
+"""What the first requests of an ordinary group may use together, before any becomes costly."""
+_CHEAP_STEPS: Final = 16 << 10
+"""What each request of an ordinary group may use. It takes about as long as the rest of a request."""
 
 
 class Deferral(msgspec.Struct, frozen=True):
@@ -48,10 +64,12 @@ class Deferral(msgspec.Struct, frozen=True):
     Attributes:
         cached: The versions that the cache has of them.
         expected: The versions that its conditions name. They may be in the queue, even if the cache has lost them.
+        is_costly: It needs more work on JSON than the others in its group should wait for.
     """
 
     cached: Mapping[str, Version] = {}
     expected: Mapping[str, Version] = {}
+    is_costly: bool = False
 
     @property
     def needs_workers(self) -> bool:
@@ -60,15 +78,24 @@ class Deferral(msgspec.Struct, frozen=True):
 
 
 class ResponseBudget:
-    """How many bytes of values the requests that share one response may still return."""
+    """How many bytes of values the requests that share one response may still return.
 
-    def __init__(self, max_bytes: int) -> None:
-        self.remaining_bytes = max_bytes
+    Attributes:
+        is_costly: There is a limit, and one of the requests has turned out costly. Then all count as costly. Otherwise
+            the store would read every value once before the first is returned and charged.
+    """
+
+    def __init__(self, max_bytes: int | None) -> None:
+        self.remaining_bytes = UNLIMITED_BYTES if max_bytes is None else max_bytes
+        self.is_costly = False
+        self._has_limit = max_bytes is not None
 
     def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
         if isinstance(result, list):
             self.remaining_bytes -= sum(map(_size_bytes, result))
+        elif isinstance(result, Deferral) and result.is_costly:
+            self.is_costly = self._has_limit
 
 
 class PendingTransaction:
@@ -78,6 +105,7 @@ class PendingTransaction:
         deadline_at: The event loop time after which it must not start.
         is_batch: Whether error messages include the index of the operation.
         may_defer: It may still wait for accepted writes. Afterwards it sees all that were acknowledged before it began.
+        is_costly: It has been deferred as costly. It may now use all the work on JSON that a request is allowed.
         in_doubt: An earlier attempt may have been committed.
         write_keys: The keys that it may write.
         read_keys: The keys on whose state it depends. Writes to other keys are blind.
@@ -97,12 +125,14 @@ class PendingTransaction:
         self.operations = request.operations
         self.digest = key_digest(request)
         self.fingerprint = request_fingerprint(request, is_batch=is_batch) if self.digest else b""
+        self.caller = request.caller
         self.budget = budget
         self.deadline_at = deadline_at
         self.traceparent = traceparent
         self.is_batch = is_batch
         self.refusal: RequestError | None = None
         self.may_defer = True
+        self.is_costly = False
         self.in_doubt = False
         self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
@@ -129,11 +159,11 @@ def is_blind(operation: Operation) -> bool:
     return isinstance(operation, Write) and operation.condition is None
 
 
-def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int) -> Entry:
+def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: int, json: JsonWork) -> Entry:
     """Return the entry after a patch. `current` is None if the key does not exist.
 
     Raises:
-        RequestError: `KeyNotFoundError`, `WrongTypeError` or `CounterOverflowError`.
+        RequestError: `KeyNotFoundError`, `WrongTypeError`, `CounterOverflowError` or `TooMuchWorkError`.
     """
     expires_at_ms = None if patch.ttl_s is UNSET or patch.ttl_s is None else now_ms + 1000 * patch.ttl_s
     if patch.increment is None and patch.merge is None:
@@ -145,7 +175,7 @@ def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: i
         if current.media_type != JSON:
             raise WrongTypeError(f"the value has the media type {current.media_type}, and this update needs {JSON}")
         value, expires_at_ms = current.value or b"", current.expires_at_ms
-    value = increment_counter(value, patch.increment or 0) if patch.merge is None else merge_patch(value, patch.merge)
+    value = json.increment(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
     return Entry(version, value, JSON, expires_at_ms)
 
 
@@ -186,6 +216,8 @@ class Evaluation:
         saved_results: The new results to save, by digest.
     """
 
+    _json: JsonWork  # of the running request, if it needs values
+
     def __init__(
         self,
         snapshot: Snapshot,
@@ -216,6 +248,7 @@ class Evaluation:
         self._validator = validator
         self._max_bytes = max_bytes
         self._request_bytes = 0
+        self._group_steps = 0
 
     def version(self, key: str) -> Version:
         """Return the version of a key after the requests so far."""
@@ -226,13 +259,30 @@ class Evaluation:
         group_bytes = 0
         for pending in group:
             self._request_bytes = 0
-            if loop_time < pending.deadline_at:
-                self.results.append(self._run_once(pending))
-            else:
+            if loop_time >= pending.deadline_at:
                 self.results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
+            elif pending.value_keys:
+                self.results.append(self._run_with_json(pending))
+            else:
+                self.results.append(self._run_once(pending))
             group_bytes += self._request_bytes
-            if group_bytes >= self._max_bytes:
+            if group_bytes >= self._max_bytes or self._group_steps >= _GROUP_STEPS:
                 return
+
+    def _run_with_json(self, pending: PendingTransaction) -> TransactionResult | Deferral:
+        """Run a request that may work on JSON. Only a costly one is refused, so no refusal depends on the group."""
+        if pending.is_costly:
+            max_steps = max(_REQUEST_STEPS, _STEPS_PER_BYTE * self._max_bytes)
+        else:
+            max_steps = max(_CHEAP_STEPS, _SHARED_STEPS - self._group_steps)
+        self._json = JsonWork(max_steps)
+        try:
+            return self._run_once(pending)
+        except TooMuchWorkError:
+            self._request_bytes = 0  # it returns and writes nothing, so the group can go on
+            return Deferral(is_costly=True)
+        finally:
+            self._group_steps += self._json.steps
 
     def _saved_result(self, digest: bytes) -> bytes | None:
         return self._snapshot.results.get(digest) or self.saved_results.get(digest)
@@ -280,6 +330,8 @@ class Evaluation:
                     stored = self._live_or_none(self._entries.get(key))
                     failures.append(FailedCondition(index, key, None if stored is None else stored.version))
             except RequestError as error:
+                if isinstance(error, TooMuchWorkError) and not pending.is_costly:
+                    raise
                 if not failures:  # a failed condition takes precedence: it may guard against this error
                     return operation_error(error, index, is_batch=pending.is_batch)
         if failures:
@@ -306,7 +358,7 @@ class Evaluation:
         if entry.value == value:
             return True
         self._count_bytes(_size_bytes(entry))
-        return entry.media_type == JSON and is_same_json(entry.value or b"", value)
+        return entry.media_type == JSON and self._json.is_same(entry.value or b"", value)
 
     def _run_operation(
         self, pending: PendingTransaction, operation: Operation, current: Entry | None, written: dict[str, Entry]
@@ -324,7 +376,7 @@ class Evaluation:
             written[key] = Entry(version, operation.value, operation.media_type, expires_at_ms)
             return Entry(version)
         self._count_bytes(size_bytes := _size_bytes(current))
-        entry = patch_entry(operation, current, version, self._now_ms)
+        entry = patch_entry(operation, current, version, self._now_ms, self._json)
         if (added_bytes := _size_bytes(entry) - size_bytes) > 0:
             self._validator.check_value(entry.value or b"")
             self._count_bytes(added_bytes)

@@ -36,6 +36,7 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
 
     `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the
     patch creates the key. `condition` and `idempotency_key` are as in `Write`, but the key needs no condition.
+    `is_merge_checked` says that `merge` has passed `check_json`, so that the service need not parse it again.
     """
 
     key: str
@@ -44,6 +45,7 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
     ttl_s: int | UnsetType | None = UNSET
     condition: Condition | None = None
     idempotency_key: bytes = b""
+    is_merge_checked: bool = False
 
 
 Operation = Get | Check | Write | Patch

@@ -1,14 +1,20 @@
 """Transactions, patches and conditional writes. Concurrent requests form a group, which is one commit of the store.
 
 `evaluation` decides what a group writes. This module does the I/O before and after.
+
+Work on JSON holds the store's locks, and the event loop. So an ordinary group does only a little of it, and defers a
+request that needs more as *costly*. Costly requests wait apart from all others. Their groups run one at a time, callers
+take turns, and a pause follows each group. So they take at most half of the time, however many there are.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import takewhile
 from typing import Final
+from weakref import WeakValueDictionary
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -34,6 +40,7 @@ from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import bisect
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
+    UNLIMITED_BYTES,
     Deferral,
     Evaluation,
     PendingTransaction,
@@ -57,8 +64,8 @@ ResultCallback = Callable[[int, TransactionResult], None]
 
 _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
+_GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
 
-_UNLIMITED_BYTES: Final = 1 << 62
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
@@ -117,20 +124,28 @@ class TransactionPath:
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
-        def build_batcher() -> Batcher[PendingTransaction, TransactionResult | Deferral]:
+        def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
             return store.batcher(
                 self._run_group,
                 item_size=lambda pending: max(pending.size_bytes, operation_bytes * len(pending.operations)),
                 observe=metrics.tiers.batch_observer("store", "transact"),
+                in_flight=in_flight,
             )
 
         # Readers have their own groups, so they never wait for a lock.
         self._readers, self._writers = build_batcher(), build_batcher()
+        self._build_batcher = build_batcher
+        # By caller, and by whether they only read. Each has one group at a time that waits for its turn.
+        self._costly: WeakValueDictionary[tuple[str, bool], _GroupBatcher] = WeakValueDictionary()
+        self._costly_turn = asyncio.Lock()
+        self._pause_ends_at = 0.0
 
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._readers.aclose()
         await self._writers.aclose()
+        for batcher in list(self._costly.values()):
+            await batcher.aclose()
 
     async def run(
         self,
@@ -144,7 +159,7 @@ class TransactionPath:
 
         Without `is_batch`, each request is a single patch or conditional write.
         """
-        budget = ResponseBudget(_UNLIMITED_BYTES if max_bytes is None else max_bytes)
+        budget = ResponseBudget(max_bytes)
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
         call = _Call(deadline_at, on_early_result)
@@ -166,15 +181,18 @@ class TransactionPath:
 
     async def _submit(self, call: _Call, waiting: Mapping[int, PendingTransaction]) -> None:
         """Run requests in their groups until each has a result."""
-        readers = {position: pending for position, pending in waiting.items() if is_read_only(pending)}
-        if 0 < len(readers) < len(waiting):
-            writers = {position: pending for position, pending in waiting.items() if position not in readers}
-            await asyncio.gather(self._submit(call, readers), self._submit(call, writers))
+        parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = {}
+        for position, pending in waiting.items():
+            parts.setdefault(self._batcher_of(pending), {})[position] = pending
+        if len(parts) != 1:
+            await asyncio.gather(*(self._submit(call, part) for part in parts.values()))
             return
-        outcomes = await (self._readers if readers else self._writers).many(list(waiting.values()), call.deadline_at)
+        (batcher,) = parts
+        outcomes = await batcher.many(list(waiting.values()), call.deadline_at)
         deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
         for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
             if isinstance(outcome, Deferral):
+                pending.is_costly |= outcome.is_costly
                 deferred[position] = pending, outcome
             else:
                 call.finish(position, pending, outcome)
@@ -184,6 +202,12 @@ class TransactionPath:
             slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
             fast = {position: pair for position, pair in deferred.items() if position not in slow}
             await asyncio.gather(*(self._resume(call, part) for part in (fast, slow) if part))
+
+    def _batcher_of(self, pending: PendingTransaction) -> _GroupBatcher:
+        if not pending.is_costly:
+            return self._readers if is_read_only(pending) else self._writers
+        key = pending.caller, is_read_only(pending)
+        return self._costly.get(key) or self._costly.setdefault(key, self._build_batcher(in_flight=1))
 
     async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
         """Bring the store up to date, and run requests again. They wait outside their groups, which hold locks."""
@@ -233,13 +257,20 @@ class TransactionPath:
             if patch.increment is not None:
                 raise RequestError("a patch takes either increment or merge")
             self._validator.check_value(patch.merge)
-            check_json(patch.merge)
+            if not patch.is_merge_checked:
+                check_json(patch.merge)
         elif patch.increment is not None and patch.increment not in COUNTER_RANGE:
             raise RequestError("increment must be a signed 64-bit integer")
 
     async def _run_group(self, group: _Group) -> _GroupResults:
         """Return the results of the first requests, or of all."""
-        return await bisect(self._commit, group, self._recover)
+        return await bisect(self._commit_in_turn if group[0].is_costly else self._commit, group, self._recover)
+
+    async def _commit_in_turn(self, group: _Group) -> _GroupResults:
+        """Commit a group of costly requests, after those that came first and their pause."""
+        async with self._costly_turn:
+            await asyncio.sleep(self._pause_ends_at - asyncio.get_running_loop().time())
+            return await self._commit(group)
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
@@ -274,13 +305,15 @@ class TransactionPath:
         if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
             # Not a RequestError: that is final, but an earlier copy of the request may have been applied.
             return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
+        if group[0].budget.is_costly and not group[0].is_costly:
+            return [Deferral(is_costly=True) for _ in takewhile(lambda pending: pending.budget.is_costly, group)]
         group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
         transaction = Transaction(
             keys=sorted({operation.key for pending in group for operation in pending.operations}),
             value_keys=frozenset(key for pending in group for key in pending.value_keys),
             # A refused request runs alone, and reads only its saved result. That may be a little larger than its
             # values.
-            max_bytes=_UNLIMITED_BYTES if group[0].refusal else self._max_bytes,
+            max_bytes=UNLIMITED_BYTES if group[0].refusal else self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),
         )
@@ -306,9 +339,11 @@ class TransactionPath:
         clock, loop_time, now_ms = self._clock.fork(), asyncio.get_running_loop().time, self._clock.now_ms()
         validator = EntryValidator(self._validator.limits)
         evaluation: Evaluation | None = None
+        busy_s = 0.0
 
         def decide(snapshot: Snapshot) -> Commit:
-            nonlocal evaluation
+            nonlocal evaluation, busy_s
+            started_at = time.perf_counter()
             evaluation = Evaluation(
                 snapshot,
                 cached,
@@ -320,6 +355,7 @@ class TransactionPath:
                 max_bytes=self._max_bytes,
             )
             evaluation.run(group, loop_time())
+            busy_s += time.perf_counter() - started_at
             return Commit(list(evaluation.writes.values()), evaluation.saved_results)
 
         try:
@@ -330,6 +366,9 @@ class TransactionPath:
             raise
         finally:
             self._clock.absorb(clock)
+            if group[0].is_costly:
+                # Another request needs many iterations of the event loop, and must not meet such a group in each.
+                self._pause_ends_at = loop_time() + busy_s
         if evaluation is None:
             raise BackendError("the store did not run the transaction")
         return evaluation

@@ -16,6 +16,7 @@ from kvcore.errors import (
     KeyNotFoundError,
     KvcoreError,
     ResponseTooLargeError,
+    TooMuchWorkError,
     ValueTooLargeError,
     WrongTypeError,
 )
@@ -32,6 +33,7 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "overflow": CounterOverflowError,
     "value-size": ValueTooLargeError,
     "response-size": ResponseTooLargeError,
+    "work": TooMuchWorkError,
 }
 """The errors that depend on what the store has, so that a retry could end differently."""
 
