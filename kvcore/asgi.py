@@ -63,7 +63,7 @@ class Application:
         if self._app is not None:
             raise RuntimeError("kvcore is already running")
         async with open_node(self._resolved, self._plugins) as node:
-            self._app = build_app(node, self._plugins)
+            self._app = build_app(node, self._plugins, is_mounted=True)
             node.phase = "ready"
             try:
                 yield

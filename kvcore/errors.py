@@ -171,7 +171,7 @@ class UnauthenticatedError(AccessError):
 
 
 class ForbiddenError(AccessError):
-    """The token does not have the scope, or not for this key."""
+    """The token does not have the scope, or not for this key. Or a node without tokens refuses a web page."""
 
 
 class FailedCondition(msgspec.Struct, frozen=True):

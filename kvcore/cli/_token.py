@@ -57,6 +57,8 @@ def create(
     TOKEN=$(kvctl token create reports --scope read --prefix reports/ --expires 90d --file tokens.toml)
     kvctl token create backup --scope read --scope write --scope admin
     """
+    if "" in (prefixes or ()):  # such as a shell variable that is not set
+        raise typer.BadParameter("it is empty; leave the option out to allow all keys", param_hint="--prefix")
     path, configured = _load_token_sources(
         file, profile, config, overrides
     )  # before the imports, which need the server

@@ -177,8 +177,8 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     hosts: Annotated[
         tuple[str, ...],
         Meta(
-            description="Host names of a node without tokens, besides `localhost`. It refuses requests for other names, which protects"
-            " it from web pages."
+            description="Host names of a node without tokens, besides `localhost`. It refuses requests for other names,"
+            " which protects it from web pages. If this is empty, a node on a public address refuses only browsers."
         ),
     ] = ()
     cors_origins: Annotated[
@@ -273,8 +273,9 @@ class AuthSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     mode: Annotated[
         str | None,
         Meta(
-            description="`tokens`: ask for tokens. `none`: let everybody do everything. Or the name of a plugin, such as `jwt`. Not set:"
-            " ask for tokens if there are any; otherwise let everybody in, and listen on this machine only."
+            description="`tokens`: ask for tokens. `none`: ask for no tokens, on any address. Or the name of a plugin,"
+            " such as `jwt`. Not set: ask for tokens if there are any; otherwise let everybody in, and listen on this"
+            " machine only."
         ),
     ] = None
     tokens: Annotated[

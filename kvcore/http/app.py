@@ -60,9 +60,13 @@ _CONTROLLERS: Final[Sequence[type[Controller]]] = (
 )
 
 
-def build_app(node: Node, plugins: PluginRegistry) -> Middleware:
-    """Return the application of a node: kvcore's own handlers and those of the plugins."""
+def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) -> Middleware:
+    """Return the application of a node: kvcore's own handlers and those of the plugins.
+
+    `is_mounted`: another server runs it, so `http.host` is not its address.
+    """
     app = build_routes(plugins, node.settings)
+    plugin_paths = app.route_handler_method_map.keys() - _get_core_litestar().route_handler_method_map.keys()
     dependencies = {
         "node": node,
         "service": node.service,
@@ -73,7 +77,7 @@ def build_app(node: Node, plugins: PluginRegistry) -> Middleware:
         "parser": BodyParser(),
         "throttle": LargeResponseThrottle(),
     }
-    return _add_middleware(app, node, dependencies)
+    return _add_middleware(app, RouteTable(app, plugin_paths), node, dependencies, is_mounted=is_mounted)
 
 
 def build_routes(plugins: PluginRegistry, settings: Settings) -> Litestar:
@@ -99,12 +103,15 @@ def build_routes(plugins: PluginRegistry, settings: Settings) -> Litestar:
 
 def build_worker_app(worker: WorkerInstance) -> Middleware:
     """Return the application of a worker: its health and its metrics."""
-    return _add_middleware(_build_litestar([HealthController], None), worker, {})
+    app = _build_litestar([HealthController], None)
+    return _add_middleware(app, RouteTable(app), worker, {})
 
 
-def _add_middleware(app: Litestar, instance: Instance, dependencies: dict[str, object]) -> Middleware:
-    routes = RouteTable(app)
-    authorizer, limiter = build_authorizer(instance, routes), Limiter(instance.settings, instance.metrics)
+def _add_middleware(
+    app: Litestar, routes: RouteTable, instance: Instance, dependencies: dict[str, object], *, is_mounted: bool = False
+) -> Middleware:
+    authorizer = build_authorizer(instance, routes, is_mounted=is_mounted)
+    limiter = Limiter(instance.settings, instance.metrics)
     dependencies = dependencies | {
         "instance": instance,
         "authorizer": authorizer,

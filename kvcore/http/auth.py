@@ -6,9 +6,6 @@ import binascii
 import logging
 import re
 import traceback
-from collections.abc import Iterable
-from functools import lru_cache
-from ipaddress import ip_address
 from typing import Any, Final, Literal
 
 from litestar.handlers import BaseRouteHandler
@@ -18,8 +15,9 @@ from litestar.utils.path import normalize_path
 from kvcore.access import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.auth.authentication import is_open_by_default
 from kvcore.config.settings import AuthSettings
+from kvcore.environment import is_loopback
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
-from kvcore.http.browsers import is_from_browser, may_be_cross_origin
+from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
 from kvcore.node.runtime import Instance, Node
@@ -52,33 +50,16 @@ _BEARER: Final = re.compile(rb"[Bb][Ee][Aa][Rr][Ee][Rr] +([A-Za-z0-9._~+/-]+=*)"
 _BASIC: Final = re.compile(rb"basic +([a-z0-9+/]+=*)", re.IGNORECASE)
 _COOKIE: Final = re.compile(rb"(?:^|; ?)kvcore_token=([^;]*)")
 _MAX_TOKEN_CHARS: Final = 8192
-_MAX_HOST_BYTES: Final = 300
-_PORT: Final = re.compile(r":[0-9]*$")
 _READ_METHODS: Final = frozenset(("GET", "HEAD", "OPTIONS"))
 
 
 class RequestAuthorizer:
-    """Checks the token of every request, if the node has an authenticator.
+    """Checks every request: its token, or on a node without tokens, that no foreign web page has caused it."""
 
-    `allowed_hosts` are the names under which clients may reach the node, besides localhost and addresses. None allows
-    any. They protect a node without tokens: a web page could point its own domain at 127.0.0.1 (DNS rebinding), and a
-    browser would then let it use the node.
-    """
-
-    def __init__(
-        self,
-        routes: RouteTable,
-        auth: AuthSettings,
-        authenticator: Authenticator | None,
-        allowed_hosts: Iterable[str] | None = None,
-    ) -> None:
-        self._authenticator = authenticator
+    def __init__(self, routes: RouteTable, auth: AuthSettings, checker: Authenticator | PageGuard) -> None:
+        self._checker = checker
         self._routes = routes
         self._auth = auth
-        self._allowed_hosts = (
-            None if allowed_hosts is None else {"localhost", *(name.lower() for name in allowed_hosts)}
-        )
-        self._is_allowed_host_cached = lru_cache(1000)(self._is_allowed_host)
 
     async def authorize(self, scope: HTTPScope) -> Grant:
         """Return what a request may do, and keep it in the scope for `get_grant`.
@@ -86,22 +67,17 @@ class RequestAuthorizer:
         Raises:
             InvalidRequestError: `Host` is missing or repeated, or is not a name of this node.
             UnauthenticatedError: the request needs a valid token.
-            ForbiddenError: the token does not allow anything at this path.
+            ForbiddenError: the token does not allow anything at this path, or the request is that of a foreign page.
             UnavailableError: the token cannot be checked now.
         """
-        hosts = [value for name, value in scope["headers"] if name == b"host"]
-        if len(hosts) > 1 or (not hosts and scope["http_version"] != "1.0"):
-            raise InvalidRequestError("a request must have exactly one Host")
-        if (
-            self._allowed_hosts is not None
-            and hosts
-            and (len(hosts[0]) > _MAX_HOST_BYTES or not self._is_allowed_host_cached(hosts[0]))
-        ):
-            raise InvalidRequestError(
-                "this node requires no tokens, so it responds only to localhost, to addresses, and to the names in http.hosts",
-                problem="unknown-host",
-            )
-        grant = UNRESTRICTED if self._authenticator is None else await self._authenticate(self._authenticator, scope)
+        headers = dict(scope["headers"])
+        if b"host" not in headers or len(headers) != len(scope["headers"]):  # type: ignore[arg-type]  # it has a length
+            _check_host_count(scope)
+        if isinstance(self._checker, PageGuard):
+            self._checker.check(scope["method"], scope["path"], headers)
+            grant = UNRESTRICTED
+        else:
+            grant = await self._authenticate(self._checker, scope)
         scope[_GRANT] = grant  # type: ignore[typeddict-unknown-key]  # applications may add keys
         return grant
 
@@ -145,17 +121,23 @@ class RequestAuthorizer:
         setting = handler.opt.get("open_if")
         return "open" if setting and getattr(self._auth, setting) else handler.opt.get("access")
 
-    def _is_allowed_host(self, host: bytes) -> bool:
-        name = _PORT.sub("", host.decode("latin-1").lower())
-        return name in (self._allowed_hosts or ()) or _is_address(name)
 
-
-def build_authorizer(instance: Instance, routes: RouteTable) -> RequestAuthorizer:
-    """Return the authorizer of a node or worker. A worker has nothing that a web page could want."""
-    checks_host = isinstance(instance, Node) and is_open_by_default(instance.resolved)
-    return RequestAuthorizer(
-        routes, instance.settings.auth, instance.authenticator, instance.settings.http.hosts if checks_host else None
+def build_authorizer(instance: Instance, routes: RouteTable, *, is_mounted: bool = False) -> RequestAuthorizer:
+    """Return the authorizer of a node or worker. `is_mounted`: another server chooses the address."""
+    settings = instance.settings
+    if instance.authenticator is not None:
+        return RequestAuthorizer(routes, settings.auth, instance.authenticator)
+    # Programs on other machines use names that the process cannot know, such as that of a service in Kubernetes.
+    if not isinstance(instance, Node):
+        knows_names = is_loopback(settings.worker.host)
+    elif is_mounted:
+        knows_names = is_open_by_default(instance.resolved) or bool(settings.http.hosts)
+    else:
+        knows_names = is_loopback(settings.http.host) or bool(settings.http.hosts)
+    guard = PageGuard(
+        routes, hosts=settings.http.hosts, origins=settings.http.cors_origins, programs_use_any_host=not knows_names
     )
+    return RequestAuthorizer(routes, settings.auth, guard)
 
 
 def get_grant(scope: Any) -> Grant:
@@ -175,12 +157,10 @@ def get_request_key(scope: Any) -> str:
     return key
 
 
-def _is_address(name: str) -> bool:
-    try:
-        ip_address(name[1:-1] if name.startswith("[") and name.endswith("]") else name)
-    except ValueError:
-        return False
-    return True
+def _check_host_count(scope: HTTPScope) -> None:
+    count = sum(name == b"host" for name, _ in scope["headers"])
+    if count > 1 or (not count and scope["http_version"] != "1.0"):
+        raise InvalidRequestError("a request must have exactly one Host")
 
 
 def _build_refusal(scope: HTTPScope, message: str) -> UnauthenticatedError:

@@ -46,6 +46,7 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
             "root_path": "",  # Litestar would remove it again, and route by another path than the authorized one
             "app_root_path": quote(prefix),
             "client": scope.get("client"),
+            "headers": list(scope["headers"]),  # ASGI allows any iterable
         }
         await app(inner_scope, receive_with_defaults, send_with_prefix)
 

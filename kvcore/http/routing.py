@@ -5,7 +5,7 @@ Authorization and dispatch share this, so they agree on which handler serves a r
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final
@@ -27,12 +27,15 @@ MAX_PATH_CHARS: Final = 1024
 
 
 class RouteTable:
-    """The routes of a Litestar application."""
+    """The routes of a Litestar application. `plugin_paths` are those of its paths that plugins have added."""
 
-    def __init__(self, app: Litestar) -> None:
+    def __init__(self, app: Litestar, plugin_paths: Collection[str] = ()) -> None:
         self._router = app.asgi_router
         self._direct: dict[str, dict[str, BaseRouteHandler]] = {}
+        self._own_handlers: set[BaseRouteHandler] = set()
         for path, handlers in app.route_handler_method_map.items():
+            if path not in plugin_paths:
+                self._own_handlers.update(handlers.values())
             for method, handler in handlers.items():
                 if handler.opt.get(DIRECT):
                     self._direct.setdefault(_strip_key(path), {})[method] = handler
@@ -43,6 +46,10 @@ class RouteTable:
         if direct := self._direct.get(_strip_key(path)):
             return direct
         return self._search_cached(path) if len(path) <= MAX_PATH_CHARS else {}
+
+    def is_of_plugin(self, handler: BaseRouteHandler) -> bool:
+        """Return True if a handler that `find` has returned is not one of kvcore's own."""
+        return handler not in self._own_handlers
 
     def _search(self, path: str) -> dict[str, BaseRouteHandler]:
         try:

@@ -88,7 +88,12 @@ _TYPES: Final = (
         UnauthenticatedError,
     ),
     ProblemType(
-        "forbidden", 403, "Forbidden", "The token does not have the required scope or key prefix.", ForbiddenError
+        "forbidden",
+        403,
+        "Forbidden",
+        "The token does not have the required scope or key prefix. Or the node requires no tokens, and the request may"
+        " come from a web page whose origin is not in `http.cors_origins`.",
+        ForbiddenError,
     ),
     ProblemType(
         "key-not-found",

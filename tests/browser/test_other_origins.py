@@ -16,12 +16,14 @@ from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.process import wait_until
 from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
+from tests.browser.console import Console, get_text
 from tests.support.chromium import empty_site
 
 pytestmark = pytest.mark.slow
 
 TOKEN: Final = new_token()
 PASSWORD: Final = {"Authorization": f"Basic {b64encode(f':{TOKEN}'.encode()).decode()}"}
+OPEN: Final = {"profile": "memory", "auth.mode": "none", "http.hosts": '["kv.test"]'}
 ATTACK: Final = """(url) => {
     document.body.innerHTML = `<img src="${url}"><iframe name="a"></iframe><iframe name="b"></iframe>
         <form method="post" action="${url}" target="a"></form><a referrerpolicy="no-referrer" href="${url}" target="b"></a>`;
@@ -66,6 +68,40 @@ def test_a_page_cannot_use_the_password_of_the_browser(
         page.evaluate(ATTACK, f"http://{node_host}:{auth_node.port}/cache/stats")
         wait_until(lambda: len(get_statuses()) >= 5, timeout_s=60, what="the node has all requests")
     assert get_statuses() == ["401"] * 5
+
+
+@pytest.mark.parametrize(
+    ("node_host", "statuses"),
+    [("127.0.0.1", ["403"] * 5), ("kv.test", ["200"] + ["403"] * 4), ("evil.test", ["421"] * 5)],
+)
+def test_a_page_cannot_use_a_node_without_tokens(
+    browser: Browser, site: NginxProxy, node_host: str, statuses: list[str]
+) -> None:
+    """Without `Sec-Fetch-Site`, the link that hides its page looks like a typed address, and may read."""
+    with running_node(OPEN | {"log.requests": "true"}) as node, browser.new_page() as page:
+
+        def get_statuses() -> list[str]:
+            return re.findall(r" returned (\d+)", "\n".join(node.lines))
+
+        page.goto(f"http://evil.test:{site.port}/")
+        page.evaluate(ATTACK, f"http://{node_host}:{node.port}/cache/stats")
+        wait_until(lambda: len(get_statuses()) >= 5, timeout_s=60, what="the node has all requests")
+        assert sorted(get_statuses()[:5]) == statuses
+
+
+def test_the_own_pages_work_without_https(browser: Browser) -> None:
+    """Under a name, the browser sends no `Sec-Fetch-Site`. The console and Swagger UI can still use the node."""
+    with running_node(OPEN) as node, Client(node.url) as client, browser.new_page() as page:
+        console = Console(page, f"http://kv.test:{node.port}")
+        console.open("keys")
+        console.create("a", "1")
+        console.save()
+        assert get_text(client, "a") == "1"
+        console.page.goto(f"{console.url}/docs")
+        console.page.locator('.opblock-get [data-path="/keys"]').click()
+        with console.page.expect_response("**/keys*") as listed:
+            console.press("Execute")
+        assert listed.value.status == 200
 
 
 def test_a_stored_page_is_another_origin(browser: Browser, auth_node: NodeProcess) -> None:

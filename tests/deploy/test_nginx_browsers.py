@@ -11,7 +11,7 @@ from deploy.servers import NginxProxy
 from deploy.servers.nodes import running_node
 from deploy.servers.ports import HOST, free_port
 from kvcore.auth.tokens import hash_token
-from tests.deploy.proxy import request_head, running_proxy, send_raw
+from tests.deploy.proxy import Response, request_head, running_proxy, send_raw
 
 pytestmark = pytest.mark.slow
 
@@ -57,6 +57,22 @@ def test_a_page_can_read_each_error(proxy: NginxProxy) -> None:
         assert (response.headers["vary"], response.headers["access-control-expose-headers"]) == ("origin", "*")
         other = send_raw(proxy.port, request_head(*head, FROM_PAGE.replace(b".com", b"-com")))
         assert "access-control-allow-origin" not in other.headers
+
+
+def test_a_node_without_tokens_tells_its_own_pages_from_others() -> None:
+    """NGINX passes on the port, which is part of an origin. A large body gets the node's refusal too."""
+    settings = {"profile": "memory", "auth.mode": "none", "http.hosts": '["kv.example.com"]'}
+    with running_node(settings) as node, running_proxy(node.address) as proxy:
+
+        def put(host: bytes, origin: bytes, size: int) -> Response:
+            head = b"PUT /kv/a HTTP/1.1\r\nHost: %s\r\nOrigin: http://%s\r\nContent-Length: %d\r\n\r\n"
+            return send_raw(proxy.port, head % (host, origin, size) + bytes(size))
+
+        for size in (1, 150_000):
+            for host in (b"kv.example.com", b"kv.example.com:8080", b"[::1]", b"[::1]:8080"):
+                assert put(host, host, size).status == 200
+            assert put(b"kv.example.com:8080", b"kv.example.com", size).problem == "forbidden"
+            assert put(b"page.example", b"page.example", size).problem == "unknown-host"
 
 
 def test_a_page_learns_that_no_node_responds() -> None:

@@ -20,7 +20,7 @@ import msgspec
 
 from kvcore.access import Grant
 from kvcore.errors import KvcoreError
-from kvcore.http.browsers import is_from_browser
+from kvcore.http.browsers import get_page_headers, is_from_browser
 from kvcore.http.headers import (
     READ_OPTION_HEADERS,
     WRITE_OPTION_HEADERS,
@@ -225,7 +225,7 @@ class FastPath:
             header_map.get(b"host"),
             header_map.get(b"authorization"),
             header_map.get(b"content-type", b""),
-            (header_map.get(b"origin"), header_map.get(b"sec-fetch-site")) if is_from_browser(header_map) else None,
+            get_page_headers(header_map) if is_from_browser(header_map) else None,
         )
         request_id = self.middleware.request_id(header_map.get(b"x-request-id"))
         request = FastRequest(

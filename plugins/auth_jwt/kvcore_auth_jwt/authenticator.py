@@ -30,6 +30,8 @@ _MAX_CACHED_TOKENS: Final = 10_000
 _MAX_TIME_S: Final = 1e11
 """Latest valid Unix time, in seconds. Rejects tokens that would never expire."""
 _SCOPES: Final[tuple[Scope, ...]] = get_args(Scope)
+_ALL_KEYS: Final = "all-keys"
+"""The scope that allows all keys. No value of the prefix claim does, since providers often fill it from a profile."""
 
 
 class _VerifiedToken(msgspec.Struct, frozen=True, gc=False):
@@ -131,20 +133,23 @@ class JwtAuthenticator:
         latest = self._clock() + self._settings.leeway_s
         if times.get("nbf", latest) > latest or times.get("iat", latest) > latest:
             return None
-        scopes = self._scopes(claims.get(self._settings.scope_claim))
-        grant = Grant(name, scopes, self._prefixes(claims))
+        grant = Grant(
+            name, frozenset(scope for scope in _SCOPES if self._has_scope(claims, scope)), self._prefixes(claims)
+        )
         return _VerifiedToken(grant, times["exp"] + self._settings.leeway_s)
 
-    def _scopes(self, claim: Any) -> frozenset[Scope]:
+    def _has_scope(self, claims: dict[str, Any], scope: str) -> bool:
+        claim = claims.get(self._settings.scope_claim)
         values = claim.split(" ") if isinstance(claim, str) else claim if isinstance(claim, list) else ()
-        return frozenset(scope for scope in _SCOPES if self._settings.scope_prefix + scope in values)
+        return self._settings.scope_prefix + scope in values
 
     def _prefixes(self, claims: dict[str, Any]) -> tuple[str, ...]:
-        if self._settings.prefix_claim is None:
+        if self._settings.prefix_claim is None or self._has_scope(claims, _ALL_KEYS):
             return ("",)
         claim = claims.get(self._settings.prefix_claim)
         values = claim if isinstance(claim, list) else [claim]
-        return tuple(prefix for prefix in values if isinstance(prefix, str))
+        # Every key begins with "", which is also what providers send for an attribute that nobody has filled in.
+        return tuple(prefix for prefix in values if isinstance(prefix, str) and prefix)
 
 
 @asynccontextmanager

@@ -42,11 +42,14 @@ class JwtSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_on
     ] = "scope"
     scope_prefix: Annotated[
         str,
-        Meta(description="Prefix of the read, write and admin scopes, such as `kvcore:`. Other scopes are ignored."),
+        Meta(
+            description="Prefix of the scopes read, write, admin and all-keys, such as `kvcore:`. Others are ignored."
+        ),
     ] = ""
     prefix_claim: Annotated[
         str | None,
         Meta(
-            description="Claim with allowed key prefixes (string or list). Tokens without it can access no keys. Default: allow all keys."
+            description="Claim with allowed key prefixes (string or list). If it is missing or empty, a token allows no"
+            " keys, unless it has the scope `all-keys`. Default: every token allows all keys."
         ),
     ] = None

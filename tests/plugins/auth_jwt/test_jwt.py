@@ -297,6 +297,18 @@ async def test_an_accepted_token_expires(provider: Provider, key: Key) -> None:
         ({"prefix_claim": "keys"}, {"keys": ["a/", "b/", 1]}, Grant("alice", ALICE.scopes, ("a/", "b/"))),
         ({"prefix_claim": "keys"}, {"keys": "a/"}, Grant("alice", ALICE.scopes, ("a/",))),
         ({"prefix_claim": "keys"}, {}, Grant("alice", ALICE.scopes, ())),
+        *(
+            ({"prefix_claim": "keys"}, {"keys": empty}, Grant("alice", ALICE.scopes, ()))
+            for empty in list[object](("", [], [""], [None], [[]], [[""]], {}, {"": ""}, 0, False, True))
+        ),
+        ({"prefix_claim": "keys"}, {"keys": ["", "a/"]}, Grant("alice", ALICE.scopes, ("a/",))),
+        ({"prefix_claim": "keys"}, {"keys": ["*", "all-keys"]}, Grant("alice", ALICE.scopes, ("*", "all-keys"))),
+        ({"prefix_claim": "keys"}, {"scope": "read write all-keys"}, ALICE),
+        ({"prefix_claim": "keys"}, {"scope": ["read", "write", "all-keys"], "keys": "a/"}, ALICE),
+        ({"prefix_claim": "keys"}, {"scope": "all-keys"}, Grant("alice", frozenset())),
+        ({"prefix_claim": "keys", "scope_prefix": "kv:"}, {"scope": "kv:read kv:write kv:all-keys"}, ALICE),
+        ({"prefix_claim": "keys", "scope_prefix": "kv:"}, {"scope": "all-keys"}, Grant("alice", frozenset(), ())),
+        *(({}, {"scope": empty}, Grant("alice", frozenset())) for empty in ("", " ", [], [""], "*", True)),
         ({"name_claim": "email"}, {"email": "a@b.example"}, Grant("a@b.example", ALICE.scopes)),
     ],
 )
@@ -305,6 +317,12 @@ async def test_claims_determine_the_grant(
 ) -> None:
     """Name, scopes and key prefixes come from the configured claims; missing or invalid ones allow nothing."""
     assert await provider.open(**settings).authenticate(key.sign(claims)) == grant
+
+
+async def test_null_claims_allow_nothing(provider: Provider, key: Key) -> None:
+    """A claim that is null counts as missing."""
+    token = jwt.encode({**CLAIMS, "scope": None, "keys": None}, key.private, key.algorithm)
+    assert await provider.open(prefix_claim="keys").authenticate(token) == Grant("alice", frozenset(), ())
 
 
 async def test_caches_a_limited_number_of_tokens(provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch) -> None:

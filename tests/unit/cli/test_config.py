@@ -128,6 +128,12 @@ def test_a_token_is_printed_once_and_only_its_digest_kept() -> None:
     assert abs(entry.expires - datetime.now(UTC) - timedelta(days=90)) < timedelta(hours=1)
 
 
+def test_an_empty_prefix_is_refused() -> None:
+    """A shell variable that is not set does not make a token for all keys."""
+    result = kvctl("token", "create", "one", "--scope", "read", "--prefix", "a/", "--prefix", "", "--file", FILE)
+    assert (result.exit_code, "--prefix" in result.stderr, FILE.exists()) == (2, True, False)
+
+
 def test_without_a_file_the_entry_for_the_configuration_is_printed() -> None:
     """The configuration accepts it, and its name is then taken, also in a file of tokens."""
     result = kvctl("token", "create", "own", "--scope", "read", "--prefix", 'quo"te\\')

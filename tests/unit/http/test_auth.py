@@ -12,6 +12,7 @@ from kvcore.config.settings import AuthSettings
 from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError
 from kvcore.http.app import _get_core_litestar
 from kvcore.http.auth import RequestAuthorizer, get_grant
+from kvcore.http.browsers import PageGuard
 from kvcore.http.routing import RouteTable
 from kvcore.validation.errors import InvalidRequestError
 
@@ -165,15 +166,15 @@ async def test_without_an_authenticator_everybody_may_do_everything() -> None:
     """A token that is sent anyway is ignored."""
     for path in ("/kv", "/admin/cache", "/metrics"):
         assert (
-            await RequestAuthorizer(ROUTES, AuthSettings(), None).authorize(request(path, b"Bearer wrong"))
+            await RequestAuthorizer(ROUTES, AuthSettings(), PageGuard(ROUTES)).authorize(request(path, b"Bearer wrong"))
             is UNRESTRICTED
         )
 
 
-@pytest.mark.parametrize("names", [None, ()])
-async def test_host_is_required_once(names: tuple[str, ...] | None) -> None:
+@pytest.mark.parametrize("any_host", [True, False])
+async def test_host_is_required_once(any_host: bool) -> None:
     """Two Host headers could be read differently by a proxy and the node. HTTP/1.0 needs none."""
-    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), None, names)
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), PageGuard(ROUTES, programs_use_any_host=any_host))
     for hosts in ((), (b"127.0.0.1", b"127.0.0.1"), (b"127.0.0.1", b"localhost")):
         with pytest.raises(InvalidRequestError, match="Host"):
             await authorizer.authorize(request("/kv", hosts=hosts))
@@ -185,7 +186,7 @@ async def test_host_is_required_once(names: tuple[str, ...] | None) -> None:
 )
 async def test_an_open_node_responds_to_its_own_names(host: str) -> None:
     """These are localhost, addresses, and the names in `http.hosts`, with any port."""
-    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), None, ["KV.internal"])
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), PageGuard(ROUTES, hosts=["KV.internal"]))
     for _ in range(2):
         await authorizer.authorize(request("/kv", hosts=(host.encode(),)))
 
@@ -197,7 +198,7 @@ async def test_an_open_node_responds_to_its_own_names(host: str) -> None:
 )  # fmt: skip
 async def test_an_open_node_refuses_other_names(host: str) -> None:
     """Otherwise a web page could reach the node under a name that resolves to 127.0.0.1 (DNS rebinding)."""
-    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), None, ["kv.internal"])
+    authorizer = RequestAuthorizer(ROUTES, AuthSettings(), PageGuard(ROUTES, hosts=["kv.internal"]))
     for path in ("/kv", "/health/live"):
         with pytest.raises(InvalidRequestError, match=r"http\.hosts") as exc_info:
             await authorizer.authorize(request(path, hosts=(host.encode("latin-1"),)))

@@ -118,6 +118,8 @@ async function send(target, { method = "GET", body, headers, timeoutMs = TIMEOUT
       body,
       headers: requestHeaders,
       mode: "same-origin",
+      // With the page's `no-referrer`, a write would have `Origin: null`, which a node without tokens may refuse.
+      referrerPolicy: "same-origin",
       credentials: "omit",
       cache: "no-store",
       redirect: "error",
