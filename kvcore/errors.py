@@ -21,6 +21,7 @@
     │   ├── UnauthenticatedError    there is no valid token
     │   └── ForbiddenError          the token does not allow this
     ├── ConditionFailedError        the key has another version: read it again
+    ├── ValueGoneError              the request has succeeded, but its value is lost: do not repeat it
     ├── CursorExpiredError          the change feed cannot continue: start from the beginning
     ├── LockTimeoutError            another holder has the lock: try again later
     ├── LockLostError               the lock did not protect all of the work
@@ -41,7 +42,7 @@ Several requests can share one error, so never change an error. `with_outcome` a
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import ClassVar, Literal, Self, TypeVar
 
@@ -77,6 +78,7 @@ __all__ = (
     "UnauthenticatedError",
     "UnavailableError",
     "UnsupportedError",
+    "ValueGoneError",
     "ValueTooLargeError",
     "VersionNotReachedError",
     "WrongTypeError",
@@ -198,6 +200,19 @@ class ConditionFailedError(KvcoreError):
         super().__init__(message)
         self.version = version
         self.operations = operations
+
+
+class ValueGoneError(KvcoreError):
+    """A patch or a transaction has succeeded, but its first response was lost, and a large value has changed since.
+
+    Do not repeat the request. Read the key if you need its current value. `version` is the version that the lost value
+    had. For a transaction, `results` has the result of each operation, with such an error in place of each lost value.
+    """
+
+    def __init__(self, message: str, *, version: str = "", results: Sequence[object] = ()) -> None:
+        super().__init__(message)
+        self.version = version
+        self.results = results
 
 
 class CursorExpiredError(KvcoreError):

@@ -52,7 +52,7 @@ from kvcore.backends.store import (
     ScanPage,
     Store,
 )
-from kvcore.backends.transactions import Commit, Snapshot, Transaction
+from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
 from kvcore.model import Limits
 
 __all__ = (
@@ -96,6 +96,7 @@ __all__ = (
     "Reports",
     "ReserveRequest",
     "SavedReport",
+    "SavedResult",
     "ScanPage",
     "ServerState",
     "Snapshot",

@@ -84,7 +84,7 @@ class Store(Protocol):
         With the capability CHANGES, all writes appear in the change log at the same moment.
 
         Raises:
-            ResponseTooLargeError: the values or the saved results exceed `max_bytes`. Nothing was changed.
+            ResponseTooLargeError: the values exceed `max_bytes`. Nothing was changed.
             RejectedError: the store refuses a key or a value, and always will. Nothing was changed.
             UnavailableError: with outcome "unknown" if the commit may have succeeded.
         """
@@ -93,9 +93,11 @@ class Store(Protocol):
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         """Free expired values, then remove old rows: up to `limit` of both together.
 
-        An entry that has expired becomes a tombstone with the same version. Tombstones, saved results and fences are
-        removed if they are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has
-        expired.
+        An entry that has expired becomes a tombstone with the same version. Tombstones and fences are removed if they
+        are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has expired.
+
+        Saved results are removed once they have expired, whatever `before` is. A store with a server asks the server
+        for the time, both here and in the commit. Otherwise one node with a wrong clock could let retries count twice.
 
         Every node calls this every second. So its cost must depend on what it finds, not on the size of the store. A
         call takes a fraction of a second at most. `more` is True only if it stopped early.

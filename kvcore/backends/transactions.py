@@ -16,9 +16,8 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         keys: All keys that it may read or write, each once, in the order of their bytes.
         value_keys: The keys whose values it needs. For the others, the store may replace a value with `b""`.
-        max_bytes: The max size of these values together. The same limit applies to the saved results, as the store
-            encodes them.
-        digests: The digests of idempotency keys whose saved results it needs: 32 bytes each, each once, sorted.
+        max_bytes: The max size of these values together.
+        digests: The digests of idempotency keys whose saved results it needs: 16 bytes each, each once, sorted.
         read_only: Its `Commit` will be empty, so a snapshot is enough and the store need not lock anything.
     """
 
@@ -29,7 +28,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     read_only: bool = False
 
     def check_size(self, size_bytes: int) -> None:
-        """Raise `ResponseTooLargeError` if values or saved results of this total size exceed `max_bytes`."""
+        """Raise `ResponseTooLargeError` if values of this total size exceed `max_bytes`."""
         if size_bytes > self.max_bytes:
             raise ResponseTooLargeError(f"the values that a transaction reads may have {self.max_bytes} bytes together")
 
@@ -39,7 +38,8 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     Attributes:
         entries: The entries by key, including tombstones and expired ones.
-        results: The results that earlier transactions have saved, by digest.
+        results: The `data` of the results that earlier transactions have saved, by digest. This includes those that
+            have expired, until `Store.purge` removes them.
         fences: The highest fence of each key: see `Fences`. A store may leave it out if the transaction is read-only,
             or if the key has a higher version, or a value that never expires.
     """
@@ -49,15 +49,27 @@ class Snapshot(msgspec.Struct, frozen=True):
     fences: Mapping[str, Version] = {}
 
 
+class SavedResult(msgspec.Struct, frozen=True, gc=False):
+    """What a retry of a request needs.
+
+    Attributes:
+        data: Bytes that the store does not look into. Usually there are about 50. At most, there are 60 for each
+            operation of the request, and 600 more.
+        ttl_s: The result expires this many seconds after the commit, by the clock of the server if there is one.
+    """
+
+    data: bytes
+    ttl_s: int
+
+
 class Commit(msgspec.Struct, frozen=True):
     """What a transaction writes.
 
     Attributes:
         writes: At most one mutation for each key. The core has checked them, so the store writes their entries as they
             are.
-        results: Results to save, for digests that have none in the snapshot. The store does not look into them.
-            `Store.purge` removes them by the time of the commit.
+        results: Results to save, for digests that have none in the snapshot.
     """
 
     writes: Sequence[Mutation] = ()
-    results: Mapping[bytes, bytes] = {}
+    results: Mapping[bytes, SavedResult] = {}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
@@ -14,7 +15,7 @@ from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, 
 from kvcore.cli._keys import Ack, IdempotencyKey, NoCache, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
 from kvcore.environment import LOCAL_URL
-from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError
+from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError
 
 if TYPE_CHECKING:
     from kvcore.client import Operation, Result
@@ -80,7 +81,7 @@ def batch(
                 total, last_line = total + len(operations), chunk[-1].number
                 for operation, result in zip(operations, results, strict=True):
                     show(_result_to_dict(operation, result), "", as_json=True)
-                    failures += isinstance(result, KvcoreError)
+                    failures += isinstance(result, KvcoreError) and not isinstance(result, ValueGoneError)
                 update_progress(total)
         except BaseException:  # also if `head` has closed the pipe, which causes no other message
             print_message(f"stopped after {total:,} operations; continue with line {last_line + 1}")
@@ -98,7 +99,9 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, url: st
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=is_write)
     with open_client(url, token_file, unknown_outcome_hint=hint) as client:
         try:
-            results = client.transaction(operations, idempotency_key=effective_key or False)
+            results: Sequence[Any] = client.transaction(operations, idempotency_key=effective_key or False)
+        except ValueGoneError as error:
+            results = error.results
         except ConditionFailedError as error:
             for failure in error.operations:
                 state = f"has version {failure.version}" if failure.version else "does not exist"
@@ -176,6 +179,8 @@ def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
         return members | ({"created": True} if result.created else {})
     if isinstance(result, Value):
         return members | value_to_dict(result)
+    if isinstance(result, ValueGoneError):
+        return members | {"version": result.version, "value_gone": True}
     if result is None:
         return members | {"detail": "passed" if isinstance(operation, Check) else "the key does not exist"}
     is_conditional = getattr(operation, "if_match", None) is not None or getattr(operation, "if_absent", False)

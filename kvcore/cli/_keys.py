@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import heapq
+import re
 import shlex
 import sys
+import time
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from operator import itemgetter
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
-from uuid import uuid4
 
 import typer
 
@@ -32,6 +33,7 @@ from kvcore.cli._output import (
 )
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import KvcoreError
+from kvcore.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
     from kvcore.client import Client, ListedKey, Value, Written
@@ -98,14 +100,15 @@ IfMatch = Annotated[
     ),
 ]
 IfNoneMatch = Annotated[bool, typer.Option("--if-none-match", help="Write only if the key does not exist.")]
+_GENERATED_KEY: Final = re.compile(re.escape(SHORT_LIVED_PREFIX) + r"[0-9a-f]{32}@([0-9]{1,12})")
 IdempotencyKey = Annotated[
     str | None,
     typer.Option(
         "--idempotency-key",
         metavar="TEXT",
         help="Makes a conditional write, patch or transaction safe to repeat: with the same string, it is applied once"
-        " and has the same result. Another command with that string fails. Default: a random string, which is printed"
-        " if the outcome is unknown. '' turns it off.",
+        " and has the same result for a day. Another command with that string fails. Default: a random string, which is"
+        " printed if the outcome is unknown, and works for 5 minutes. '' turns it off.",
     ),
 ]
 
@@ -471,10 +474,23 @@ def _describe_write(result: Written, stored_label: str) -> tuple[dict[str, objec
 
 
 def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> tuple[str, str]:
-    """Return the idempotency key to send, or "", and what to do if the outcome is unknown."""
-    effective_key = uuid4().hex if idempotency_key is None and is_needed else idempotency_key or ""
-    if effective_key:
-        return effective_key, f"repeat the command with --idempotency-key {shlex.quote(effective_key)}"
+    """Return the idempotency key to send, or "", and what to do if the outcome is unknown.
+
+    A generated key has the time of its creation, so that a later command can tell whether its result may be gone.
+
+    Raises:
+        typer.BadParameter: it is too late to repeat a command with this key.
+    """
+    if idempotency_key is None and is_needed:
+        idempotency_key = f"{generate_idempotency_key()}@{int(time.time())}"
+    if idempotency_key:
+        hint = f"repeat the command with --idempotency-key {shlex.quote(idempotency_key)}"
+        if generated := _GENERATED_KEY.fullmatch(idempotency_key):
+            if not -RETRY_WINDOW_S < time.time() - int(generated[1]) < RETRY_WINDOW_S:
+                message = "it is too old, so the command could be applied twice. Read the key to see whether it was"
+                raise typer.BadParameter(message, param_hint="--idempotency-key")
+            hint = f"within {RETRY_WINDOW_S // 60} minutes, {hint}"
+        return idempotency_key, hint
     return "", READ_FIRST_HINT if is_needed else RETRY_HINT
 
 

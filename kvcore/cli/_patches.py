@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Annotated
 
 import msgspec
@@ -10,8 +12,9 @@ import typer
 
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._keys import IdempotencyKey, IfMatch, IfNoneMatch, Key, parse_ttl, resolve_idempotency_key
-from kvcore.cli._output import AsJson, show, value_to_dict
+from kvcore.cli._output import AsJson, print_message, show, value_to_dict
 from kvcore.environment import LOCAL_URL
+from kvcore.errors import ValueGoneError
 
 __all__ = ("expire", "increment", "merge")
 
@@ -74,7 +77,7 @@ def merge(
     except (msgspec.DecodeError, RecursionError) as error:
         raise typer.BadParameter(str(error), param_hint="PATCH") from None
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+    with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
         value = client.merge(
             key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
         )
@@ -100,7 +103,19 @@ def expire(
     """
     ttl_s = None if ttl == "never" else parse_ttl(ttl)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with open_client(url, token_file, unknown_outcome_hint=hint) as client:
+    with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
         value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key or False)
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
+
+
+@contextmanager
+def _succeed_without_value(key: str, as_json: bool) -> Iterator[None]:
+    """Exit with 0 if a retry finds its value gone. After a failure, a script might apply the patch again."""
+    try:
+        yield
+    except ValueGoneError as error:
+        print_message(str(error))
+        if as_json:
+            show({"key": key, "version": error.version, "value_gone": True}, "", as_json=True)
+        raise typer.Exit from None

@@ -19,7 +19,7 @@ from kvcore.client._arguments import (
 )
 from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, unexpected_response_error
 from kvcore.client._retry import Call
-from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError
+from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError, ValueGoneError
 from kvcore.model import JSON, Ack
 from kvcore.wire import batch as wire
 from kvcore.wire.kv import Value
@@ -43,6 +43,7 @@ __all__ = (
     "encode_operation",
     "needs_single_read",
     "parse_results",
+    "value_gone_error",
 )
 
 T = TypeVar("T")
@@ -242,6 +243,12 @@ def needs_single_read(result: object, min_version: str) -> bool:
     return isinstance(result, ResponseTooLargeError) or (result is None and bool(min_version))
 
 
+def value_gone_error(version: str) -> ValueGoneError:
+    """Return the error for a response with `value_gone`."""
+    message = "the request has succeeded earlier, but its value was too large to keep, and has changed since"
+    return ValueGoneError(message, version=version)
+
+
 def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
     if isinstance(operation, Check):
         return None
@@ -251,6 +258,8 @@ def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
             return None
         return build_error(problem)
     version = item.version or ""
+    if item.value_gone:
+        return value_gone_error(version)
     if item.detail and not isinstance(operation, Patch):
         return Written(key=item.key, version=version, stored=item.detail == "stored", created=item.status == 201)
     return item.to_value(item.media_type or "", version, item.expires_at or None)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from uuid import uuid4
 
 from msgspec.structs import replace
 
@@ -24,15 +23,17 @@ from kvcore.client._batch_operations import (
     parse_results,
 )
 from kvcore.client._responses import SeenVersions
-from kvcore.client._retry import Call, Retrier, Steps
+from kvcore.client._retry import Call, Retrier, RetryWindow, Steps
 from kvcore.errors import (
     AccessError,
     ConditionFailedError,
     KvcoreError,
     RequestError,
     UnavailableError,
+    ValueGoneError,
     ValueTooLargeError,
 )
+from kvcore.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.model import Ack
 from kvcore.wire.kv import Value
 
@@ -87,16 +88,19 @@ class BatchSender:
         return results
 
     def _run_chunk(self, chunk: Chunk) -> Steps[list[Result]]:
-        call = self._build_call(chunk)
+        window = RetryWindow()
+        call = self._build_call(chunk, window)
         attempts = self._retrier.begin(call)
         results = yield from self._send(chunk, call)
         while failed_indexes := [
             index for index, result in enumerate(results) if _should_retry(chunk[index][0], result)
         ]:
             retry_chunk = [chunk[index] for index in failed_indexes]
+            if not all(_was_not_applied(results[index]) for index in failed_indexes):
+                window.open()
             try:
                 yield attempts.next_delay_s(UnavailableError("some operations failed", outcome="not-applied"))
-                retry_results = yield from self._send(retry_chunk, self._build_call(retry_chunk))
+                retry_results = yield from self._send(retry_chunk, self._build_call(retry_chunk, window))
             except KvcoreError as error:
                 for index in failed_indexes:
                     results[index] = _merge_outcome(
@@ -116,7 +120,7 @@ class BatchSender:
                 except KvcoreError as error:
                     results[index] = error
             result = results[index]
-            if isinstance(result, Written | Value | ConditionFailedError) and result.version:
+            if isinstance(result, Written | Value | ConditionFailedError | ValueGoneError) and result.version:
                 self._seen_versions.record(operation.key, result.version)
         return results
 
@@ -129,13 +133,14 @@ class BatchSender:
             for (operation, _), result in zip(chunk, results, strict=True)
         ]
 
-    def _build_call(self, chunk: Chunk) -> Call[list[Result]]:
+    def _build_call(self, chunk: Chunk, window: RetryWindow) -> Call[list[Result]]:
         operations = [operation for operation, _ in chunk]
         parse = partial(parse_results, operations, exact_values=True)
         return replace(
             build_batch_call([payload for _, payload in chunk], parse, ack=self._ack, from_store=self._from_store),
             is_write=any(not isinstance(operation, Get) for operation in operations),
             idempotent=all(map(_is_idempotent, operations)),
+            window=window if any(map(_has_short_lived_key, operations)) else None,
         )
 
 
@@ -163,8 +168,12 @@ def _prepare(operation: Operation) -> Operation:
     if type(operation.key) is not str:
         operation = replace(operation, key=to_str("key", operation.key))
     if isinstance(operation, Patch) and not operation.idempotency_key:
-        return replace(operation, idempotency_key=uuid4().hex)
+        return replace(operation, idempotency_key=generate_idempotency_key())
     return operation
+
+
+def _has_short_lived_key(operation: Operation) -> bool:
+    return not isinstance(operation, Get | Check) and is_short_lived(operation.idempotency_key)
 
 
 def _is_idempotent(operation: Operation) -> bool:

@@ -26,6 +26,7 @@ from kvcore.errors import (
     UnavailableError,
     UnsupportedError,
 )
+from kvcore.idempotency import SHORT_LIVED_PREFIX
 from kvcore.wire.kv import Value
 
 __all__ = ("LockState",)
@@ -130,7 +131,8 @@ class LockState:
     def _create(self, deadline_at: float) -> Steps[None]:
         # With the read, a token that could not renew the lock fails here.
         operations = (Put(self.name, self.holder, ttl_s=self._ttl_s, if_absent=True), Get(self.name))
-        written, _ = yield from self._operations_until(deadline_at).transaction(operations, idempotency_key=self.holder)
+        key = SHORT_LIVED_PREFIX + self.holder
+        written, _ = yield from self._operations_until(deadline_at).transaction(operations, idempotency_key=key)
         self.fencing_token = cast("Written", written).version
 
     def _wait_until_free(self, deadline_at: float) -> Steps[bool]:
@@ -250,7 +252,8 @@ class LockState:
             return
         self._may_own_key = False
         if not self.fencing_token:
-            # The request may still be on its way. After a repeat with its idempotency key, it has no effect.
+            # The request may still be on its way. After a repeat with its idempotency key, it has no effect. If its
+            # result has expired, the repeat at worst takes a free lock, which the next step deletes.
             with suppress(KvcoreError):
                 yield from self._create(self._clock())
         try:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import UserString
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, TypeVar, overload
-from uuid import uuid4
 
 from msgspec.structs import replace
 
@@ -38,6 +37,7 @@ from kvcore.client._batch_operations import (
     encode_json,
     encode_operation,
     parse_results,
+    value_gone_error,
 )
 from kvcore.client._batches import BatchSender
 from kvcore.client._responses import (
@@ -53,9 +53,18 @@ from kvcore.client._responses import (
     raise_for_status,
     unexpected_response_error,
 )
-from kvcore.client._retry import Call, Join, Retrier, RetryState, Steps
+from kvcore.client._retry import Call, Join, Retrier, RetryState, RetryWindow, Steps
 from kvcore.client._watch import build_changes_call
-from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, unwrap
+from kvcore.errors import (
+    ConditionFailedError,
+    KvcoreError,
+    RequestError,
+    UnavailableError,
+    ValueGoneError,
+    copy_error,
+    unwrap,
+)
+from kvcore.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.model import JSON, Ack
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.cluster import ProcessMetrics
@@ -187,7 +196,7 @@ class Operations:
         durable queue has the write ("accepted"), or when the store has it ("stored"). By default the node decides.
         `if_match`: write only if the key has this version, or exists at all ("*"). `if_absent`: write only if the key
         does not exist. `idempotency_key`: makes it safe to repeat a conditional write. True creates one for this call,
-        and False sends none. Pass your own to repeat the write in another call.
+        and False sends none. Pass your own to repeat the write in another call, within a day.
 
         Raises:
             ConditionFailedError: the key has another version, which is in `version`.
@@ -250,6 +259,7 @@ class Operations:
             WrongTypeError: the value is not JSON.
             TooMuchWorkError: the value or the patch is too large for a merge of this depth.
             ConditionFailedError: the key has another version.
+            ValueGoneError: the merge has succeeded, but a retry could not get its value.
         """
         return self._patch(Merge(to_key(key), patch, ttl_s, if_match, if_absent), idempotency_key)
 
@@ -263,6 +273,7 @@ class Operations:
         Raises:
             KeyNotFoundError: the key does not exist.
             ConditionFailedError: the key has another version.
+            ValueGoneError: the expiry was set, but a retry could not get the value.
         """
         return self._patch(Expire(to_key(key), ttl_s, if_match), idempotency_key)
 
@@ -339,6 +350,7 @@ class Operations:
             ConditionFailedError: nothing was changed. `operations` lists the conditions that failed.
             RequestError: an operation failed, or the transaction is too large. Nothing was changed.
             IdempotencyKeyReusedError: another request has used `idempotency_key`. Nothing was changed.
+            ValueGoneError: the transaction has committed, but a retry could not get all values. See its `results`.
         """
         operation_list = list(operations)
         if not operation_list:
@@ -355,8 +367,11 @@ class Operations:
                         self._seen_versions.record(failure.key, failure.version)
                 raise
             for operation, result in zip(operation_list, results, strict=True):
-                if isinstance(result, Written | Value):
+                if isinstance(result, Written | Value | ValueGoneError):
                     self._seen_versions.record(to_str("key", operation.key), result.version)
+            for result in results:
+                if isinstance(result, ValueGoneError):
+                    raise copy_error(result, results=results)
             return [unwrap(result) for result in results]
 
         call = Call(
@@ -366,6 +381,7 @@ class Operations:
             body=b'{"atomic":true,"operations":[%s]}' % b",".join(map(encode_operation, operation_list)),
             is_write=is_write,
             idempotent=not is_write or effective_key is not None,
+            window=_build_window(effective_key),
             parse=parse,
         )
         return (yield from self._retrier.run(call))
@@ -487,7 +503,7 @@ class Operations:
     def _record_version(self, key: str, steps: Steps[T]) -> Steps[T]:
         try:
             result = yield from steps
-        except ConditionFailedError as error:
+        except (ConditionFailedError, ValueGoneError) as error:
             if error.version is not None:
                 self._seen_versions.record(key, error.version)  # the next read must see it
             raise
@@ -548,6 +564,7 @@ class Operations:
             body=body,
             is_write=True,
             idempotent=not is_conditional or operation.idempotency_key is not None,
+            window=_build_window(operation.idempotency_key) if is_conditional else None,
             parse=_parse_written,
             join=join if len(body or b"") <= _MAX_JOINED_BODY_BYTES else None,
         )
@@ -569,6 +586,7 @@ class Operations:
             body=body,
             is_write=True,
             idempotent=effective_key is not None,
+            window=_build_window(effective_key),
             parse=_parse_patched_value,
             join=Join(patch, "conditional") if len(body) <= _MAX_JOINED_BODY_BYTES else None,
         )
@@ -601,8 +619,10 @@ def _parse_written(response: ReceivedResponse) -> Written:
 def _parse_patched_value(response: ReceivedResponse) -> Value:
     raise_for_status(response)
     data = parse_json(response, PatchResponse).data
-    value = data.to_value(data.media_type, data.version, data.expires_at)
-    if value is None:
+    if data.value_gone:
+        raise value_gone_error(data.version)
+    value = data.to_value(data.media_type or "", data.version, data.expires_at or None)
+    if value is None or not data.media_type:
         raise unexpected_response_error(response)
     return value
 
@@ -626,7 +646,11 @@ def _build_conditions(if_match: str | None, idempotency_key: str | None, *, if_a
     }
 
 
+def _build_window(idempotency_key: str | None) -> RetryWindow | None:
+    return RetryWindow() if is_short_lived(idempotency_key) else None
+
+
 def _resolve_idempotency_key(idempotency_key: str | bool, *, is_needed: bool) -> str | None:
     if idempotency_key is not True and not isinstance(from_numpy(idempotency_key), bool | None):
         return to_str("idempotency_key", idempotency_key)
-    return uuid4().hex if idempotency_key and is_needed else None
+    return generate_idempotency_key() if idempotency_key and is_needed else None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
+import time
 from collections.abc import Callable, Coroutine, Generator, Mapping
 from functools import wraps
 from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, TypeVar
@@ -11,7 +13,15 @@ import msgspec
 
 from kvcore.client._arguments import to_float, to_int
 from kvcore.client._responses import ReceivedResponse
-from kvcore.errors import ConditionFailedError, KvcoreError, SettingsError, UnavailableError, VersionNotReachedError
+from kvcore.errors import (
+    ConditionFailedError,
+    KvcoreError,
+    SettingsError,
+    UnavailableError,
+    ValueGoneError,
+    VersionNotReachedError,
+)
+from kvcore.idempotency import RETRY_WINDOW_S
 from kvcore.model import Ack
 
 __all__ = (
@@ -23,6 +33,7 @@ __all__ = (
     "Retrier",
     "Retries",
     "RetryState",
+    "RetryWindow",
     "Steps",
     "async_method",
     "backoff_s",
@@ -45,6 +56,9 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
     random by up to half. If the node sends `Retry-After`, that time is added.
+
+    Whatever the limits, the retries of a write with a generated idempotency key end 5 minutes after an attempt that may
+    have been applied. Later, the store could have forgotten that attempt.
     """
 
     tries: int = 4
@@ -73,12 +87,40 @@ class Join(msgspec.Struct, frozen=True):
     min_version: str = ""
 
 
+class RetryWindow:
+    """The time in which a request with a short-lived idempotency key is safe to repeat.
+
+    It counts from the first attempt that may have been applied. It also asks the wall clock, because the monotonic one
+    stops while the machine sleeps.
+    """
+
+    def __init__(self) -> None:
+        self._is_open = False
+        self._sent_at = self._sent_at_unix_s = 0.0
+
+    def record_attempt(self, now: float) -> None:
+        """Note that an attempt starts."""
+        if not self._is_open:
+            self._sent_at, self._sent_at_unix_s = now, time.time()
+
+    def open(self) -> None:
+        """Note that the last attempt may have been applied."""
+        self._is_open = True
+
+    def remaining_s(self, now: float) -> float:
+        """Return the time that is left for further attempts."""
+        if not self._is_open:
+            return math.inf
+        return RETRY_WINDOW_S - max(now - self._sent_at, time.time() - self._sent_at_unix_s)
+
+
 class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
     """A request. `parse` returns the result from the response, or raises the error in the response.
 
     `is_write`: the request can change something. `idempotent`: sending it twice has the same effect as sending it once.
     `no_retry`: never send it again. `wait_s`: how long the node may wait before it responds.
     `is_long_poll`: it waits for a change, so it does not count against the connections of the client.
+    `window`: it has a short-lived idempotency key. Calls with the same keys share their window.
     """
 
     method: str
@@ -92,6 +134,7 @@ class Call(msgspec.Struct, Generic[T_co], frozen=True, kw_only=True):
     wait_s: float = 0.0
     is_long_poll: bool = False
     join: Join | None = None
+    window: RetryWindow | None = None
 
 
 class Attempt(msgspec.Struct, frozen=True):
@@ -138,8 +181,18 @@ class RetryState:
         return self._clock() - self._started_at
 
     def next_attempt(self, call: Call[object]) -> Attempt:
-        """Return an attempt of this call, or of one that shares its time."""
-        remaining_s = self._deadline_at - self._clock()
+        """Return an attempt of this call, or of one that shares its time.
+
+        Raises:
+            UnavailableError: the window has closed, for example while the process was stopped.
+        """
+        now = self._clock()
+        remaining_s = self._deadline_at - now
+        if (window := self._call.window) is not None:
+            if (window_s := window.remaining_s(now)) <= 0:
+                raise UnavailableError("an attempt failed, and it is too late for a safe retry", outcome="unknown")
+            window.record_attempt(now)
+            remaining_s = min(remaining_s, window_s)
         timeout_s = self._retries.try_timeout_s + self._call.wait_s
         if not timeout_s < remaining_s < MAX_ATTEMPT_S:
             remaining_s = min(max(remaining_s, 0.001), MAX_ATTEMPT_S)
@@ -156,6 +209,9 @@ class RetryState:
             error = error.with_outcome("not-applied")
         error = error.after(may_have_applied=self.may_have_applied)
         self.may_have_applied = error.outcome == "unknown"
+        window = self._call.window
+        if window is not None and self.may_have_applied:
+            window.open()
         self._failures += 1
         delay_s = backoff_s(self._retries, self._failures, error.retry_after_s)
         if (
@@ -164,6 +220,7 @@ class RetryState:
             or (self.may_have_applied and not self._call.idempotent)
             or isinstance(error, VersionNotReachedError)  # the node has already waited
             or self._clock() + delay_s >= self._deadline_at
+            or (window is not None and delay_s >= window.remaining_s(self._clock()))
         ):
             raise error
         return delay_s
@@ -213,9 +270,8 @@ class Retrier:
             except UnavailableError as error:
                 delay_s = attempts.next_delay_s(error)
             except KvcoreError as error:
-                # A failed condition covers all attempts, which share an idempotency key. Other refusals cover only the
-                # last.
-                if attempts.may_have_applied and not isinstance(error, ConditionFailedError):
+                # These two errors cover all attempts, which share an idempotency key. Others cover only the last.
+                if attempts.may_have_applied and not isinstance(error, ConditionFailedError | ValueGoneError):
                     raise UnavailableError(f"an attempt failed, and its retry was refused: {error}") from error
                 raise
             yield delay_s

@@ -347,8 +347,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     tombstone_retention_s: Annotated[
         Seconds,
         Meta(
-            description="How long the store remembers deletes, and the results of requests with an `Idempotency-Key`. It must be longer"
-            " than any message waits in the queue."
+            description="How long the store remembers deletes. It must be longer than any message waits in the queue."
         ),
     ] = 7 * 86_400.0
     change_retention_s: Annotated[

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import pickle
 from collections.abc import Hashable, Iterable, Mapping
+from contextlib import suppress
 from functools import cache
 from typing import Any, Final
 
@@ -19,6 +20,7 @@ from kvcore.errors import (
     CounterOverflowError,
     KeyNotFoundError,
     KvcoreError,
+    ValueGoneError,
     ValueTooLargeError,
     WrongTypeError,
 )
@@ -140,7 +142,8 @@ class KvcoreCache(BaseCache):
         if ttl_s == 0:
             return self.delete(key, version)
         try:
-            self._client.expire(self._build_key(key, version), ttl_s)
+            with suppress(ValueGoneError):
+                self._client.expire(self._build_key(key, version), ttl_s)
         except KeyNotFoundError:
             return False
         return True

@@ -13,7 +13,7 @@ from litestar.stores.base import NamespacedStore
 
 from kvcore.client import AsyncClient, Retries
 from kvcore.contrib._mapping import escape, to_ttl_s
-from kvcore.errors import ConditionFailedError, UnavailableError
+from kvcore.errors import ConditionFailedError, ValueGoneError
 
 __all__ = ("KvcoreStore",)
 
@@ -71,7 +71,8 @@ class KvcoreStore(NamespacedStore):
         if value is None:
             return None
         if renew_for and value.expires_at is not None:
-            with suppress(ConditionFailedError):  # a later write, renewal or delete decides the expiry
+            # A later write, renewal or delete decides the expiry.
+            with suppress(ConditionFailedError, ValueGoneError):
                 await self._renew(full_key, value.version, _to_ttl_s(renew_for))
         return value.data
 
@@ -113,13 +114,7 @@ class KvcoreStore(NamespacedStore):
     async def _renew(self, full_key: str, version: str, ttl_s: int) -> None:
         if ttl_s == 0:
             await self._get_client().delete(full_key, if_match=version)
-            return
-        try:
-            # With an idempotency key, the store would keep a copy of the value for days, for each request of a session.
-            await self._get_client().expire(full_key, ttl_s, if_match=version, idempotency_key=False)
-        except UnavailableError as error:
-            if error.outcome != "unknown":
-                raise
+        else:
             await self._get_client().expire(full_key, ttl_s, if_match=version)
 
 

@@ -137,10 +137,12 @@ def build_patch_response(patch: Patch, result: Entry | KvcoreError) -> Response:
 
 
 def embed_entry(entry: Entry) -> dict[str, Any]:
-    """Return the members of a response that describe an entry with its value."""
+    """Return the members of a response that describe an entry with its value. A retry may find that value gone."""
+    if entry.value is None:
+        return {"version": entry.version, "value_gone": True}
     return {
         "version": entry.version,
         "media_type": entry.media_type,
         "expires_at": to_datetime(entry.expires_at_ms),
-        **embed_value(entry.value or b"", as_json=entry.media_type == JSON),
+        **embed_value(entry.value, as_json=entry.media_type == JSON),
     }

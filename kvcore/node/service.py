@@ -283,7 +283,7 @@ class KeyValueService:
         """Update keys, each in its own transaction. Return the new entry of each, or an error of `transact`.
 
         Once the new values exceed `max_bytes` together, no further commit starts. The other patches get
-        `OverloadedError`. `on_early_result` is as in `transact_many`.
+        `OverloadedError`. `on_early_result` is as in `transact_many`. See `TransactionResult` for the entry of a retry.
         """
         return await self._transact_each(patches, caller, _to_entry, on_early_result, max_bytes)
 

@@ -18,6 +18,7 @@ from kvcore.wire.kv import (
     PatchFields,
     Timestamp,
     Ttl,
+    ValueGone,
 )
 from kvcore.wire.problems import EncodedProblem
 
@@ -150,6 +151,7 @@ class BatchResult(EmbeddedValue, frozen=True):
     detail: Literal["stored", "queued"] | UnsetType = UNSET
     media_type: str | UnsetType = UNSET
     expires_at: Timestamp | UnsetType | None = UNSET
+    value_gone: ValueGone = UNSET
     problem: EncodedProblem = UNSET
     size: Annotated[
         int | UnsetType,

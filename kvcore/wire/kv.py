@@ -44,6 +44,7 @@ __all__ = (
     "Timestamp",
     "Ttl",
     "Value",
+    "ValueGone",
     "ValueResponse",
     "WriteConditions",
     "WriteQuery",
@@ -232,7 +233,8 @@ IdempotencyKeyHeader = Annotated[
     Meta(
         description="Makes a conditional write, a patch or a transaction safe to repeat: the same request with the same"
         " key gets the first response again. Another request of the same token with that key gets 422, and changes"
-        " nothing. 1 to 255 visible ASCII characters."
+        " nothing. The response is kept for a day, or for 10 minutes if the key begins with `kvcore-10m:`. Large values"
+        " are not kept: see `value_gone`. 1 to 255 visible ASCII characters."
     ),
 ]
 
@@ -357,13 +359,23 @@ class WriteResponse(msgspec.Struct, frozen=True):
     detail: Literal["stored", "queued"]
 
 
+ValueGone = Annotated[
+    bool | UnsetType,
+    Meta(
+        description="Only in the response to a retry with an idempotency key. The operation has succeeded, but its value"
+        " was too large to keep, and has changed since. The value, `media_type` and `expires_at` are left out."
+    ),
+]
+
+
 class PatchedValue(EmbeddedValue, frozen=True):
-    """A key after an update."""
+    """A key after an update. It has a value, `media_type` and `expires_at`, or else `value_gone`."""
 
     key: str
     version: KeyVersion
-    media_type: str
-    expires_at: Timestamp | None
+    media_type: str | UnsetType = UNSET
+    expires_at: Timestamp | UnsetType | None = UNSET
+    value_gone: ValueGone = UNSET
 
 
 class PatchResponse(msgspec.Struct, frozen=True):

@@ -206,3 +206,21 @@ def test_an_invalid_idempotency_key_is_refused(client: httpx.Client, key: str, o
         assert parse_problem(response) == (400, "invalid-request")
     assert {get(client, key).status_code, get(client, f"{key} other").status_code} == {404}
     assert put(client, key, 1, CREATE | {"Idempotency-Key": once.ljust(255, "k")}).status_code == 201
+
+
+def test_a_retry_says_that_a_large_value_is_gone(client: httpx.Client, key: str, once: str) -> None:
+    """It has the first status and version. While the value is unchanged, it gets the whole first response."""
+    put(client, key, {"text": "x" * 5000})
+    patch = {"key": key, "merge": {"seen": True}}
+
+    def send() -> httpx.Response:
+        return client.patch("/kv", json={"data": patch}, headers=idempotent_headers(once))
+
+    first = send()
+    assert summarize(send()) == summarize(first)
+    put(client, key, 1)
+    gone = {"key": key, "version": first.json()["data"]["version"], "value_gone": True}
+    assert summarize(send()) == (200, first.headers["etag"], {"data": gone, "detail": "stored"})
+    batch = client.post("/batch", json={"operations": [{"op": "patch", **patch, "idempotency_key": once}]})
+    assert batch.json()["data"] == [{"status": 200, "detail": "stored", **gone}]
+    assert get(client, key).json()["data"]["value"] == 1

@@ -23,8 +23,9 @@ from litestar.testing import TestClient
 from deploy.servers import RedisServers
 from deploy.servers.nodes import NodeProcess
 from kvcore.client import AsyncClient
+from kvcore.client._aiohttp import AiohttpTransport
 from kvcore.contrib.litestar import KvcoreStore
-from kvcore.errors import UnavailableError
+from kvcore.errors import UnavailableError, ValueGoneError
 from tests.api.calls import Endpoint
 from tests.support.adapters import get_client_ports, read_configuration
 
@@ -126,16 +127,30 @@ async def test_a_renewal_undoes_no_other_write(store: KvcoreStore, monkeypatch: 
 
 
 async def test_a_renewal_survives_a_lost_request(store: KvcoreStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client does not repeat it, because it has no idempotency key."""
+    """The client repeats it with its idempotency key."""
+    send = AiohttpTransport.send
 
-    async def lose_once(*_arguments: Any, **_options: Any) -> None:
+    async def lose_once(transport: AiohttpTransport, call: Any, *limits: float) -> Any:
+        if call.method != "PATCH":
+            return await send(transport, call, *limits)
         monkeypatch.undo()
         raise UnavailableError("connection lost", outcome="unknown")
 
     await store.set("key", "value", expires_in=600)
-    monkeypatch.setattr(AsyncClient, "expire", lose_once)
+    monkeypatch.setattr(AiohttpTransport, "send", lose_once)
     assert await store.get("key", renew_for=6000) == b"value"
     assert await get_minutes(store, "key") == 100
+
+
+async def test_a_renewal_needs_no_value(store: KvcoreStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its retry may find the value gone."""
+
+    async def lose_value(*_arguments: Any, **_options: Any) -> None:
+        raise ValueGoneError("gone")
+
+    await store.set("key", "value", expires_in=600)
+    monkeypatch.setattr(AsyncClient, "expire", lose_value)
+    assert await store.get("key", renew_for=6000) == b"value"
 
 
 async def test_shutdown_closes_the_connections_of_children(embedded: NodeProcess) -> None:

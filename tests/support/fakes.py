@@ -37,6 +37,7 @@ from kvcore.backends import (
     RecordId,
     RefreshRequest,
     ReserveRequest,
+    SavedResult,
     ScanPage,
     Snapshot,
     Store,
@@ -318,7 +319,7 @@ class FakeStore(Store, Listing, Fences):
         self.bug: BaseException = KeyError("a bug in the backend")
         self.unavailable_values: set[bytes] = set()
         """Values for which this store is unavailable."""
-        self.transaction_results: dict[bytes, bytes] = {}
+        self.transaction_results: dict[bytes, SavedResult] = {}
         self.history: list[Mutation] = []
         """The mutations that changed an entry, in order."""
         self.max_get_results = 1000
@@ -356,10 +357,9 @@ class FakeStore(Store, Listing, Fences):
         }
         transaction.check_size(sum(len(entry.value or b"") for entry in entries.values()))
         saved = self.transaction_results
-        transaction.check_size(sum(len(saved.get(digest, b"")) for digest in transaction.digests))
         return Snapshot(
             entries,
-            {digest: saved[digest] for digest in transaction.digests if digest in saved},
+            {digest: saved[digest].data for digest in transaction.digests if digest in saved},
             {
                 key: fence
                 for fence, prefix in sorted(self.fences.items())

@@ -3,7 +3,7 @@
 import { KvcoreError, UnavailableError } from "./errors.js";
 import { buildQuery, encodeOperation, isConditional, JSON_TYPE, resolveIdempotencyKey } from "./requests.js";
 import { parseResults } from "./responses.js";
-import { Attempts, coverAttempts, type Effect, getWriteEffect, isRetryable } from "./retry.js";
+import { Attempts, coverAttempts, type Effect, getWriteEffect, isRetryable, RetryWindow } from "./retry.js";
 import type { Call, Transport } from "./transport.js";
 import type { Abortable, Acknowledged, FromStore, Operation, Result } from "./types.js";
 
@@ -41,13 +41,13 @@ export class Batch {
     return items.map(({ result, error }) => error ?? result);
   }
 
-  async #runChunk(chunk: Item[]): Promise<void> {
+  async #runChunk(chunk: Item[], window = new RetryWindow()): Promise<void> {
     if (this.#failure) {
       const error = new UnavailableError("not sent, because an earlier request failed", { outcome: "not-applied" });
       for (const item of chunk) record(item, error);
       return;
     }
-    const attempts = new Attempts(this.#transport.retries, this.#options.signal);
+    const attempts = new Attempts(this.#transport.retries, this.#options.signal, window);
     const tooLarge: Item[] = [];
     let pending = chunk;
     let retryAfterMs = 0;
@@ -63,13 +63,16 @@ export class Batch {
         }
         record(item, result);
         if (isRetryable(result, item.effect)) {
+          window.recordFailure(result, item.effect);
           pending.push(item);
           retryAfterMs = result.retryAfterMs;
         }
       }
     } while (pending.length && (await attempts.pause(retryAfterMs)));
     const middle = Math.ceil(tooLarge.length / 2);
-    for (const half of [tooLarge.slice(0, middle), tooLarge.slice(middle)]) if (half.length) await this.#runChunk(half);
+    for (const half of [tooLarge.slice(0, middle), tooLarge.slice(middle)]) {
+      if (half.length) await this.#runChunk(half, window);
+    }
   }
 
   /** Return the result of each operation, or the error of the whole request. */

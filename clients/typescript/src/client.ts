@@ -1,5 +1,5 @@
 import { Batch } from "./batch.js";
-import { KvcoreError, withOutcome } from "./errors.js";
+import { KvcoreError, ValueGoneError, withOutcome } from "./errors.js";
 import { checkText, stringify } from "./json.js";
 import {
   buildPatch,
@@ -112,7 +112,10 @@ export class Client {
     return this.#patch({ op: "increment", key, by, ttlSeconds: options.ttlSeconds }, options);
   }
 
-  /** Apply a JSON merge patch (RFC 7396), and return the new value. A member that is null is removed. */
+  /**
+   * Apply a JSON merge patch (RFC 7396), and return the new value. A member that is null is removed.
+   * @throws ValueGoneError if the merge has succeeded, but a retry could not get its value.
+   */
   async merge(key: string, patch: unknown, options: PatchOptions & Abortable = {}): Promise<Value> {
     return this.#patch({ op: "merge", key, patch, ttlSeconds: options.ttlSeconds }, options);
   }
@@ -120,6 +123,7 @@ export class Client {
   /**
    * Let a key expire `ttlSeconds` from now, or never if that is null. Return its value, which has a new version.
    * @throws RequestError with the type "/problems/key-not-found" if the key does not exist.
+   * @throws ValueGoneError if the expiry was set, but a retry could not get the value.
    */
   async expire(key: string, ttlSeconds: number | null, options: DeleteOptions & Abortable = {}): Promise<Value> {
     return this.#patch({ op: "expire", key, ttlSeconds }, options);
@@ -171,6 +175,7 @@ export class Client {
    *
    * `idempotencyKey` covers the whole transaction, so the operations must not have their own.
    * @throws ConditionFailedError, whose `operations` lists the conditions that failed.
+   * @throws ValueGoneError if the transaction has committed, but a retry could not get all values.
    */
   async transaction<const O extends readonly (Operation | Check)[]>(
     operations: O,
@@ -284,6 +289,7 @@ export class Client {
 function unwrap<T>(results: (T | KvcoreError)[], isWrite: boolean): T[] {
   const error = results.find((result) => result instanceof KvcoreError);
   if (!error) return results as T[];
+  if (error instanceof ValueGoneError) throw new ValueGoneError(error.version, results);
   const isUnchanged = results.every((result) => result instanceof KvcoreError && result.outcome === "not-applied");
   throw isWrite && !isUnchanged ? withOutcome(error, "unknown") : error;
 }

@@ -1,5 +1,8 @@
-/** Whether a write that failed has changed something. "unknown": it may have, or may still do so. */
-export type Outcome = "not-applied" | "unknown";
+/**
+ * Whether a write has changed something, despite its error. "unknown": it may have, or may still do so. Only a
+ * `ValueGoneError` has "applied".
+ */
+export type Outcome = "not-applied" | "unknown" | "applied";
 
 /** An operation of a transaction whose condition failed. `version` is null if the key does not exist. */
 export interface FailedCondition {
@@ -49,6 +52,25 @@ export class ConditionFailedError extends KvcoreError {
     super(message, details);
     this.version = details.version;
     this.operations = details.operations ?? [];
+  }
+}
+
+/**
+ * A patch or a transaction has succeeded, but its first response was lost, and a large value has changed since. Do not
+ * repeat the request. Read the key if you need its current value.
+ */
+export class ValueGoneError extends KvcoreError {
+  override readonly name = "ValueGoneError";
+  /** The version that the lost value had. */
+  readonly version: string;
+  /** For a transaction, the result of each operation, with such an error in place of each lost value. */
+  readonly results: unknown[];
+
+  constructor(version: string, results: unknown[] = []) {
+    const message = "the request has succeeded earlier, but its value was too large to keep, and has changed since";
+    super(message, { outcome: "applied" });
+    this.version = version;
+    this.results = results;
   }
 }
 

@@ -67,12 +67,15 @@ export function buildHeaders(headers: Record<string, string | undefined>): Recor
   return result;
 }
 
+/** The result of an idempotency key that begins with this lasts 10 minutes, and that of any other key a day. */
+export const SHORT_LIVED_PREFIX = "kvcore-10m:";
+
 /** Return the idempotency key of a write, or undefined if it has none. */
 export function resolveIdempotencyKey({ idempotencyKey }: Idempotent, isNeeded: boolean): string | undefined {
   if (idempotencyKey === false) return undefined;
   if (idempotencyKey !== undefined) return checkText("idempotencyKey", idempotencyKey);
   // Browsers have crypto.randomUUID only on secure origins.
-  return isNeeded ? crypto.getRandomValues(new Uint32Array(4)).join("-") : undefined;
+  return isNeeded ? SHORT_LIVED_PREFIX + crypto.getRandomValues(new Uint32Array(4)).join("-") : undefined;
 }
 
 export function isConditional({ ifMatch, ifAbsent }: Conditions): boolean {

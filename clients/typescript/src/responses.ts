@@ -1,6 +1,6 @@
 /** Parsing responses. A function throws an error that is not a `KvcoreError` if the response is not from a node. */
 
-import { buildError, KvcoreError } from "./errors.js";
+import { buildError, KvcoreError, ValueGoneError } from "./errors.js";
 import { parseResponse } from "./json.js";
 import type { Change, ChangePage, Check, KeyPage, ListedKey, Operation, Result, Written } from "./types.js";
 import { type Bytes, Value } from "./value.js";
@@ -60,7 +60,9 @@ export function parseWritten(reply: Reply): Written {
 }
 
 export function parsePatched(reply: Reply): Value {
-  return toValue(parseJson(reply).data);
+  const { data } = parseJson(reply);
+  if (data.value_gone) throw new ValueGoneError(data.version);
+  return toValue(data);
 }
 
 export function parseResults(operations: readonly (Operation | Check)[], reply: Reply): (Result | KvcoreError)[] {
@@ -69,6 +71,7 @@ export function parseResults(operations: readonly (Operation | Check)[], reply: 
   return operations.map(({ op }, index) => {
     const item = data[index];
     if (op === "check") return undefined;
+    if (item.value_gone) return new ValueGoneError(item.version);
     if (!item.problem) return op === "put" || op === "delete" ? toWritten(item) : toValue(item);
     const error = buildError(item.problem);
     return op === "get" && isMissing(error) ? undefined : error;

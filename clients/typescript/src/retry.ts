@@ -1,12 +1,18 @@
 /** When to send a request again. The rules are those of the Python client. */
 
-import { ConditionFailedError, type KvcoreError, UnavailableError, withOutcome } from "./errors.js";
-import { checkOptions } from "./requests.js";
+import { ConditionFailedError, type KvcoreError, UnavailableError, ValueGoneError, withOutcome } from "./errors.js";
+import { checkOptions, SHORT_LIVED_PREFIX } from "./requests.js";
 import type { Retries } from "./types.js";
 import { sleep } from "./waiting.js";
 
-/** What a request does. Sending an "idempotent" write twice has the same effect as sending it once. */
-export type Effect = "read" | "idempotent" | "unsafe";
+/**
+ * What a request does. Sending an "idempotent" write twice has the same effect as sending it once. For a
+ * "briefly-idempotent" one, that holds only within its `RetryWindow`.
+ */
+export type Effect = "read" | "idempotent" | "briefly-idempotent" | "unsafe";
+
+/** Half of the time for which the store keeps a short-lived result. The rest is for delays on the way. */
+const RETRY_WINDOW_MS = 300_000;
 
 const DEFAULTS: Retries = { tries: 4, deadlineMs: 30_000, tryTimeoutMs: 10_000, initialDelayMs: 100, maxDelayMs: 5000 };
 
@@ -23,6 +29,7 @@ export function resolveRetries(settings: Partial<Retries> = {}): Retries {
 }
 
 export function getWriteEffect(needsKey: boolean, idempotencyKey: string | undefined): Effect {
+  if (idempotencyKey?.startsWith(SHORT_LIVED_PREFIX)) return "briefly-idempotent";
   return needsKey && idempotencyKey === undefined ? "unsafe" : "idempotent";
 }
 
@@ -38,6 +45,7 @@ export function isRetryable(error: unknown, effect: Effect): error is Unavailabl
 /** Return the error of the last attempt, with an outcome that also covers the attempts before it. */
 export function coverAttempts(error: KvcoreError, earlier: KvcoreError | undefined, effect: Effect): KvcoreError {
   if (effect === "read") return withOutcome(error, "not-applied");
+  if (error instanceof ValueGoneError) return error;
   // A failed condition covers all attempts, because they share an idempotency key. Other refusals cover only the last.
   if (earlier?.outcome !== "unknown" || error instanceof ConditionFailedError) return error;
   if (error instanceof UnavailableError) return withOutcome(error, "unknown");
@@ -51,6 +59,33 @@ export function getDelayMs(retries: Retries, failures: number, retryAfterMs: num
   return Math.min(retryAfterMs + doubledMs * (0.5 + Math.random() / 2), retries.maxDelayMs);
 }
 
+/**
+ * The time in which a request with a short-lived idempotency key is safe to repeat. It counts from the first attempt
+ * that may have been applied. It also asks the wall clock, because the monotonic one can stop while the machine sleeps.
+ */
+export class RetryWindow {
+  #isOpen = false;
+  #sentAt = 0;
+  #sentAtUnixMs = 0;
+
+  get remainingMs(): number {
+    if (!this.#isOpen) return Infinity;
+    return RETRY_WINDOW_MS - Math.max(performance.now() - this.#sentAt, Date.now() - this.#sentAtUnixMs);
+  }
+
+  /** Note that an attempt starts. Throw UnavailableError if it is too late for that. */
+  recordAttempt(): void {
+    if (this.remainingMs <= 0) {
+      throw new UnavailableError("an attempt failed, and it is too late for a safe retry", { outcome: "unknown" });
+    }
+    if (!this.#isOpen) [this.#sentAt, this.#sentAtUnixMs] = [performance.now(), Date.now()];
+  }
+
+  recordFailure(error: KvcoreError, effect: Effect): void {
+    this.#isOpen ||= effect === "briefly-idempotent" && error.outcome === "unknown";
+  }
+}
+
 /** Counts the attempts of one request, and their time. */
 export class Attempts {
   readonly #retries: Retries;
@@ -60,13 +95,14 @@ export class Attempts {
   constructor(
     retries: Retries,
     readonly signal: AbortSignal | undefined,
+    readonly window = new RetryWindow(),
   ) {
     this.#retries = retries;
     this.#deadline = performance.now() + retries.deadlineMs;
   }
 
   get remainingMs(): number {
-    return this.#deadline - performance.now();
+    return Math.min(this.#deadline - performance.now(), this.window.remainingMs);
   }
 
   /** Wait until the next attempt is due. Return false at once if there must not be another. */

@@ -49,6 +49,7 @@ export class Transport {
         signal?.throwIfAborted();
         if (!(error instanceof KvcoreError)) throw error;
         failure = coverAttempts(error, failure, effect);
+        attempts.window.recordFailure(error, effect);
         if (!isRetryable(error, effect) || !(await attempts.pause(error.retryAfterMs))) throw failure;
       }
     }
@@ -62,6 +63,7 @@ export class Transport {
       throw new UnavailableError(message, { outcome: "not-applied" });
     }
     try {
+      attempts.window.recordAttempt();
       return await this.send(call, attempts.signal, attempts.remainingMs);
     } finally {
       this.#slots.release();

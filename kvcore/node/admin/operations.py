@@ -93,7 +93,7 @@ class Administration:
         await cache.guarded_slow("clear", _SLOW_OPERATION_TIMEOUT_S, cache.backend.clear)()
 
     async def purge(self) -> PurgeResult:
-        """Free some expired values, and remove some old tombstones from the store (`store.tombstone_retention_s`).
+        """Remove some expired values, expired results, and tombstones older than `store.tombstone_retention_s`.
 
         Raises:
             UnavailableError: the store does not respond.

@@ -11,10 +11,9 @@ from typing import Final
 import msgspec
 from msgspec import UNSET
 
-from kvcore.backends import Snapshot
+from kvcore.backends import SavedResult, Snapshot
 from kvcore.errors import (
     ClockSkewError,
-    ConditionFailedError,
     FailedCondition,
     KeyNotFoundError,
     RequestError,
@@ -26,13 +25,20 @@ from kvcore.errors import (
 from kvcore.model import JSON, ZERO, Entry, Mutation, Version, successor, version_stamp
 from kvcore.node.clock import HybridClock
 from kvcore.node.transactions.json_values import JsonWork
-from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.transactions.operations import (
+    Check,
+    Get,
+    Operation,
+    Patch,
+    TransactionRequest,
+    TransactionResult,
+    conditions_error,
+)
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.requests import Write
 from kvcore.validation.entries import EntryValidator
 
 __all__ = (
-    "UNLIMITED_BYTES",
     "Deferral",
     "Evaluation",
     "PendingTransaction",
@@ -41,7 +47,7 @@ __all__ = (
     "response_too_large_error",
 )
 
-UNLIMITED_BYTES: Final = 1 << 62
+_UNLIMITED_BYTES: Final = 1 << 62
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
 
@@ -86,7 +92,7 @@ class ResponseBudget:
     """
 
     def __init__(self, max_bytes: int | None) -> None:
-        self.remaining_bytes = UNLIMITED_BYTES if max_bytes is None else max_bytes
+        self.remaining_bytes = _UNLIMITED_BYTES if max_bytes is None else max_bytes
         self.is_costly = False
         self._has_limit = max_bytes is not None
 
@@ -122,6 +128,7 @@ class PendingTransaction:
         *,
         is_batch: bool,
     ) -> None:
+        self.request = request
         self.operations = request.operations
         self.digest = key_digest(request)
         self.fingerprint = request_fingerprint(request, is_batch=is_batch) if self.digest else b""
@@ -189,15 +196,6 @@ def response_too_large_error(max_bytes: int) -> ResponseTooLargeError:
     return ResponseTooLargeError(f"a transaction may read and update {max_bytes} bytes of values: use fewer operations")
 
 
-def _conditions_error(failures: Sequence[FailedCondition], *, is_batch: bool) -> ConditionFailedError:
-    first = failures[0]
-    state = f"the key has version {first.version}" if first.version else "Key not found"
-    message = f"the condition does not hold: {state}"
-    if is_batch:
-        return ConditionFailedError(f"operation {first.index}: {message}", operations=tuple(failures))
-    return ConditionFailedError(message, version=first.version)
-
-
 class Evaluation:
     """The results and writes of a group of transactions, computed from one snapshot.
 
@@ -232,7 +230,7 @@ class Evaluation:
     ) -> None:
         self.results: list[TransactionResult | Deferral] = []
         self.writes: dict[str, Mutation] = {}
-        self.saved_results: dict[bytes, bytes] = {}
+        self.saved_results: dict[bytes, SavedResult] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
         # A deletion by prefix does not find a key that has expired. A renewal that began earlier must not bring it
@@ -285,13 +283,22 @@ class Evaluation:
             self._group_steps += self._json.steps
 
     def _saved_result(self, digest: bytes) -> bytes | None:
-        return self._snapshot.results.get(digest) or self.saved_results.get(digest)
+        saved = self.saved_results.get(digest)
+        return self._snapshot.results.get(digest) if saved is None else saved.data
+
+    def _read_for_retry(self, key: str) -> Entry:
+        """Return the entry of a key. Its size can end the group, but must not fail a request that has succeeded."""
+        entry = self._entries.get(key, _NEVER_WRITTEN)
+        self._request_bytes += _size_bytes(entry)
+        return entry
 
     def _run_once(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Return the saved result of a request, or run it and save its result."""
         if pending.digest and (saved := self._saved_result(pending.digest)):
             self._request_bytes = len(saved)
-            return decode_result(saved, pending.fingerprint)
+            return decode_result(
+                saved, pending.request, pending.fingerprint, self._read_for_retry, is_batch=pending.is_batch
+            )
         if pending.may_defer and (deferral := self._find_deferral(pending)):
             return deferral
         try:
@@ -299,7 +306,7 @@ class Evaluation:
         except ClockSkewError as error:
             return error  # not final: another node may succeed
         if pending.digest:
-            self.saved_results[pending.digest] = encode_result(result, pending.fingerprint)
+            self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
 
     def _find_deferral(self, pending: PendingTransaction) -> Deferral | None:
@@ -335,7 +342,7 @@ class Evaluation:
                 if not failures:  # a failed condition takes precedence: it may guard against this error
                     return operation_error(error, index, is_batch=pending.is_batch)
         if failures:
-            return _conditions_error(failures, is_batch=pending.is_batch)
+            return conditions_error(failures, is_batch=pending.is_batch)
         self._keep_writes(pending, written)
         return entries
 

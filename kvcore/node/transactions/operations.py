@@ -7,11 +7,11 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from kvcore.errors import KvcoreError
+from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError
 from kvcore.model import Entry
 from kvcore.node.writes.requests import Condition, Write
 
-__all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult")
+__all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult", "conditions_error")
 
 
 class Get(msgspec.Struct, frozen=True, gc=False):
@@ -55,7 +55,7 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
     """Operations that succeed or fail together.
 
     An `idempotency_key` belongs to its `caller` and its first request. That request gets its first result again, from
-    any node. Another one gets `IdempotencyKeyReusedError`.
+    any node. Another one gets `IdempotencyKeyReusedError`. `kvcore.idempotency` says for how long.
     """
 
     operations: Sequence[Operation]
@@ -64,4 +64,17 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
 
 
 TransactionResult = list[Entry | None] | KvcoreError
-"""The entry after each operation, or the error of the whole request."""
+"""The entry after each operation, or the error of the whole request.
+
+In the result of a retry, the entry of a `Get` or `Patch` has only a version if its value is gone: see `saved_results`.
+"""
+
+
+def conditions_error(failures: Sequence[FailedCondition], *, is_batch: bool) -> ConditionFailedError:
+    """Return the error of a request whose conditions have failed."""
+    first = failures[0]
+    state = f"the key has version {first.version}" if first.version else "Key not found"
+    message = f"the condition does not hold: {state}"
+    if is_batch:
+        return ConditionFailedError(f"operation {first.index}: {message}", operations=tuple(failures))
+    return ConditionFailedError(message, version=first.version)

@@ -40,7 +40,6 @@ from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import bisect
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.transactions.evaluation import (
-    UNLIMITED_BYTES,
     Deferral,
     Evaluation,
     PendingTransaction,
@@ -311,9 +310,7 @@ class TransactionPath:
         transaction = Transaction(
             keys=sorted({operation.key for pending in group for operation in pending.operations}),
             value_keys=frozenset(key for pending in group for key in pending.value_keys),
-            # A refused request runs alone, and reads only its saved result. That may be a little larger than its
-            # values.
-            max_bytes=UNLIMITED_BYTES if group[0].refusal else self._max_bytes,
+            max_bytes=self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),
         )

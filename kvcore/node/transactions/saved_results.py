@@ -1,13 +1,23 @@
-"""What the store keeps for requests with an idempotency key. Digests, fingerprints and results are stored formats."""
+"""What the store keeps for requests with an idempotency key. Digests, fingerprints and results are stored formats.
+
+A result holds no keys, because the retry brings them, and no large values. It holds one checksum of the values that it
+leaves out. A retry takes these values from their keys, if they still match. Versions could not decide that: a renewal
+changes the version but not the value, and a transaction can give a key several values under one version.
+
+So a result has at most about 60 bytes for each operation, and `_MAX_VALUE_BYTES` or one message.
+"""
 
 from __future__ import annotations
 
 import hashlib
+import zlib
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import msgspec
 from msgspec import UNSET
 
+from kvcore.backends import SavedResult
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -20,14 +30,29 @@ from kvcore.errors import (
     ValueTooLargeError,
     WrongTypeError,
 )
-from kvcore.model import Entry
-from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.idempotency import result_ttl_s
+from kvcore.model import JSON, Entry, Version
+from kvcore.node.transactions.operations import (
+    Check,
+    Get,
+    Operation,
+    Patch,
+    TransactionRequest,
+    TransactionResult,
+    conditions_error,
+)
 
 __all__ = ("decode_result", "encode_result", "key_digest", "request_fingerprint")
 
-_FINGERPRINT_BYTES: Final = 16
+_DIGEST_BYTES: Final = 16
+_FINGERPRINT_BYTES: Final = 8
+"""A collision only misleads a caller who reuses an idempotency key."""
+_MAX_VALUE_BYTES: Final = 512
+"""The size of the values and media types in one result together. The values of increments do not count."""
+_MAX_MESSAGE_BYTES: Final = 400
+_MAX_UNCOMPRESSED_BYTES: Final = 1024
+"""A larger result consists mostly of versions, which differ in few bytes."""
 _ERRORS: Final[dict[str, type[KvcoreError]]] = {
-    "condition": ConditionFailedError,
     "missing": KeyNotFoundError,
     "type": WrongTypeError,
     "overflow": CounterOverflowError,
@@ -35,25 +60,44 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "response-size": ResponseTooLargeError,
     "work": TooMuchWorkError,
 }
-"""The errors that depend on what the store has, so that a retry could end differently."""
+"""The errors that depend on what the store has, so that a retry could end differently. So does a failed condition."""
 
 
-class _SavedError(msgspec.Struct, omit_defaults=True):
+class _SavedEntry(msgspec.Struct, array_like=True, gc=False):
+    """An entry. For a read or a patch, a `value` of None was left out, together with its media type."""
+
+    version: bytes
+    value: bytes | None = None
+    expires_at_ms: int | None = None
+    media_type: str | None = None
+    """None: JSON."""
+
+
+class _Success(msgspec.Struct, array_like=True, tag=0):
+    entries: list[_SavedEntry | None]
+    omitted_bytes: int = 0
+    omitted_checksum: bytes = b""
+
+
+class _FailedConditions(msgspec.Struct, array_like=True, tag=1):
+    versions: dict[int, bytes]
+    """By the index of the operation. Empty: the key did not exist."""
+
+
+class _Failure(msgspec.Struct, array_like=True, tag=2):
     kind: str
     message: str
-    version: str | None = None
-    operations: list[tuple[int, str, str | None]] = []
     limit_bytes: int = 0
 
 
-_DECODER: Final[msgspec.msgpack.Decoder[list[Entry | None] | _SavedError]] = msgspec.msgpack.Decoder(
-    list[Entry | None] | _SavedError
-)
+_Saved = _Success | _FailedConditions | _Failure | bytes
+"""Bytes are one of the others, compressed."""
+_DECODER: Final[msgspec.msgpack.Decoder[_Saved]] = msgspec.msgpack.Decoder(_Saved)
 
 
 def key_digest(request: TransactionRequest) -> bytes:
     """Return the digest under which the result of a request is saved, or nothing without an idempotency key."""
-    return _hash((request.caller, request.idempotency_key)) if request.idempotency_key else b""
+    return _hash((request.caller, request.idempotency_key))[:_DIGEST_BYTES] if request.idempotency_key else b""
 
 
 def request_fingerprint(request: TransactionRequest, *, is_batch: bool) -> bytes:
@@ -77,35 +121,115 @@ def _describe(operation: Operation) -> tuple[object, ...]:
     return "write", operation.key, condition, operation.value, operation.media_type, operation.ttl_s
 
 
-def encode_result(result: TransactionResult, fingerprint: bytes) -> bytes:
+def _size_bytes(entries: Sequence[Entry]) -> int:
+    return sum(len(entry.value or b"") for entry in entries)
+
+
+def _checksum(entries: Sequence[Entry]) -> bytes:
+    checksum = hashlib.sha256()
+    for entry in entries:
+        value = entry.value or b""
+        checksum.update(msgspec.msgpack.encode((entry.media_type, len(value))))
+        checksum.update(value)
+    return checksum.digest()[:_DIGEST_BYTES]
+
+
+# --- saving -----------------------------------------------------------------------------------------------------------
+
+
+def encode_result(result: TransactionResult, request: TransactionRequest, fingerprint: bytes) -> SavedResult:
     """Return the final result of a request as the store saves it."""
-    return fingerprint + msgspec.msgpack.encode(result if isinstance(result, list) else _build_saved_error(result))
+    saved = _save_entries(result, request.operations) if isinstance(result, list) else _save_error(result)
+    encoded = msgspec.msgpack.encode(saved)
+    if len(encoded) > _MAX_UNCOMPRESSED_BYTES:
+        encoded = msgspec.msgpack.encode(zlib.compress(encoded, level=1))
+    return SavedResult(fingerprint + encoded, result_ttl_s(request.idempotency_key))
 
 
-def _build_saved_error(result: KvcoreError) -> _SavedError:
-    saved = _SavedError(next(kind for kind in _ERRORS if isinstance(result, _ERRORS[kind])), str(result))
-    if isinstance(result, ConditionFailedError):
-        saved.version = result.version
-        saved.operations = [(failure.index, failure.key, failure.version) for failure in result.operations]
-    elif isinstance(result, ValueTooLargeError):
-        saved.limit_bytes = result.limit_bytes
-    return saved
+def _save_entries(entries: Sequence[Entry | None], operations: Sequence[Operation]) -> _Success:
+    saved: list[_SavedEntry | None] = []
+    omitted: list[Entry] = []
+    free_bytes = _MAX_VALUE_BYTES
+    for entry, operation in zip(entries, operations, strict=True):
+        if entry is None:
+            saved.append(None)
+            continue
+        version, media_type = bytes.fromhex(entry.version), None if entry.media_type == JSON else entry.media_type
+        if entry.value is not None and not (isinstance(operation, Patch) and operation.increment is not None):
+            size_bytes = len(entry.value) + len(media_type or "")
+            if size_bytes > free_bytes:
+                omitted.append(entry)
+                saved.append(_SavedEntry(version, None, entry.expires_at_ms))
+                continue
+            free_bytes -= size_bytes
+        saved.append(_SavedEntry(version, entry.value, entry.expires_at_ms, media_type))
+    return _Success(saved, _size_bytes(omitted), _checksum(omitted)) if omitted else _Success(saved)
 
 
-def decode_result(encoded: bytes, fingerprint: bytes) -> TransactionResult:
-    """Return the result that `encode_result` has encoded, or an error if it is that of another request."""
+def _save_error(error: KvcoreError) -> _FailedConditions | _Failure:
+    if isinstance(error, ConditionFailedError):
+        failures = error.operations or (FailedCondition(0, "", error.version),)
+        return _FailedConditions({failure.index: bytes.fromhex(failure.version or "") for failure in failures})
+    return _Failure(
+        next(kind for kind in _ERRORS if isinstance(error, _ERRORS[kind])),
+        str(error).encode()[:_MAX_MESSAGE_BYTES].decode(errors="ignore"),
+        error.limit_bytes if isinstance(error, ValueTooLargeError) else 0,
+    )
+
+
+# --- retries ----------------------------------------------------------------------------------------------------------
+
+
+def decode_result(
+    encoded: bytes, request: TransactionRequest, fingerprint: bytes, read: Callable[[str], Entry], *, is_batch: bool
+) -> TransactionResult:
+    """Return the result that `encode_result` has encoded, or an error if it is that of another request.
+
+    `read` returns the current entry of a key. If a value that was left out has changed, all of them are gone: their
+    entries have only a version.
+    """
     if not encoded.startswith(fingerprint):
         return IdempotencyKeyReusedError(
             "this Idempotency-Key belongs to another request, so nothing was changed:"
             " use a new key for a new request, and send a retry exactly as before"
         )
     saved = _DECODER.decode(memoryview(encoded)[len(fingerprint) :])
-    if isinstance(saved, list):
-        return saved
+    while isinstance(saved, bytes):
+        saved = _DECODER.decode(zlib.decompress(saved))
+    if isinstance(saved, _Success):
+        return _restore_entries(saved, request.operations, read)
+    if isinstance(saved, _FailedConditions):
+        failures = [
+            FailedCondition(index, request.operations[index].key, version.hex() or None)
+            for index, version in saved.versions.items()
+        ]
+        return conditions_error(failures, is_batch=is_batch)
     error_type = _ERRORS[saved.kind]
-    if error_type is ConditionFailedError:
-        operations = tuple(FailedCondition(*failure) for failure in saved.operations)
-        return ConditionFailedError(saved.message, version=saved.version, operations=operations)
     if error_type is ValueTooLargeError:
         return ValueTooLargeError(saved.message, limit_bytes=saved.limit_bytes)
     return error_type(saved.message)
+
+
+def _restore_entries(
+    saved: _Success, operations: Sequence[Operation], read: Callable[[str], Entry]
+) -> list[Entry | None]:
+    entries: list[Entry | None] = []
+    candidates: dict[int, Entry] = {}
+    for index, (item, operation) in enumerate(zip(saved.entries, operations, strict=True)):
+        if item is None:
+            entries.append(None)
+            continue
+        version = Version(item.version.hex())
+        if item.value is None and isinstance(operation, (Get, Patch)):
+            current = read(operation.key)
+            candidates[index] = Entry(version, current.value, current.media_type, item.expires_at_ms)
+            entries.append(Entry(version))
+        else:
+            entries.append(
+                Entry(version, item.value, JSON if item.media_type is None else item.media_type, item.expires_at_ms)
+            )
+    found = list(candidates.values())
+    # The size comes first, so that a retry hashes no more than its first attempt did.
+    if found and _size_bytes(found) == saved.omitted_bytes and _checksum(found) == saved.omitted_checksum:
+        return [candidates.get(index, entry) for index, entry in enumerate(entries)]
+    return entries

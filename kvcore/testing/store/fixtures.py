@@ -17,6 +17,7 @@ from kvcore.backends import (
     HighWatermarks,
     PurgeResult,
     RecordId,
+    SavedResult,
     Snapshot,
     Store,
     Transaction,
@@ -120,11 +121,16 @@ async def read_snapshot(store: Store, keys: Iterable[str], digests: Sequence[byt
     return await transact(store, keys, lambda _: Commit(), digests, **fields)
 
 
+def to_save(results: Mapping[bytes, bytes], ttl_s: int = 600) -> dict[bytes, SavedResult]:
+    """Return the results of a commit that have this data, by digest."""
+    return {digest: SavedResult(data, ttl_s) for digest, data in results.items()}
+
+
 async def commit_entries(
-    store: Store, entries: Mapping[str, Entry], results: Mapping[bytes, bytes] | None = None
+    store: Store, entries: Mapping[str, Entry], results: Mapping[bytes, bytes] | None = None, ttl_s: int = 600
 ) -> Snapshot:
     """Write entries and results in one transaction."""
-    commit = Commit([Mutation(key, entry) for key, entry in entries.items()], results or {})
+    commit = Commit([Mutation(key, entry) for key, entry in entries.items()], to_save(results or {}, ttl_s))
     return await transact(store, entries, lambda _: commit, list(commit.results))
 
 

@@ -23,6 +23,7 @@ from kvcore.testing.store.fixtures import (
     purge_all,
     purge_up_to,
     read_snapshot,
+    to_save,
     transact,
     unique_version,
 )
@@ -66,7 +67,7 @@ def _is_unchanged(snapshot: Snapshot) -> bool:
 def _save_missing(key: str, digests: Sequence[bytes], snapshot: Snapshot) -> Commit:
     """Save the key as the result of each digest that has none. If there is such a digest, also write the key."""
     results = {digest: key.encode() for digest in digests if digest not in snapshot.results}
-    return Commit([Mutation(key, _NEW)] if results else [], results)
+    return Commit([Mutation(key, _NEW)] if results else [], to_save(results))
 
 
 async def _pause(step: int) -> None:
@@ -154,7 +155,7 @@ class TransactionTests(StoreFixtures):
     @pytest.mark.parametrize("too_large", ["key", "value"])
     async def test_a_refused_write_aborts_the_transaction(self, nodes: _Nodes, prefix: str, too_large: str) -> None:
         """No write before or after it remains, nor a result or a record."""
-        store, digest, keys = nodes[0], secrets.token_bytes(32), [f"{prefix}{n:03}" for n in range(999)]
+        store, digest, keys = nodes[0], secrets.token_bytes(16), [f"{prefix}{n:03}" for n in range(999)]
         if too_large == "key":
             refused = {make_key_of_size(keys[-2], store.limits.max_key_bytes + 1): _NEW}
         else:
@@ -194,8 +195,8 @@ class TransactionTests(StoreFixtures):
             return commit
 
         for step in _STEPS:
-            keys, digest, decided = [f"{prefix}{step}/{n}" for n in range(20)], secrets.token_bytes(32), asyncio.Event()
-            commit = Commit([Mutation(key, _NEW) for key in keys], {digest: b"result"})
+            keys, digest, decided = [f"{prefix}{step}/{n}" for n in range(20)], secrets.token_bytes(16), asyncio.Event()
+            commit = Commit([Mutation(key, _NEW) for key in keys], to_save({digest: b"result"}))
             async with asyncio.timeout(self.timeout_s):
                 task = asyncio.create_task(transact(nodes[0], keys, partial(decide, commit, decided), [digest]))
                 if after_decide:
@@ -211,7 +212,7 @@ class TransactionTests(StoreFixtures):
             if snapshot == Snapshot({}):
                 assert logged.keys().isdisjoint(keys)
             else:
-                assert snapshot == Snapshot(dict.fromkeys(keys, _NEW), commit.results)
+                assert snapshot == Snapshot(dict.fromkeys(keys, _NEW), {digest: b"result"})
                 assert reader is None or set(keys) <= set(logged | await reader.read_new())
 
     @_both_modes
@@ -219,7 +220,7 @@ class TransactionTests(StoreFixtures):
         self, nodes: _Nodes, prefix: str, read_only: bool
     ) -> None:
         """While transactions commit, all keys and results of a snapshot are from the same moment."""
-        keys, digests = [f"{prefix}{n}" for n in range(20)], [secrets.token_bytes(32) for _ in _STEPS]
+        keys, digests = [f"{prefix}{n}" for n in range(20)], [secrets.token_bytes(16) for _ in _STEPS]
 
         async def write() -> None:
             for step, digest in enumerate(digests):
@@ -313,34 +314,32 @@ class TransactionTests(StoreFixtures):
     @_both_modes
     async def test_a_snapshot_has_the_saved_results(self, nodes: _Nodes, prefix: str, read_only: bool) -> None:
         """A result is any bytes, needs no write, and belongs to its whole digest."""
-        start = secrets.token_bytes(29)
+        start = secrets.token_bytes(13)
         ends = (b"\0\0\0", b"\0\0\1", b"\xff\xff\xff", b"\xff\xfe\0", b"'\\%", b"aA\n", b"AA\n", b"a  ", b"a \0")
         results = {start + end: value for end, value in zip(ends, VALUES, strict=True)}
         digests = [*results, start + b"\0\0\2"]
-        await transact(nodes[0], [prefix], lambda _: Commit(results=results), digests)
+        await transact(nodes[0], [prefix], lambda _: Commit(results=to_save(results)), digests)
         assert await read_snapshot(nodes[1], [prefix], digests, read_only=read_only) == Snapshot({}, results)
 
     @_both_modes
-    async def test_a_snapshot_has_saved_results_up_to_max_bytes(
+    async def test_saved_results_do_not_count_towards_max_bytes(
         self, nodes: _Nodes, prefix: str, read_only: bool
     ) -> None:
-        """Otherwise a thousand concurrent retries could load gigabytes."""
-        results = {secrets.token_bytes(32): bytes(1000) for _ in range(10)}
+        """A retry must find its result, or it would be refused although it has succeeded."""
+        results = {secrets.token_bytes(16): secrets.token_bytes(60_000) for _ in range(2)}
         await commit_entries(nodes[0], {prefix: _NEW}, results)
-        read = partial(read_snapshot, nodes[0], [prefix], list(results), read_only=read_only)
-        with pytest.raises(ResponseTooLargeError):
-            await read(max_bytes=9_999)
-        assert (await read(max_bytes=20_000)).results == results
+        snapshot = await read_snapshot(nodes[0], [prefix], list(results), read_only=read_only, max_bytes=100)
+        assert snapshot.results == results
 
     @pytest.mark.parametrize("writes", [0, 1])
     async def test_one_of_many_transactions_saves_a_result(self, nodes: _Nodes, prefix: str, writes: int) -> None:
         """Of concurrent attempts with one digest, all but one see the result."""
-        digest = secrets.token_bytes(32)
+        digest = secrets.token_bytes(16)
 
         def decide(snapshot: Snapshot) -> Commit:
-            return (
-                Commit() if snapshot.results else Commit(_increment([prefix] * writes, snapshot).writes, {digest: b"x"})
-            )
+            if snapshot.results:
+                return Commit()
+            return Commit(_increment([prefix] * writes, snapshot).writes, to_save({digest: b"x"}))
 
         snapshots = await self.run_concurrently(transact(node, [prefix], decide, [digest]) for node in nodes * 8)
         assert sum(not snapshot.results for snapshot in snapshots) == 1
@@ -349,7 +348,7 @@ class TransactionTests(StoreFixtures):
         """They share only the digest. All but one see the result, and nothing of theirs is written or logged."""
         reader = await self.open_reader(nodes[0])
         for step in _STEPS:
-            keys, digest = [f"{prefix}{step}/{n}" for n in range(2 + step)], secrets.token_bytes(32)
+            keys, digest = [f"{prefix}{step}/{n}" for n in range(2 + step)], secrets.token_bytes(16)
             snapshots = await self.run_concurrently(
                 transact(nodes[n % 2], [key], partial(_save_missing, key, [digest]), [digest])
                 for n, key in enumerate(keys)
@@ -365,7 +364,7 @@ class TransactionTests(StoreFixtures):
         self, nodes: _Nodes, prefix: str
     ) -> None:
         """The core puts many requests into one transaction. Such groups do not deadlock, and agree on every result."""
-        rng, digests = random.Random(1), [secrets.token_bytes(32) for _ in range(30)]
+        rng, digests = random.Random(1), [secrets.token_bytes(16) for _ in range(30)]
         groups = {f"{prefix}{n}": rng.sample(digests, 8) for n in range(20)}
         snapshots = await self.run_concurrently(
             transact(nodes[n % 2], [key], partial(_save_missing, key, group), group)
@@ -379,23 +378,25 @@ class TransactionTests(StoreFixtures):
         """The limit of a call is for all kinds of rows together."""
         late = version_at(now_ms() + _MAX_CLOCK_SKEW_MS)
         await purge_all(store, late)
-        await commit_entries(store, {prefix: Entry(version(1))}, {secrets.token_bytes(32): b"x" for _ in range(4)})
+        await commit_entries(store, {prefix: Entry(version(1))}, {secrets.token_bytes(16): b"x" for _ in range(4)}, 0)
         calls = [await purge_up_to(store, late, 2) for _ in range(4)]
         assert [call.removed for call in calls] == [2, 2, 1, 0]
         assert calls[0].more
         assert not calls[3].more
 
-    async def test_a_purge_removes_saved_results_by_the_time_of_the_commit(self, nodes: _Nodes, prefix: str) -> None:
-        """The versions of the writes do not matter, and the results count towards the limit."""
-        store, results = nodes[0], {secrets.token_bytes(32): b"result" for _ in range(3)}
-        early, late = version_at(now_ms() - _MAX_CLOCK_SKEW_MS), version_at(now_ms() + _MAX_CLOCK_SKEW_MS)
+    async def test_a_purge_removes_saved_results_once_they_expire(self, store: Store, prefix: str) -> None:
+        """Each has its own TTL, and counts towards the limit. The time that a node passes does not matter."""
+        early, late = version_at(1), version_at(now_ms() + _MAX_CLOCK_SKEW_MS)
         await purge_all(store, late)
-        await commit_entries(store, {prefix: _NEW}, results)
-        await purge_all(store, early)
-        assert (await read_snapshot(store, [prefix], list(results))).results == results
-        calls = [await purge_up_to(store, late, 2) for _ in range(2)]
+        expired, lasting = ({secrets.token_bytes(16): b"result" for _ in range(3)} for _ in range(2))
+        commit = Commit([Mutation(prefix, _NEW)], to_save(expired, 0) | to_save(lasting, 50))
+        await transact(store, [prefix], lambda _: commit, list(commit.results))
+        assert (await read_snapshot(store, [prefix], list(commit.results))).results == expired | lasting
+        calls = [await purge_up_to(store, early, 2) for _ in range(2)]
         assert [(call.removed, call.more) for call in calls] == [(2, True), (1, False)]
-        assert await read_snapshot(store, [prefix], list(results)) == Snapshot({prefix: _NEW})
+        await _pause(100)  # a TTL that was taken for milliseconds has passed now
+        await purge_all(store, late)
+        assert await read_snapshot(store, [prefix], list(commit.results)) == Snapshot({prefix: _NEW}, lasting)
 
     # --- fences ---
 
@@ -436,7 +437,7 @@ class TransactionTests(StoreFixtures):
 
     async def test_a_transaction_survives_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """A retry may arrive after a restart. An in-process store has lost the result together with the write."""
-        results = {secrets.token_bytes(32): b"result"}
+        results = {secrets.token_bytes(16): b"result"}
         async with self.factory.open(settings) as store:
             await commit_entries(store, {prefix: _NEW}, results)
         async with self.factory.open(settings) as store:

@@ -35,7 +35,7 @@ __all__ = ("check", "migrate", "migrations", "tables")
 _COLUMNS: Final = {
     "kvcore_migrations": {"name", "applied_at", "pinged_at"},
     "kvcore_entries": {"key", "version", "value", "media_type", "expires_at_ms"},
-    "kvcore_results": {"digest", "at_ms", "result"},
+    "kvcore_results": {"digest", "expires_at_ms", "result"},
     "kvcore_changes": {"id", "at_us", "size_bytes", "keys"},
     "kvcore_fences": {"version", "prefix"},
     "kvcore_reports": {"process_id", "at_ms", "report"},

@@ -6,7 +6,6 @@ node that stopped there would keep its locks.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final
@@ -20,7 +19,7 @@ from kvcore.model import ZERO, Entry
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.pool import Database
-from kvcore_store_cockroach.sql import ByteaArray, TextArray
+from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
 __all__ = ("TransactionRunner",)
 
@@ -110,11 +109,11 @@ class TransactionRunner:
         """
         if unused := set(self._transaction.keys).difference(snapshot.entries, (write.key for write in commit.writes)):
             yield "delete_placeholders", {"keys": TextArray(unused)}
-        for results in split(sorted(commit.results.items()), lambda item: len(item[1]), _MESSAGE_BYTES):
+        for results in split(sorted(commit.results.items()), lambda item: len(item[1].data), _MESSAGE_BYTES):
             parameters = {
                 "digests": ByteaArray([digest for digest, _ in results]),
-                "results": ByteaArray([result for _, result in results]),
-                "now_ms": Int8(time.time_ns() // 1_000_000),
+                "results": ByteaArray([result.data for _, result in results]),
+                "ttls_ms": Int8Array([1000 * result.ttl_s for _, result in results]),
             }
             yield "insert_results", parameters
         partition = next(self._database.partitions)  # the same for all statements, or two commits could deadlock
@@ -125,5 +124,5 @@ class TransactionRunner:
 async def _send(connection: Connection, script: bytes) -> Sequence[TupleRow]:
     """Run a script, and return the rows of its last statement."""
     if connection.server.kind == "CockroachDB" and len(script) > _MAX_COCKROACH_MESSAGE_BYTES:
-        raise RejectedError("the keys or the saved result of the transaction are too large for CockroachDB")
+        raise RejectedError("the keys of the transaction are too large for CockroachDB")
     return await connection.send(script)

@@ -133,7 +133,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         for key in self._tombstones.take(before_ms, limit - removed):
             del self._entries[key]
             removed += 1
-        for digest in self._result_times.take(before_ms, limit - removed):
+        for digest in self._result_times.take(self._now_ms() + 1, limit - removed):
             del self._results[digest]
             removed += 1
         fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
@@ -159,7 +159,6 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         entries = {key: self._entries[key] for key in transaction.keys if key in self._entries}
         transaction.check_size(sum(len(entries[key].value or b"") for key in transaction.value_keys if key in entries))
         results = {digest: self._results[digest] for digest in transaction.digests if digest in self._results}
-        transaction.check_size(sum(map(len, results.values())))
         fences = {
             key: fence
             for key in (() if transaction.read_only else transaction.keys)
@@ -174,8 +173,8 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
             self._set_entry(mutation.key, mutation.entry, self._entries.get(mutation.key))
         self._append(build_change_record(commit.writes))
         for digest, result in commit.results.items():
-            self._results[digest] = result
-            self._result_times.set(digest, self._now_ms())
+            self._results[digest] = result.data
+            self._result_times.set(digest, self._now_ms() + 1000 * result.ttl_s)
 
     def _append(self, record: ChangeRecord) -> None:
         if not record:

@@ -35,13 +35,11 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
         (statement("purge", ENTRIES), limit),
         (statement("purge", LONG_ENTRIES), _MAX_PURGE_BYTES // MAX_KEY_BYTES),
         (statement("purge_fences"), limit),
+        (statement("purge_results"), limit),
     ):
         row_limit = min(max_rows, limit - removed)
-        connection.execute(text, {"before": f"{before_ms:012x}", "limit": row_limit})
+        connection.execute(text, {"before": f"{before_ms:012x}", "now": now_ms, "limit": row_limit})
         removed += connection.changes()
         if connection.changes() == row_limit:
             return PurgeResult(removed, more=True)
-    bindings = {"before_ms": before_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
-    connection.execute(statement("purge_results"), bindings)
-    removed += connection.changes()
-    return PurgeResult(removed, more=bool(connection.execute(statement("has_old_results"), bindings).get))
+    return PurgeResult(removed, more=False)

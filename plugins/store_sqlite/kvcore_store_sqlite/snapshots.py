@@ -17,7 +17,7 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
     """Read what a transaction needs.
 
     Raises:
-        ResponseTooLargeError: the values or the saved results exceed its `max_bytes`.
+        ResponseTooLargeError: the values exceed its `max_bytes`.
     """
     keys, value_keys = transaction.keys, transaction.value_keys
     entries = rows.read_metadata(connection, [key for key in keys if key not in value_keys])
@@ -41,14 +41,7 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
 
 
 def _read_results(connection: apsw.Connection, transaction: Transaction) -> dict[bytes, bytes]:
-    results, size_bytes, digests = {}, 0, apsw.carray(tuple(transaction.digests))
-    for digest, result in connection.execute(statement("get_results"), (digests,)):
-        results[digest] = result
-        size_bytes += len(result)
-        if size_bytes > transaction.max_bytes:
-            break
-    transaction.check_size(size_bytes)
-    return results
+    return dict(connection.execute(statement("get_results"), (apsw.carray(tuple(transaction.digests)),)))
 
 
 def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> None:
@@ -58,5 +51,5 @@ def write_commit(connection: apsw.Connection, commit: Commit, now_ms: int) -> No
     if commit.results:
         connection.executemany(
             statement("insert_results"),
-            [(digest, now_ms, result) for digest, result in commit.results.items()],
+            [(digest, now_ms + 1000 * result.ttl_s, result.data) for digest, result in commit.results.items()],
         )

@@ -195,7 +195,7 @@ class SqliteStore(Store):
             await self._writer.run(work, frees_space=lambda: self._counts_as_delete(commit))
         except DiskFullError:
             self._refused_bytes = sum(mutation.size_bytes for mutation in commit.writes)
-            self._refused_bytes += sum(map(len, commit.results.values()))
+            self._refused_bytes += sum(len(result.data) for result in commit.results.values())
             raise
         if _has_puts(commit.writes):
             self._refused_bytes = 0

@@ -60,11 +60,47 @@ describe.each(Object.entries(WRITES))("%s", (_, write) => {
     await expect(write(proxy.client, newKey())).rejects.toMatchObject({ name: "UnavailableError", outcome });
   });
 
+  test("is not repeated once the store may have forgotten its idempotency key", async () => {
+    const later = Date.now() + 600_000;
+    const sleepAndLose: Fault = async (response, forward) => {
+      vi.spyOn(Date, "now").mockReturnValue(later);
+      await lose(response, forward);
+    };
+    const proxy = await startProxy([sleepAndLose]);
+    try {
+      await expect(write(proxy.client, newKey())).rejects.toMatchObject({ outcome: "unknown" });
+    } finally {
+      vi.restoreAllMocks();
+    }
+    expect(proxy.requests.length).toBe(1);
+  });
+
   test("is not applied if nothing listens", async () => {
     const proxy = await startProxy();
     proxy.stop();
     await expect(write(proxy.client, newKey())).rejects.toMatchObject({ outcome: "not-applied" });
   });
+});
+
+test("a retry has succeeded even if its large value is gone", async () => {
+  const key = newKey();
+  const overwriteAndFail: Fault = async (response, forward) => {
+    await forward();
+    await client.put(key, "y".repeat(5000), STORED);
+    send(response, { status: 502 });
+  };
+  const proxy = await startProxy([overwriteAndFail, pass, overwriteAndFail]);
+  const gone = { name: "ValueGoneError", outcome: "applied" };
+  await client.put(key, "x".repeat(5000), STORED);
+  await expect(proxy.client.expire(key, 60)).rejects.toMatchObject(gone);
+  await client.put(key, "x".repeat(5000), STORED);
+  const operations = [
+    { op: "get", key },
+    { op: "increment", key: `${key}n` },
+  ] as const;
+  const error = await proxy.client.transaction(operations).catch((error) => error);
+  expect(error).toMatchObject({ ...gone, results: [gone, {}] });
+  expect(error.results[1].json()).toBe(1);
 });
 
 test("a batch repeats only the operations that failed", async () => {

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import Commit, PurgeResult, Snapshot
+from kvcore.backends import Commit, PurgeResult
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
-from kvcore_store_cockroach import CockroachSettings, purge, transact
+from kvcore.testing.store.fixtures import read_snapshot, to_save, transact
+from kvcore.testing.waiting import now_ms
+from kvcore_store_cockroach import CockroachSettings, purge
 from kvcore_store_cockroach.apply import build_entry_parameters
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.store import PgwireStore
-from tests.plugins.store_cockroach.calls import locking, postgresql_only, put
+from tests.plugins.store_cockroach.calls import postgresql_only, put, query
 
 EXPIRED = Entry(version(1), bytes(1000), expires_at_ms=1)
 
@@ -32,23 +34,20 @@ async def test_a_call_frees_a_limited_number_of_bytes(store: PgwireStore, monkey
     ]
 
 
-async def test_purges_remove_old_results(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Results that were committed before the bound are removed, up to the limit of each call."""
-    digests = [bytes([number]) * 32 for number in range(20)]
-    transaction = msgspec.structs.replace(locking("key"), digests=digests)
-
-    async def save(saved: list[bytes], at_ms: int) -> None:
-        monkeypatch.setattr(transact, "time", SimpleNamespace(time_ns=lambda: at_ms * 1_000_000))
-        await store.transact(transaction, lambda _: Commit(results=dict.fromkeys(saved, b"")))
-
-    def check(snapshot: Snapshot) -> Commit:
-        assert sorted(snapshot.results) == digests[1::2]
-        return Commit()
-
-    await save(digests[::2], 99)
-    await save(digests[1::2], 100)
-    assert [(await store.purge(version_at(100), 4)).removed for _ in range(4)] == [4, 4, 2, 0]
-    await store.transact(transaction, check)
+@pytest.mark.parametrize("skew_s", [8 * 86_400, -8 * 86_400], ids=["ahead", "behind"])
+async def test_results_expire_by_the_clock_of_the_database(
+    store: PgwireStore, test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch, skew_s: int
+) -> None:
+    """A node with a wrong clock saves them for their TTL, and removes only the expired ones, up to each limit."""
+    digests, node_ms = [bytes([number]) * 16 for number in range(20)], now_ms() + 1000 * skew_s
+    results = to_save(dict.fromkeys(digests[::2], b""), 0) | to_save(dict.fromkeys(digests[1::2], b""), 600)
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: node_ms * 1_000_000)
+        await transact(store, ["key"], lambda _: Commit(results=results), digests)
+        assert [(await store.purge(version_at(node_ms), 4)).removed for _ in range(4)] == [4, 4, 2, 0]
+    assert sorted((await read_snapshot(store, ["key"], digests)).results) == digests[1::2]
+    ((expires_at_ms,),) = await query(test_db, "SELECT max(expires_at_ms) FROM kvcore_results")
+    assert abs(expires_at_ms - now_ms() - 600_000) < 30_000
 
 
 @pytest.mark.parametrize(("node_ms", "expires_at_ms"), [(1 << 47, 1 << 46), (1, 2)], ids=["ahead", "behind"])

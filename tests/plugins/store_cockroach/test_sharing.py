@@ -43,7 +43,7 @@ FOREIGN = {
     "migrations": "CREATE TABLE kvcore_migrations (name text PRIMARY KEY)",
     "view": "CREATE VIEW kvcore_changes AS SELECT 1 AS deletions",
     "type": "CREATE TYPE kvcore_results AS ENUM ('yes')",
-    "index": "CREATE TABLE polls (at int); CREATE INDEX kvcore_results_at ON polls (at)",
+    "index": "CREATE TABLE polls (at int); CREATE INDEX kvcore_results_expiring ON polls (at)",
     "function": "CREATE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN END'",
 }
 

@@ -79,7 +79,7 @@ FILL = """
 INSERT INTO kvcore_entries
 SELECT n, 'v', CASE WHEN n % 3 > 0 THEN 'x'::bytea END, '', CASE WHEN n % 3 = 1 THEN n END, CASE WHEN n % 3 = 0 THEN -n END
 FROM generate_series(1, 100000) AS n;
-INSERT INTO kvcore_results SELECT int4send(n), -n, '' FROM generate_series(1, 100000) AS n;
+INSERT INTO kvcore_results SELECT int4send(n), (1::int8 << 46) + n, '' FROM generate_series(1, 100000) AS n;
 INSERT INTO kvcore_fences SELECT n, 'prefix' FROM generate_series(1, 100000) AS n;
 """
 BUFFERS = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relnamespace = 'public'::regnamespace"

@@ -17,6 +17,7 @@ from kvcore.backends import Commit, RecordId, Snapshot
 from kvcore.errors import UnavailableError
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
+from kvcore.testing.store.fixtures import to_save
 from kvcore_store_cockroach import CockroachSettings, transact
 from kvcore_store_cockroach.connection import Connection, connect
 from kvcore_store_cockroach.store import PgwireStore, open_store
@@ -84,7 +85,7 @@ async def wait_until_blocked(settings: CockroachSettings, sessions: int = 1) -> 
 async def test_placeholders_leave_no_trace(remote: PgwireStore, test_db: CockroachSettings) -> None:
     """Keys that are only locked get no row and no record in the log."""
     await remote.transact(locking("a", "b"), lambda _: Commit())
-    await remote.transact(locking("a", "c"), lambda _: Commit(results={bytes(32): b""}))
+    await remote.transact(locking("a", "c"), lambda _: Commit(results=to_save({bytes(16): b""})))
     await remote.transact(locking("a", "d", "e"), lambda _: Commit([put("d")]))
     assert await query(test_db, "SELECT key FROM kvcore_entries ORDER BY key") == [("a",), ("d",)]
     assert await remote.log_records([RecordId(0, 2), RecordId(0, 3)]) == [{"d": version(1)}, None]
@@ -197,7 +198,7 @@ async def test_only_one_transaction_saves_a_result(
 
     def decide(snapshot: Snapshot) -> Commit:
         seen.append(snapshot.results.get(DIGESTS[0]))
-        return Commit() if seen[-1] else Commit([put("b")], dict.fromkeys(DIGESTS, b"second"))
+        return Commit() if seen[-1] else Commit([put("b")], to_save(dict.fromkeys(DIGESTS, b"second")))
 
     task = asyncio.create_task(remote.transact(msgspec.structs.replace(locking("b"), digests=DIGESTS), decide))
     await wait_until_blocked(test_db)
@@ -217,7 +218,7 @@ async def test_transactions_with_the_same_digests_do_not_deadlock(
     await blocker.execute("INSERT INTO kvcore_results VALUES (%s, 1, '')", [digests[1]])
 
     async def save(node: PgwireStore, key: str, order: list[bytes]) -> None:
-        commit = Commit([put(key)], dict.fromkeys(order, key.encode()))
+        commit = Commit([put(key)], to_save(dict.fromkeys(order, key.encode())))
         transaction = msgspec.structs.replace(locking(key), digests=digests)
         await node.transact(transaction, lambda snapshot: Commit() if snapshot.results else commit)
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from kvcore.backends import Commit, KeyRange, RecordId
 from kvcore.testing.samples import version
+from kvcore.testing.store.fixtures import to_save
 from kvcore_store_cockroach import CockroachSettings, sql
 from kvcore_store_cockroach.connection import Connection, Server
 from kvcore_store_cockroach.doctor import diagnose
@@ -61,7 +62,7 @@ async def use_everything(settings: CockroachSettings) -> None:
     async with open_store(settings) as store:
         for call in calls(store):
             await call()
-        await store.transact(locking("key"), lambda _: Commit([put("key", 2)], {bytes(32): b"result"}))
+        await store.transact(locking("key"), lambda _: Commit([put("key", 2)], to_save({bytes(16): b"result"})))
         assert await store.versions(["key", "locked", "missing"]) == [version(2), version(1), None]
         assert sum((await store.log_watermarks()).numbers) == 3
         for key_range in (KeyRange(), KeyRange().with_prefix("k")):

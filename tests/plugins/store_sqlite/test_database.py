@@ -26,11 +26,11 @@ from kvcore_store_sqlite.store import open_sqlite
 
 def test_purges_and_listings_use_an_index(database: DatabaseFile) -> None:
     """No statement that runs regularly reads a whole table or sorts."""
-    names = ("before", "before_ms", "now", "limit", "bytes", "start", "stop", "record")
+    names = ("before", "now", "limit", "bytes", "start", "stop", "record")
     bindings = dict.fromkeys(names, 0)
     queries = [
         *(statement(name, table) for name in ("expired", "expire", "purge") for table in TABLES),
-        *map(statement, ("purge_results", "has_old_results")),
+        statement("purge_results"),
         *map(statement, ("purge_fences", "newest_fence", "nearest_fence", "scan", "scan_reverse")),
     ]
     with closing(database):

@@ -16,7 +16,7 @@ from kvcore.errors import ResponseTooLargeError, UnavailableError
 from kvcore.model import ZERO, Entry, Mutation, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries, read_snapshot
-from kvcore_store_sqlite import SqliteSettings, purge
+from kvcore_store_sqlite import SqliteSettings
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement
@@ -56,16 +56,6 @@ async def test_a_read_that_is_too_large_releases_its_snapshot(store: SqliteStore
     await commit_entries(store, {"a": Entry(version(2))})
     assert list(await store.get(["a"])) == [Entry(version(2))]
     assert count_large_values(database) == 2
-
-
-async def test_a_purge_of_large_results_takes_several_calls(
-    store: SqliteStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A call stops after a number of bytes."""
-    monkeypatch.setattr(purge, "_MAX_PURGE_BYTES", 250_000)
-    await commit_entries(store, ENTRIES, {bytes([n]) * 32: bytes(100_000) for n in range(5)})
-    calls = [await store.purge(version_at(NOW_MS + ms), 100) for ms in (0, 1, 1)]
-    assert [(call.removed, call.more) for call in calls] == [(0, False), (3, True), (2, False)]
 
 
 @pytest.mark.parametrize("prefix", ["", "long" * 200], ids=["short keys", "long keys"])
@@ -111,7 +101,7 @@ async def test_many_fences_do_not_slow_a_create_down(store: SqliteStore, databas
 
 WRITER = """
 import asyncio, itertools, sys
-from kvcore.backends import Commit, Transaction
+from kvcore.backends import Commit, SavedResult, Transaction
 from kvcore.model import Entry, Mutation
 from kvcore_store_sqlite.store import SqliteSettings, open_sqlite
 
@@ -120,7 +110,8 @@ async def main():
     async with open_sqlite(SqliteSettings(path=sys.argv[1])) as store:
         for number in itertools.count(1):
             digest = number.to_bytes(32)
-            commit = Commit([Mutation(key, Entry(f"{number:024x}", bytes(1000))) for key in keys], {digest: b"x"})
+            writes = [Mutation(key, Entry(f"{number:024x}", bytes(1000))) for key in keys]
+            commit = Commit(writes, {digest: SavedResult(b"x", 600)})
             await store.transact(Transaction(keys=keys, value_keys=frozenset(), max_bytes=0, digests=[digest]), lambda _: commit)
             print(number, flush=True)
 

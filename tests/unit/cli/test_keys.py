@@ -192,6 +192,32 @@ def test_writes_print_their_result(node: FakeNode) -> None:
         assert (failure.exit_code, failure.stdout) == (4, "")
 
 
+def test_a_generated_idempotency_key_works_for_five_minutes(node: FakeNode) -> None:
+    """Later, the store may have forgotten it, so kvctl sends nothing."""
+    node.respond_with(UNKNOWN)
+    assert "within 5 minutes" in kvctl("put", "k", "v", "--if-none-match").stderr
+    start, _, created_s = node.last_request.headers["idempotency-key"].partition("@")
+    assert start.startswith("kvcore-10m:")
+    node.respond_with(write_response())
+    for age_s, exit_code in ((0, 0), (300, 2)):
+        node.requests.clear()
+        result = kvctl("put", "k", "v", "--if-none-match", "--idempotency-key", f"{start}@{int(created_s) - age_s}")
+        assert (result.exit_code, bool(node.requests)) == (exit_code, not exit_code)
+
+
+def test_a_retry_whose_value_is_gone_succeeds(node: FakeNode) -> None:
+    """After a failure, a script might apply the request again."""
+    gone = {"key": "k", "version": VERSION, "value_gone": True}
+    node.respond_with(data_response(gone, detail="stored"))
+    for command in (("merge", "k", "{}"), ("expire", "k", "60")):
+        result = kvctl(*command, "--json")
+        assert (result.exit_code, json.loads(result.stdout)) == (0, gone)
+    node.respond_with(data_response([{"status": 200, **gone}]))
+    for options in ((), ("--atomic",)):
+        result = kvctl("batch", "-", *options, stdin=b'{"op": "patch", "key": "k", "ttl": 60}')
+        assert (result.exit_code, json.loads(result.stdout)) == (0, {"op": "patch", **gone})
+
+
 def test_an_unknown_outcome_says_how_to_repeat_the_write(node: FakeNode) -> None:
     """The message has the idempotency key that was sent, quoted for the shell."""
     node.respond_with(UNKNOWN)

@@ -913,32 +913,48 @@ class _SavesResultsOnlyWithWrites(MemoryStore):
 @breaks("test_a_snapshot_has_the_saved_results")
 class _ShortensDigests(MemoryStore):
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
-        saved = {digest[:31]: result for digest, result in self._results.items()}
-        results = {digest: saved[digest[:31]] for digest in transaction.digests if digest[:31] in saved}
+        saved = {digest[:15]: result for digest, result in self._results.items()}
+        results = {digest: saved[digest[:15]] for digest in transaction.digests if digest[:15] in saved}
         return replace(super()._read_snapshot(transaction), results=results)
 
 
 @breaks("test_a_purge_removes_tombstones_and_results_up_to_one_limit")
 class _PurgesResultsBeyondTheLimit(MemoryStore):
     async def purge(self, before: Version, limit: int) -> PurgeResult:
-        for digest in self._result_times.take(version_ms(before), 1000):
+        for digest in self._result_times.take(self._now_ms() + 1, 1000):
             del self._results[digest]
         return await super().purge(before, limit)
 
 
-@breaks("test_a_purge_removes_saved_results_by_the_time_of_the_commit")
+@breaks("test_a_purge_removes_saved_results_once_they_expire")
 class _NeverPurgesSavedResults(MemoryStore):
     def _commit(self, commit: Commit) -> None:
         super()._commit(Commit(commit.writes))
-        self._results.update(commit.results)
+        self._results.update({digest: result.data for digest, result in commit.results.items()})
 
 
-@breaks("test_a_purge_removes_saved_results_by_the_time_of_the_commit")
+@breaks("test_a_purge_removes_saved_results_once_they_expire")
 class _PurgesSavedResultsEarly(MemoryStore):
     def _commit(self, commit: Commit) -> None:
         super()._commit(commit)
         for digest in commit.results:
             self._result_times.set(digest, 0)
+
+
+@breaks("test_a_purge_removes_saved_results_once_they_expire")
+class _PurgesSavedResultsByTheClockOfTheNode(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        for digest in self._result_times.take(version_ms(before), limit):
+            del self._results[digest]
+        return await super().purge(before, limit)
+
+
+@breaks("test_saved_results_do_not_count_towards_max_bytes")
+class _LimitsTheSizeOfSavedResults(MemoryStore):
+    def _read_snapshot(self, transaction: Transaction) -> Snapshot:
+        snapshot = super()._read_snapshot(transaction)
+        transaction.check_size(sum(map(len, snapshot.results.values())))
+        return snapshot
 
 
 @breaks("test_a_snapshot_has_the_highest_fence_of_each_key")

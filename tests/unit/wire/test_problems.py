@@ -19,14 +19,15 @@ from kvcore.errors import (
     PluginError,
     SettingsError,
     UnavailableError,
+    ValueGoneError,
     ValueTooLargeError,
 )
 from kvcore.http.problems import problem_response
 from kvcore.wire.problems import PROBLEMS, Problem, ProblemName, build_error
 
 ERRORS = {type_.error for type_ in PROBLEMS.values()}
-NEVER_SENT = {SettingsError, PluginError, LockLostError, LockTimeoutError, AccessError}
-"""The first two only occur while a node starts, the next two only in a client, and the last is never raised itself."""
+NEVER_SENT = {SettingsError, PluginError, LockLostError, LockTimeoutError, ValueGoneError, AccessError}
+"""The first two only occur while a node starts, the next three only in a client. The last is never raised itself."""
 
 
 def iter_subclasses(error_class: type[KvcoreError]) -> Iterator[type[KvcoreError]]:

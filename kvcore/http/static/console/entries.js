@@ -113,7 +113,8 @@ async function write(target, condition, options) {
     request(target + query, { ...options, headers: { ...headers, ...extraHeaders }, scope: "write" });
   // A write without a condition must work while the store is down, even if `queue.default_ack` is `stored`.
   if (condition.version === undefined && !condition.isNew) return send({}, "&ack=accepted");
-  return send({ "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-") });
+  // With this prefix, the store keeps the result for 10 minutes, not for a day.
+  return send({ "Idempotency-Key": `kvcore-10m:${crypto.getRandomValues(new Uint32Array(4)).join("-")}` });
 }
 
 /**

@@ -1,5 +1,4 @@
--- Reads entries with their highest fences, and saved results. Omits the values or the results if they exceed
--- `max_bytes`.
+-- Reads entries with their highest fences, and saved results. Omits the values if they exceed `max_bytes`.
 SELECT
     key,
     version,
@@ -30,13 +29,6 @@ FROM (
     ) AS entries
 ) AS sized
 UNION ALL
-SELECT
-    NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, NULL::text,
-    total_bytes,
-    digest,
-    CASE WHEN total_bytes <= %(max_bytes)b::int8 THEN result END
-FROM (
-    SELECT digest, result, (sum(octet_length(result)) OVER ())::int8 AS total_bytes
-    FROM kvcore_results
-    WHERE digest = ANY (%(digests)b::bytea[])
-) AS results;
+SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, NULL::text, 0::int8, digest, result
+FROM kvcore_results
+WHERE digest = ANY (%(digests)b::bytea[]);

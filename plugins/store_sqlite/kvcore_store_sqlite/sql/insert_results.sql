@@ -1,2 +1,2 @@
-INSERT INTO kvcore_results (digest, at, result)
+INSERT INTO kvcore_results (digest, expires_at, result)
 VALUES (?1, ?2, ?3);

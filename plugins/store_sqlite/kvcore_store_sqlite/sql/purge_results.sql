@@ -1,10 +1,3 @@
--- Removes up to :limit old results, and stops once their total size reaches :bytes.
+-- Removes up to :limit results that have expired.
 DELETE FROM kvcore_results
-WHERE rowid IN (
-    SELECT id
-    FROM (
-        SELECT id, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
-        FROM (SELECT rowid AS id, length(result) AS bytes FROM kvcore_results WHERE at < :before_ms LIMIT :limit)
-    )
-    WHERE bytes_before < :bytes
-);
+WHERE rowid IN (SELECT rowid FROM kvcore_results WHERE expires_at <= :now LIMIT :limit);

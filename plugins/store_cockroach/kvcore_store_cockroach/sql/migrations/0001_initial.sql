@@ -30,11 +30,11 @@ WHERE deleted_at_ms IS NOT NULL;
 -- The results of requests with an idempotency key.
 CREATE TABLE {if_not_exists} kvcore_results (
     digest BYTEA CONSTRAINT kvcore_results_pkey PRIMARY KEY,
-    at_ms INT8 NOT NULL, -- Unix time of the commit in milliseconds
+    expires_at_ms INT8 NOT NULL, -- Unix time in milliseconds, by the clock of the database
     result BYTEA NOT NULL
 );
 
-CREATE INDEX {if_not_exists} kvcore_results_at ON kvcore_results (at_ms);
+CREATE INDEX {if_not_exists} kvcore_results_expiring ON kvcore_results (expires_at_ms);
 
 -- The change log: one row for each statement that changed keys.
 CREATE TABLE {if_not_exists} kvcore_changes (

@@ -75,16 +75,16 @@ BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 CREATE TRIGGER kvcore_long_entries_removed AFTER DELETE ON kvcore_long_entries WHEN old.large_id IS NOT NULL
 BEGIN DELETE FROM kvcore_large_values WHERE id = old.large_id; END;
 
--- The saved results of requests with an idempotency key. The table has row ids, so that a search does not read large
--- results. `at` is the Unix time of the commit in milliseconds.
+-- The saved results of requests with an idempotency key. The table has row ids, so that new rows fill its pages in
+-- order. `expires_at` is Unix time in milliseconds.
 CREATE TABLE kvcore_results (
     digest BLOB NOT NULL,
-    at INTEGER NOT NULL,
+    expires_at INTEGER NOT NULL,
     result BLOB NOT NULL
 ) STRICT;
 
 CREATE UNIQUE INDEX kvcore_results_by_digest ON kvcore_results (digest);
-CREATE INDEX kvcore_results_by_time ON kvcore_results (at);
+CREATE INDEX kvcore_results_by_time ON kvcore_results (expires_at);
 
 -- The change log: one row for each transaction that changed keys. `at` is Unix time in microseconds. `record` is JSON:
 -- the keys and their versions.

@@ -1,1 +1,0 @@
-SELECT EXISTS (SELECT 1 FROM kvcore_results WHERE at < :before_ms);
