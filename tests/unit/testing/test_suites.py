@@ -611,8 +611,8 @@ class _PurgesAKeyThatATransactionRenewed(_KnowsTheWriter):
 class _ListsNoKeysOfTransactions(_KnowsTheWriter):
     def _set_entry(self, key: str, entry: Entry, stored: Entry | None) -> None:
         super()._set_entry(key, entry, stored)
-        if self._in_transaction and stored is None:
-            self._keys.remove(key)
+        if self._in_transaction and stored is None and entry.value is not None:
+            self._live_keys.remove(key)
 
 
 @breaks("test_lists_live_keys_with_their_metadata", "test_lists_an_entry_until_it_expires")
