@@ -506,15 +506,25 @@ class _IncludesTheEndOfARange(MemoryStore):
         return await super().scan(replace(key_range, end=key_range.end and key_range.end + "\x01"), limit)
 
 
+class _ScansTombstones(MemoryStore):
+    """A correct store without an index of its live keys, so that tombstones can end a page."""
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        keys = sorted((key for key in self._entries if key in key_range), reverse=key_range.reverse)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(self._live_keys, "within", lambda key_range: iter(keys))
+            return await super().scan(key_range, limit)
+
+
 @breaks("test_skips_many_deleted_keys")
-class _EndsAtAnEmptyPage(MemoryStore):
+class _EndsAtAnEmptyPage(_ScansTombstones):
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         page = await super().scan(key_range, limit)
         return page if page.items else ScanPage([], None)
 
 
 @breaks("test_skips_many_deleted_keys")
-class _StopsAtDeletedKeys(MemoryStore):
+class _StopsAtDeletedKeys(_ScansTombstones):
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         page = await super().scan(key_range, limit)
         return (
