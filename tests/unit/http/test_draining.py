@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+import socket
+from contextlib import ExitStack
+from types import SimpleNamespace
+from typing import Any
+
 import pytest
 
+from kvcore.http.server.run import NodeServer
 from tests.unit.http.protocol_harness import CLOSE, GET, PUT, ProtocolHarness
 
 
@@ -67,3 +73,19 @@ async def test_a_client_can_finish_sending_after_an_early_response(request_line:
     assert transport.is_closing()
     assert harness.connections.buffered_bytes == 0
     assert transport.written.count(CLOSE) == 1
+
+
+async def test_connections_that_wait_are_served_when_the_port_closes() -> None:
+    """The kernel would reset them. On a real node they wait only by chance, so nothing accepts them here."""
+    served: list[socket.socket] = []
+
+    async def serve_accepted(connection: socket.socket) -> None:
+        served.append(stack.enter_context(connection))
+
+    with ExitStack() as stack:
+        listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+        listener.setblocking(False)
+        clients = [stack.enter_context(socket.create_connection(listener.getsockname())) for _ in range(3)]
+        server: Any = SimpleNamespace(stop_listening=listener.close, serve_accepted=serve_accepted)
+        await NodeServer._close_port(server, listener)
+        assert {connection.getpeername() for connection in served} == {client.getsockname() for client in clients}

@@ -134,6 +134,13 @@ async def test_a_cached_read_sees_a_renewal_whose_reply_is_still_on_its_way() ->
     assert (await cluster.service.get("key")).entry == cluster.store.entries["key"]
 
 
+async def test_a_value_that_expires_during_a_slow_reply_of_the_cache_is_a_hit() -> None:
+    """It was live when the read began, so the store is not asked."""
+    cluster = await start_cluster(age_s=1.7)
+    result = await cluster.node(cache=DistantCache(cluster.cache)).get("key")
+    assert (result.entry, result.cache) == (cluster.store.entries["key"], "hit")
+
+
 async def test_a_key_that_has_expired_long_ago_is_a_hit() -> None:
     """By then the cache has followed every renewal, so the store is not asked."""
     cluster = await start_cluster(age_s=2 + 5)
