@@ -31,9 +31,12 @@ def pytest_configure() -> None:
         signal.signal(signal.SIGHUP, lambda number, frame: None)
 
 
-def pytest_collection_finish() -> None:
+def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the garbage collector from scanning all modules and collected tests again and again."""
     gc.freeze()
+    # Hypothesis asks the collector who holds its own generator. From Python 3.14 on, that is a frozen dict, which the
+    # collector does not report.
+    session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 
 def pytest_keyboard_interrupt() -> None:
