@@ -1,7 +1,8 @@
 """Checks that msgspec does not make: the depth of JSON, repeated members, and numbers that do not fit into a double.
 
 They use a few passes in C over the whole body. Python code for each member of 1 MiB would delay all other requests by a
-quarter of a second.
+quarter of a second. A pass in C holds the GIL, and decoding needs up to 50 times the memory of the text. So a large
+document is checked in pieces.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ from __future__ import annotations
 import gc
 import math
 import re
-from collections.abc import Callable, Iterable, Mapping
+import secrets
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -41,7 +43,12 @@ _encode: Final = msgspec.json.Encoder().encode
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b'[]{}"'))
 _BRACES_TO_BRACKETS: Final = bytes.maketrans(b"{}", b"[]")
 _BRACKETS_TO_DELTAS: Final = bytes.maketrans(b"[]", b"\x01\xff")  # 1 and -1
-_ESCAPED_COLON: Final = re.compile(rb"\\u003[aA]")
+_CLOSING: Final = bytes.maketrans(b"[{", b"]}")
+_MAX_WHOLE_BYTES: Final = 2 << 20
+"""A larger document is checked in pieces."""
+_PIECE_BYTES: Final = 64 << 10
+_CONTINUED: Final = secrets.token_hex(16)
+"""The name of a member that began in an earlier piece. No client can guess it."""
 _GC_PAUSE_MIN_BYTES: Final = 4096
 """A larger body can have enough objects to start the garbage collector."""
 _OVERFLOW_DIGITS: Final = 309
@@ -61,6 +68,19 @@ def _parse_finite_float(text: str) -> float:
 _decode: Final = msgspec.json.Decoder().decode
 _decode_extreme_floats: Final = msgspec.json.Decoder(float_hook=_parse_finite_float).decode
 """For numbers near the limits of a double. Without a hook, msgspec needs 30 µs for each."""
+_decode_names: Final = msgspec.json.Decoder(float_hook=len).decode
+
+
+class _Piece(msgspec.Struct, frozen=True):
+    """A part of a document between two commas, with the brackets that make it a document itself.
+
+    `before` and `after` have the opening brackets around its start and its end. The first `shared` are the same ones.
+    """
+
+    document: bytes
+    before: bytes
+    after: bytes
+    shared: int
 
 
 def check_json(value: bytes) -> None:
@@ -85,36 +105,51 @@ def parse_json(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = M
 
 def decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
     """Decode a body, without the checks of `check_content`."""
-    check_depth(body, max_depth)
+    is_large = len(body) > _MAX_WHOLE_BYTES
+    if not is_large:
+        check_depth(body, max_depth)
     try:
-        return decoder.decode(body)
+        decoded = decoder.decode(body)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(f"in the body: {truncate_message(error)}") from None
     except RecursionError:
         raise invalid_json(f"it has more than {max_depth} levels of arrays and objects") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise invalid_json(describe_json_error(body, error)) from None
+    if is_large:  # only a valid document can be split
+        check_depth(body, max_depth)
+    return decoded
 
 
 def check_depth(body: bytes, max_depth: int) -> None:
-    """Check the depth of a JSON document.
-
-    Each pass removes the innermost pairs of brackets, as long as that is faster than counting. The decoder
-    finds the errors in documents that are not valid.
+    """Check the depth of a JSON document. A large one must be valid. The decoder finds the errors in others.
 
     Raises:
         InvalidRequestError: the document has more levels.
     """
     if body.count(b"[") + body.count(b"{") <= max_depth:
         return
-    brackets, removed_levels = _extract_brackets(body), 0
+    if len(body) <= _MAX_WHOLE_BYTES:
+        _check_depth_at_once(body, max_depth)
+    else:
+        for piece in _split(body, max_depth):
+            _check_depth_at_once(piece.document, max_depth)
+
+
+def _check_depth_at_once(body: bytes, max_depth: int) -> None:
+    """Each pass removes the innermost pairs of brackets, as long as that is faster than counting."""
+    brackets, removed_levels = _extract_brackets(body, _BRACES_TO_BRACKETS), 0
     while len(reduced := brackets.replace(b"[]", b"")) < len(brackets) * 0.75:
         brackets, removed_levels = reduced, removed_levels + 1
     deltas = memoryview(brackets.translate(_BRACKETS_TO_DELTAS)).cast("b")
     if removed_levels + max(accumulate(deltas), default=0) > max_depth:
-        raise InvalidRequestError(
-            f"the body has more than {max_depth} levels of arrays and objects", problem="invalid-json"
-        )
+        raise _too_deep(max_depth)
+
+
+def _too_deep(max_depth: int) -> InvalidRequestError:
+    return InvalidRequestError(
+        f"the body has more than {max_depth} levels of arrays and objects", problem="invalid-json"
+    )
 
 
 def check_content(body: bytes, full_body: bytes = b"") -> None:
@@ -126,6 +161,13 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
         InvalidRequestError: an object has a member twice, the text is not UTF-8, or a number does not fit into a
             double.
     """
+    if len(body) > _MAX_WHOLE_BYTES and not body.startswith(b'"'):
+        _check_content_in_pieces(body, full_body or body)
+    else:
+        _check_content_at_once(body, full_body)
+
+
+def _check_content_at_once(body: bytes, full_body: bytes) -> None:
     if not body.isascii():
         try:
             body.decode()
@@ -148,6 +190,66 @@ def check_content(body: bytes, full_body: bytes = b"") -> None:
         raise invalid_json(describe_duplicate_member(body))
     if has_many_digits and _has_large_integer(encoded):
         raise invalid_json(describe_number_overflow(full_body or body))
+
+
+def _check_content_in_pieces(body: bytes, full_body: bytes) -> None:
+    """Check each piece, and compare the names of the objects that span several."""
+    names: list[set[str]] = []  # for each level that is open
+    for piece in _split(body, MAX_DEPTH + 1):
+        _check_content_at_once(piece.document, full_body)
+        if b"{" not in piece.before + piece.after:
+            names = [set() for _ in piece.after]
+            continue
+        document = call_without_gc(len(piece.document), _decode_names, piece.document)
+        for earlier, members in zip(names, _list_edge(document, len(piece.before), iter), strict=True):
+            if not earlier.isdisjoint(members):
+                raise invalid_json(describe_duplicate_member(body))
+        names[piece.shared :] = [set() for _ in piece.after[piece.shared :]]
+        for earlier, members in zip(names, _list_edge(document, len(piece.after), reversed), strict=True):
+            earlier.update(members)
+            earlier.discard(_CONTINUED)
+
+
+def _list_edge(node: Any, levels: int, order: Callable[[Any], Iterator[Any]]) -> Iterator[Iterable[str]]:
+    """Yield the names of the members on each level, along the first children in `order`."""
+    for _ in range(levels):
+        is_object = isinstance(node, dict)
+        yield node if is_object else ()
+        node = next(order(node.values() if is_object else node))
+
+
+def _split(body: bytes, max_depth: int) -> Iterator[_Piece]:
+    """Yield the pieces of a valid document.
+
+    Raises:
+        InvalidRequestError: a piece has so many levels that it would take long to match its brackets.
+    """
+    masked = _mask_escapes(body)
+    start, before = 0, b""
+    while start < len(body):
+        end = _find_comma(masked, start, start + _PIECE_BYTES)
+        brackets = _extract_brackets(masked[start:end], None)
+        for _ in range(max_depth + 1):
+            count, brackets = len(brackets), brackets.replace(b"[]", b"").replace(b"{}", b"")
+            if len(brackets) == count:
+                break
+        else:
+            raise _too_deep(max_depth)
+        opened = brackets.lstrip(b"]}")
+        shared = len(before) - (len(brackets) - len(opened))
+        after = before[:shared] + opened
+        opening = before[:-1].replace(b"{", b'{"%s":' % _CONTINUED.encode()) + before[-1:]
+        yield _Piece(b"".join((opening, body[start:end], after[::-1].translate(_CLOSING))), before, after, shared)
+        start, before = end + 1, after
+
+
+def _find_comma(masked: bytes, start: int, position: int) -> int:
+    """Return the first comma from `position` on that is not in a string, or the end. `start` is not in a string."""
+    while (comma := masked.find(b",", position)) >= 0:
+        if masked.count(b'"', start, comma) % 2 == 0:
+            return comma
+        start = position = masked.index(b'"', comma) + 1
+    return len(masked)
 
 
 def check_parts(
@@ -195,11 +297,14 @@ def _reencode(body: bytes, decode: Callable[[bytes], Any]) -> bytes:
     return _encode(decode(body))
 
 
-def _extract_brackets(body: bytes) -> bytes:
-    """Return the brackets of a document without those in strings. All become square brackets."""
-    if b"\\" in body:
-        body = body.replace(rb"\\", b"").replace(rb"\"", b"")
-    delimiters = body.translate(_BRACES_TO_BRACKETS, _NOT_BRACKETS)
+def _mask_escapes(body: bytes) -> bytes:
+    """Return a document of the same length in which each quote begins or ends a string."""
+    return body.replace(rb"\\", b"__").replace(rb"\"", b"__") if b"\\" in body else body
+
+
+def _extract_brackets(body: bytes, table: bytes | None) -> bytes:
+    """Return the brackets of a document without those in strings, translated with `table`."""
+    delimiters = _mask_escapes(body).translate(table, _NOT_BRACKETS)
     # Two adjacent quotes are a string without brackets, or the border of two strings, which can become one.
     delimiters = delimiters.replace(b'""', b"")
     return b"".join(delimiters.split(b'"')[::2])
@@ -210,7 +315,7 @@ def _count_colons(body: bytes) -> int:
     if body.find(b"\\") < 0:
         return body.count(b":")
     plain = body.replace(rb"\\", b"")
-    return plain.count(b":") + len(_ESCAPED_COLON.findall(plain))
+    return plain.count(b":") + plain.count(rb"\u003a") + plain.count(rb"\u003A")
 
 
 def _has_large_integer(encoded: bytes) -> bool:

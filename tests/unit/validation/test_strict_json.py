@@ -5,14 +5,16 @@ from __future__ import annotations
 import gc
 import json
 import math
+import tracemalloc
 from typing import Any
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from kvcore.validation import strict_json
 from kvcore.validation.errors import InvalidRequestError
-from kvcore.validation.strict_json import check_content, check_depth
+from kvcore.validation.strict_json import check_content, check_depth, check_json
 
 TEXTS = st.text(st.sampled_from('a:"\\[]{},é\U0001f600\u2028/'), max_size=6).map(json.dumps)
 ESCAPES = st.sampled_from([r"\u003a", r"\u003A", r"\\u003a", r"\\", r"\"", r"\n", ":", "a", r"\u0022", "[", "}"])
@@ -88,3 +90,36 @@ def test_the_max_depth_is_inclusive() -> None:
     check_depth(b"[[[]],[]]", 3)
     with pytest.raises(InvalidRequestError):
         check_depth(b"[[[]],[]]", 2)
+
+
+@given(DOCUMENTS, st.integers(0, 6), st.integers(0, 20))
+@example('{"a":1,"b":2,"\\u0061":3}', 1, 0)
+@example('{"a":[1,{"a":1,"b":2}],"b":{"b":1,"a":2}}', 3, 0)
+@example('{"a":[1,2],"b":1,"a":{"c":1,"d":2}}', 2, 0)
+@example('[{"a":1,"b":2},{"a":1,"b":2}]', 2, 9)
+@example('{"x":{"a":1,"b":2,"a":3},"y":1}', 2, 0)
+def test_pieces_are_validated_like_the_whole(text: str, max_depth: int, piece_bytes: int) -> None:
+    """It does not matter where a large document is cut."""
+    body = text.encode()
+    expected = is_accepted(check_content, body), is_accepted(check_depth, body, max_depth)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(strict_json, "_MAX_WHOLE_BYTES", 0)
+        patch.setattr(strict_json, "_PIECE_BYTES", piece_bytes)
+        assert (is_accepted(check_content, body), is_accepted(check_depth, body, max_depth)) == expected
+
+
+@pytest.mark.parametrize("body", [b"[" * (3 << 20), b"[" * 100 + b"1," * (2 << 20) + b"1" + b"]" * 100], ids=len)
+def test_a_large_document_cannot_be_deeper(body: bytes) -> None:
+    """Its depth is checked after the decoder has seen it."""
+    assert not is_accepted(check_json, body)
+
+
+@pytest.mark.slow
+def test_a_large_document_is_not_decoded_at_once() -> None:
+    """That would take 25 times its size, and stop the event loop meanwhile."""
+    body = b'{"a":1,"b":[' + b"{}," * (1 << 20) + b"{}]}"
+    tracemalloc.start()
+    check_json(body)
+    peak_bytes = tracemalloc.get_traced_memory()[1]
+    tracemalloc.stop()
+    assert peak_bytes < 2 * len(body)
