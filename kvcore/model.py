@@ -16,6 +16,7 @@ import msgspec
 __all__ = (
     "FENCED",
     "JSON",
+    "LARGE_VALUE_BYTES",
     "MAX_TTL_S",
     "VERSION_PATTERN",
     "ZERO",
@@ -53,6 +54,9 @@ FENCED: Final = "fenced"
 """The `reason` of a mutation that a fence has superseded."""
 
 JSON: Final = "application/json"
+
+LARGE_VALUE_BYTES: Final = 4 << 20
+"""A value with more bytes is *large*. Only the store gets it: it would hold up the queue and empty the cache."""
 
 MAX_TTL_S: Final = 100 * 366 * 86_400
 """The maximum TTL of a key."""
@@ -123,6 +127,11 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes | None = None
     media_type: str = JSON
     expires_at_ms: int | None = None
+
+    @property
+    def is_large(self) -> bool:
+        """True if the value has more than `LARGE_VALUE_BYTES`."""
+        return self.value is not None and len(self.value) > LARGE_VALUE_BYTES
 
     def is_live(self, now_ms: int) -> bool:
         """Return True if the key exists at this time."""

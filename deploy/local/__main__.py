@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from pathlib import Path
@@ -19,6 +20,7 @@ from deploy.local.workdir import WorkdirError, claim_workdir, default_folder, is
 from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
+from deploy.servers.service import SettingValue
 
 _STOP_TIMEOUT_S: Final = 30.0
 _EXPECTED_ERRORS: Final = (
@@ -83,6 +85,10 @@ def up(
     nodes: Annotated[int, typer.Option(min=1, help="API nodes.")] = 3,
     workers: Annotated[int, typer.Option(min=1, help="Workers.")] = 2,
     port: Annotated[int | None, typer.Option(min=1, max=65535, help="Port of NGINX. Default: a free one.")] = None,
+    assignments: Annotated[
+        list[str] | None,
+        typer.Option("--set", metavar="SETTING=VALUE", help="A setting of nodes and workers. Can be repeated."),
+    ] = None,
     folder: Folder = None,
     detach: Annotated[
         bool, typer.Option("--detach", help="Return when everything is ready, and leave it running.")
@@ -95,7 +101,9 @@ def up(
     \b
     python -m deploy.local up
     python -m deploy.local up --nodes 5 --port 8080 --detach
+    python -m deploy.local up --set limits.max_value_bytes=33554432
     """  # noqa: D301 - \b tells Typer to keep the lines of an example
+    settings = dict(map(_parse_assignment, assignments or ()))
     workdir = _resolve_workdir(folder)
     finish_detach = daemonize() if detach else None
 
@@ -108,7 +116,17 @@ def up(
         finish_detach(workdir / "supervisor.log")
         return False
 
-    raise typer.Exit(supervise(workdir, nodes=nodes, workers=workers, port=port, on_ready=on_ready))
+    raise typer.Exit(supervise(workdir, nodes=nodes, workers=workers, port=port, settings=settings, on_ready=on_ready))
+
+
+def _parse_assignment(assignment: str) -> tuple[str, SettingValue]:
+    path, separator, text = assignment.partition("=")
+    if not separator:
+        raise typer.BadParameter("write SETTING=VALUE, such as log.level=debug", param_hint="--set")
+    try:
+        return path, json.loads(text)
+    except ValueError:
+        return path, text
 
 
 @app.command()

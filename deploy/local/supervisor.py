@@ -6,7 +6,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
@@ -19,6 +19,7 @@ from deploy.local.output import POLL_INTERVAL_S, LogFollower, Status, note, pref
 from deploy.local.processes import ProcessManager, ProgressCallback
 from deploy.local.topology import Topology
 from deploy.local.workdir import claim_workdir
+from deploy.servers.service import SettingValue
 
 __all__ = ("DEFAULT_LOG_KINDS", "daemonize", "supervise", "supports_colour")
 
@@ -29,7 +30,15 @@ _EXIT_INTERRUPTED: Final = 130
 _SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def supervise(folder: Path, *, nodes: int, workers: int, port: int | None, on_ready: Callable[[Status], bool]) -> int:
+def supervise(
+    folder: Path,
+    *,
+    nodes: int,
+    workers: int,
+    port: int | None,
+    settings: Mapping[str, SettingValue],
+    on_ready: Callable[[Status], bool],
+) -> int:
     """Run a topology in a folder until a signal or `down` ends it, and return the exit code.
 
     `on_ready` is called after startup. It returns whether to follow the logs.
@@ -40,7 +49,7 @@ def supervise(folder: Path, *, nodes: int, workers: int, port: int | None, on_re
         ServerError: a process did not start, or the port is in use.
     """
     with _interruptible() as interruptible, claim_workdir(folder) as lock:
-        topology = Topology(nodes=nodes, workers=workers, folder=folder, port=port, keep_fds=(lock,))
+        topology = Topology(nodes=nodes, workers=workers, folder=folder, port=port, settings=settings, keep_fds=(lock,))
         supervisor = _Supervisor(topology)
         try:
             with interruptible(), serve_commands(folder, supervisor.handle_command):

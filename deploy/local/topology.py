@@ -26,6 +26,7 @@ from deploy.servers.ports import HOST, free_port, is_free
 from deploy.servers.production import connection_settings, migrate
 from deploy.servers.reaper import Reaper
 from deploy.servers.service import SettingValue
+from kvcore.config import build_limits
 
 __all__ = ("Step", "Topology")
 
@@ -55,7 +56,7 @@ class Topology:
         workers: Number of workers.
         folder: A new or empty working folder. Default: a temporary folder.
         port: The NGINX port. Default: a free port.
-        settings: Additional node and worker settings, keyed by path.
+        settings: Additional node and worker settings, keyed by path. NGINX gets the same limits.
         keep_fds: File descriptors to keep open until cleanup finishes, such as a lock.
 
     Attributes:
@@ -65,7 +66,7 @@ class Topology:
 
     Raises:
         MissingServerError: executables are not installed; the message names all of them.
-        ServerError: the port is in use, or the folder is not empty.
+        ServerError: the port is in use, the folder is not empty, or a limit is wrong.
     """
 
     def __init__(
@@ -160,7 +161,7 @@ class Topology:
         )
         folder = self._folder("kvcore")
         self.service = Service({**settings, **_SETTINGS, **extra_settings}, nodes=nodes, workers=workers, folder=folder)
-        self.proxy = self._proxy(self._folder("nginx"), port)
+        self.proxy = self._proxy(self._folder("nginx"), port, extra_settings)
         self.kinds: dict[str, tuple[ServerProcess, ...]] = {
             "redis": (self.redis.master, *self.redis.replicas),
             "sentinels": self.redis.sentinels,
@@ -173,12 +174,18 @@ class Topology:
         }
         self.processes = {process.name: process for kind in self.kinds.values() for process in kind}
 
-    def _proxy(self, folder: Path, port: int) -> NginxProxy:
+    def _proxy(self, folder: Path, port: int, settings: Mapping[str, SettingValue]) -> NginxProxy:
+        table = {path.removeprefix("limits."): value for path, value in settings.items() if path.startswith("limits.")}
+        try:
+            limits = build_limits(table)
+        except ValueError as error:
+            raise ServerError(f"limits: {error}") from None
         proxy = Proxy(
             nodes=tuple(node.address for node in self.service.nodes),
             listen=(f"{HOST}:{port}",),
             access_log=str(folder / "access.log"),
             maintenance_file=str(folder / "maintenance"),
+            limits=limits,
         )
         return NginxProxy(render(proxy), port=port, folder=folder)
 

@@ -12,6 +12,7 @@ import typer
 
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
+from kvcore.config import build_limits
 from kvcore.config.settings import LimitSettings
 from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
@@ -150,7 +151,7 @@ def _load_limits(file: Path | None) -> LimitSettings:
     if file is None:
         return LimitSettings()
     try:
-        return msgspec.convert(tomllib.loads(decode_text(file.read_bytes())).get("limits", {}), LimitSettings)
+        return build_limits(tomllib.loads(decode_text(file.read_bytes())).get("limits", {}))
     except (OSError, ValueError) as error:  # malformed TOML and wrong values are ValueErrors
         raise SettingsError(f"{file}: {error}") from None
 

@@ -74,9 +74,9 @@ def _sizes(limits: LimitSettings) -> dict[str, object]:
         "value_bytes": value_bytes,
         "put_bytes": put_bytes,
         "batch_bytes": batch_bytes,
-        "value_too_large": too_large("value-too-large", value_bytes),
-        "put_too_large": too_large("body-too-large", put_bytes),
-        "batch_too_large": too_large("body-too-large", batch_bytes),
+        "value_too_large": too_large("value-too-large", value_bytes, "limits.max_value_bytes"),
+        "put_too_large": too_large("body-too-large", put_bytes, "limits.max_value_bytes"),
+        "batch_too_large": too_large("body-too-large", batch_bytes, "limits.batch_bytes"),
     }
 
 

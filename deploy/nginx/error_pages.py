@@ -102,7 +102,8 @@ ERROR_PAGES: Final = (
 )
 
 
-def too_large(name: str, limit_bytes: int) -> bytes:
-    """Return the problem document for a body of more than `limit_bytes`."""
+def too_large(name: str, limit_bytes: int, setting: str) -> bytes:
+    """Return the problem document for a body of more than `limit_bytes`, which come from `setting`."""
     subject = "value" if name == "value-too-large" else "body"
-    return problem_body(name, f"the {subject} is larger than {limit_bytes} bytes", limit_bytes=limit_bytes)
+    detail = f"the {subject} is larger than {limit_bytes} bytes ({setting}, as it was when NGINX was configured)"
+    return problem_body(name, detail, limit_bytes=limit_bytes)

@@ -16,6 +16,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from kvcore.config._large_values import add_large_value_defaults, build_limits
 from kvcore.config._layers import SourcedValue, build_layers, read_layers
 from kvcore.config._resolved import ResolvedSettings, build
 from kvcore.config._schema import SettingDescription, SettingPath, build_schema, describe
@@ -24,7 +25,7 @@ from kvcore.config._validation import check_conflicts, check_cors_origins, check
 from kvcore.config._values import convert_values, drop_unknown_plugin_tables
 from kvcore.plugins import PluginRegistry
 
-__all__ = ("ResolvedSettings", "SettingDescription", "describe", "resolve", "resolve_mapping")
+__all__ = ("ResolvedSettings", "SettingDescription", "build_limits", "describe", "resolve", "resolve_mapping")
 
 
 def resolve(
@@ -66,6 +67,7 @@ def _resolve_layers(plugins: PluginRegistry, layers: list[dict[SettingPath, Sour
     if plugins.broken:
         values = drop_unknown_plugin_tables(schema, values, plugins.factories)
     tree, sources = convert_values(schema, values)
+    add_large_value_defaults(tree, sources)
     resolved = build(plugins, tree, sources)
     check_trusted_proxies(resolved)
     check_cors_origins(resolved)

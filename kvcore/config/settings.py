@@ -83,7 +83,8 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         Meta(
             ge=65_536,
             le=1 << 30,
-            description="Maximum size of a value, in bytes. The store may have a lower limit.",
+            description="Maximum size of a value, in bytes. The store may have a lower limit. Above 4 MiB, the defaults of"
+            " `limits.batch_bytes` and of the deadlines [follow it](limits.md#large-values).",
         ),
     ] = 1 << 20
     batch_operations: Annotated[Count, Meta(description="Maximum number of operations in a batch.")] = 1000

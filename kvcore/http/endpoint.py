@@ -54,9 +54,13 @@ class Body(Generic[T]):
     def __init__(self, request: AnyRequest, schema: type[T]) -> None:
         self._request, self._schema = request, schema
 
-    async def read(self, max_bytes: int, *, too_large: ProblemName = "body-too-large") -> bytes:
-        """Return the bytes."""
-        return await read_body(self._request.receive, self._request.scope["headers"], max_bytes, too_large=too_large)
+    async def read(
+        self, max_bytes: int, *, too_large: ProblemName = "body-too-large", source: str = "limits.batch_bytes"
+    ) -> bytes:
+        """Return the bytes. The error for more than `max_bytes` names `source`, where this limit comes from."""
+        return await read_body(
+            self._request.receive, self._request.scope["headers"], max_bytes, too_large=too_large, source=source
+        )
 
     async def parse(self, limits: LimitSettings) -> T:
         """Return the parsed JSON."""

@@ -37,11 +37,10 @@ _BEARER: Final = b'www-authenticate: Bearer realm="kvcore"\r\n'
 
 
 class BodyTooLargeError(InvalidRequestError):
-    """A body of more than `limit_bytes`. The rest of it is not read, so the connection is closed."""
+    """A body of more than `limit_bytes`, the limit of `source`. The rest is not read, so the connection is closed."""
 
-    def __init__(self, limit_bytes: int, *, problem: ProblemName) -> None:
-        hint = ", the limit for values (limits.max_value_bytes)" if problem == "value-too-large" else ""
-        super().__init__(f"the body is larger than {limit_bytes} bytes{hint}", problem=problem)
+    def __init__(self, limit_bytes: int, *, problem: ProblemName, source: str) -> None:
+        super().__init__(f"the body is larger than {limit_bytes} bytes ({source})", problem=problem)
         self.limit_bytes = limit_bytes
 
 

@@ -185,13 +185,11 @@ def body_limit(limits: Limits) -> int:
     return limits.max_value_bytes + _MAX_ESCAPE_BYTES * limits.max_key_bytes + _ENVELOPE_BYTES
 
 
-async def read_body(
-    receive: Receive, headers: RawHeaders, limit: int, *, too_large: ProblemName = "body-too-large"
-) -> bytes:
+async def read_body(receive: Receive, headers: RawHeaders, limit: int, *, too_large: ProblemName, source: str) -> bytes:
     """Read a body.
 
     Raises:
-        BodyTooLargeError: it has more than `limit` bytes. The response is the problem `too_large`.
+        BodyTooLargeError: it has more than `limit` bytes. The response is the problem `too_large`, and names `source`.
         InvalidRequestError: the connection closed before the body was complete.
     """
     content_length = int(next((value for name, value in headers if name == b"content-length"), b"0"))
@@ -205,7 +203,7 @@ async def read_body(
         received_bytes += len(parts[-1])
         more = event["more_body"]
     if received_bytes > limit or content_length > limit:
-        raise BodyTooLargeError(limit, problem=too_large)
+        raise BodyTooLargeError(limit, problem=too_large, source=source)
     return b"".join(parts)
 
 

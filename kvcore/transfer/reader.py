@@ -24,7 +24,8 @@ from kvcore.transfer.files import zstd
 
 __all__ = ("Record", "Source", "open_text", "read_lines", "read_records")
 
-MAX_RECORD_CHARS: Final = 16 << 20
+MAX_RECORD_CHARS: Final = 129 << 20
+"""Enough for 64 MiB, the largest value of SQLite and PostgreSQL. A file of failed entries can escape each character."""
 _CHUNK_CHARS: Final = 64 * 1024
 _SPACE: Final = " \t\r\n\ufeff"  # `cat` leaves byte order marks between files
 _SEPARATORS: Final = frozenset(f"{_SPACE},")

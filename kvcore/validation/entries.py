@@ -52,6 +52,13 @@ class EntryValidator:
             self._store_limits = store_limits
         return self._limits
 
+    @property
+    def value_limit_source(self) -> str:
+        """What limits the size of a value, for error messages."""
+        if self.limits.max_value_bytes < self._configured_limits.max_value_bytes:
+            return "the limit of the store, which no setting raises"
+        return "limits.max_value_bytes"
+
     def check_key(self, key: str) -> None:
         """Check a key.
 
@@ -99,7 +106,8 @@ class EntryValidator:
         limit = self.limits.max_value_bytes
         if len(value) > limit:
             raise ValueTooLargeError(
-                f"the value has {len(value)} bytes, and at most {limit} are allowed", limit_bytes=limit
+                f"the value has {len(value)} bytes, and at most {limit} are allowed ({self.value_limit_source})",
+                limit_bytes=limit,
             )
 
     def check_restored(self, entry: Entry, now_ms: int) -> None:

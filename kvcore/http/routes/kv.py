@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 import time
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from litestar import Controller
@@ -113,7 +113,7 @@ class JsonValueController(Controller):
         """
         grant, headers = get_grant(request.scope), parse_write_headers(request.scope["headers"])
         check_json_write_head(grant)
-        data = await parser(parse_put, await body.read(body_limit(service.validator.limits)))
+        data = await parser(parse_put, await _read_envelope(body, service))
         set_request_key(request.scope, data.key)
         return await _write(service, build_json_write(data, grant, headers), query.ack, grant)
 
@@ -176,7 +176,7 @@ class JsonValueController(Controller):
         """
         check_patch_head(grant, query.ack)
         headers = parse_write_headers(request.scope["headers"])
-        data = await parser(parse_patch, await body.read(body_limit(service.validator.limits)))
+        data = await parser(parse_patch, await _read_envelope(body, service))
         set_request_key(request.scope, data.key)
         patch = build_patch(data, grant, headers)
         (result,) = await service.patch([patch], caller=grant.name)
@@ -284,7 +284,7 @@ class RawValueController(Controller):
         if headers.content_type.partition(b";")[0].strip().lower() != MERGE_PATCH.encode():
             detail = f"send a merge patch with Content-Type: {MERGE_PATCH}; for increment or ttl, use PATCH /kv"
             return problem("unsupported-media-type", detail, b"accept-patch: %s\r\n" % MERGE_PATCH.encode())
-        merge = await body.read(service.validator.limits.max_value_bytes, too_large="value-too-large")
+        merge = await _read_value(body, service)
         await parser(check_json, merge)
         patch = Patch(
             path.key,
@@ -445,7 +445,7 @@ async def _put_raw(
     grant, headers = get_grant(scope), parse_write_headers(scope["headers"])
     set_request_key(scope, key)
     media_type = check_raw_write_head(key, headers.content_type, grant)
-    value = await body.read(service.validator.limits.max_value_bytes, too_large="value-too-large")
+    value = await _read_value(body, service)
     arguments = (value, key, media_type, query.ttl, headers)
     # Other values are not parsed, so even a large one needs no thread.
     write = await parser(build_raw_write, *arguments) if media_type == JSON else build_raw_write(*arguments)
@@ -470,3 +470,14 @@ def _authorize(scope: HTTPScope, required_scope: Scope, key: str) -> Grant:
     grant = get_grant(scope)
     grant.check(required_scope, key)
     return grant
+
+
+async def _read_value(body: Body[Any], service: KeyValueService) -> bytes:
+    validator = service.validator
+    return await body.read(
+        validator.limits.max_value_bytes, too_large="value-too-large", source=validator.value_limit_source
+    )
+
+
+async def _read_envelope(body: Body[Any], service: KeyValueService) -> bytes:
+    return await body.read(body_limit(service.validator.limits), source=service.validator.value_limit_source)

@@ -195,6 +195,7 @@ class CacheCoordinator:
         return [entries.get(key) for key in keys[:count]]
 
     async def _install_loaded(self, entries: Mapping[str, Entry], leases: Leases) -> None:
+        entries = {key: entry for key, entry in entries.items() if not entry.is_large}
         if not entries:
             return
         ttl_ms = self._ttl_policy.entry_ms
@@ -372,7 +373,7 @@ def build_refreshes(
             stored_version = max(stored_version, successor(mutation.version, ZERO))
         elif stored_version == mutation.entry.version != ZERO and not mutation.restored:
             # The store may have had the version of a restored entry before, with another value.
-            entry = mutation.entry
+            entry = None if mutation.entry.is_large else mutation.entry
         existing = by_key.get(mutation.key)
         if (
             existing is None

@@ -22,7 +22,7 @@ from kvcore.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from kvcore.model import JSON, ZERO, Entry, Mutation, Version, successor, version_stamp
+from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor, version_stamp
 from kvcore.node.clock import HybridClock
 from kvcore.node.transactions.json_values import JsonWork
 from kvcore.node.transactions.operations import (
@@ -139,7 +139,6 @@ class PendingTransaction:
         self.is_batch = is_batch
         self.refusal: RequestError | None = None
         self.may_defer = True
-        self.is_costly = False
         self.in_doubt = False
         self.write_keys: set[str] = set()
         self.read_keys: set[str] = set()
@@ -159,6 +158,7 @@ class PendingTransaction:
             if not is_blind(operation):
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
+        self.is_costly = self.size_bytes > LARGE_VALUE_BYTES  # others must not wait behind it
 
 
 def is_blind(operation: Operation) -> bool:
@@ -193,7 +193,9 @@ def operation_error(error: RequestError, index: int, *, is_batch: bool) -> Reque
 
 def response_too_large_error(max_bytes: int) -> ResponseTooLargeError:
     """Return the error of a transaction that reads too much."""
-    return ResponseTooLargeError(f"a transaction may read and update {max_bytes} bytes of values: use fewer operations")
+    return ResponseTooLargeError(
+        f"a transaction may read and update {max_bytes} bytes of values: use fewer operations, or raise limits.page_bytes"
+    )
 
 
 class Evaluation:

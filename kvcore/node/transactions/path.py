@@ -123,10 +123,14 @@ class TransactionPath:
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
 
+        def item_size(pending: PendingTransaction) -> int:
+            # A large request counts as one full group, or two of them would leave no room for a third to wait.
+            return min(max(pending.size_bytes, operation_bytes * len(pending.operations)), store.tuning.batch_bytes)
+
         def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
             return store.batcher(
                 self._run_group,
-                item_size=lambda pending: max(pending.size_bytes, operation_bytes * len(pending.operations)),
+                item_size=item_size,
                 observe=metrics.tiers.batch_observer("store", "transact"),
                 in_flight=in_flight,
             )

@@ -28,19 +28,27 @@ class DirectWriter:
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
         self._apply = isolated_apply(store)
+        observe = metrics.tiers.batch_observer("store", "apply")
         self._batcher: Batcher[Mutation, ApplyResult] = store.batcher(
+            self._apply_batch, item_size=attrgetter("size_bytes"), observe=observe
+        )
+        # Large values wait apart and go one by one, so that other writes find room and do not wait behind them.
+        self._large_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
             self._apply_batch,
-            item_size=attrgetter("size_bytes"),
-            observe=metrics.tiers.batch_observer("store", "apply"),
+            item_size=lambda write: min(write.size_bytes, store.tuning.batch_bytes),
+            observe=observe,
+            in_flight=1,
         )
 
     async def aclose(self) -> None:
         """Wait for running calls."""
         await self._batcher.aclose()
+        await self._large_batcher.aclose()
 
     async def store(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError]:
         """Return a result or an error for each mutation. `deadline_at` is a time of the event loop."""
-        return await self._batcher.many(writes, deadline_at)
+        is_large = any(write.entry.is_large for write in writes)
+        return await (self._large_batcher if is_large else self._batcher).many(writes, deadline_at)
 
     async def _apply_batch(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
         """Apply a batch. On a full disk, its puts must not fail the deletes that would make room."""

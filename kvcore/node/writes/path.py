@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Final
 
 import msgspec
@@ -15,7 +15,7 @@ import msgspec
 from kvcore.backoff import exponential_delays
 from kvcore.config.settings import Settings
 from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError
-from kvcore.model import FENCED, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
+from kvcore.model import FENCED, LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
@@ -29,6 +29,8 @@ __all__ = ("WritePath",)
 
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
+
+_Send = Callable[[Sequence[Mutation], float], Awaitable[Sequence[ApplyResult | KvcoreError | None]]]
 
 
 class _PendingWrite(msgspec.Struct, gc=False):
@@ -128,7 +130,9 @@ class WritePath:
     async def _attempt(self, writes: list[_PendingWrite], ack: Ack, started_ms: int, deadline_at: float) -> None:
         """Send writes once, and set the results of those that need no other attempt."""
         queued_writer = self._queued_writer
-        send = queued_writer.accept if queued_writer and ack == "accepted" else self._direct_writer.store
+        send: _Send = self._direct_writer.store
+        if queued_writer and ack == "accepted" and not _has_large_value(writes):
+            send = queued_writer.accept
         with await self._cache.reserve([pending.write.key for pending in writes]) as leases:
             mutations = self._build_mutations(writes, leases, started_ms)
             if len(mutations) < len(writes):
@@ -180,6 +184,10 @@ class WritePath:
         is_concurrent = pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
         pending.superseded_by = result.version
         return WriteResult(mutation.version, stored=True) if is_concurrent and result.reason != FENCED else None
+
+
+def _has_large_value(writes: list[_PendingWrite]) -> bool:
+    return any(len(pending.write.value or b"") > LARGE_VALUE_BYTES for pending in writes)
 
 
 def _without_result(writes: list[_PendingWrite]) -> list[_PendingWrite]:

@@ -24,7 +24,7 @@ from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
 from kvcore_store_cockroach.target import Target
 
-__all__ = ("COMMON_LIMITS", "Connection", "Server", "connect", "connect_to_any")
+__all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any")
 
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """Begins a script, which PostgreSQL runs as one transaction."""
@@ -47,8 +47,8 @@ _LIMITS: Final = {
     # A row of an index must fit into a third of a page, which is 2,704 bytes with its header.
     "PostgreSQL": Limits(max_key_bytes=2_600, max_value_bytes=64 << 20),
 }
-COMMON_LIMITS: Final = Limits(max_key_bytes=2_600, max_value_bytes=4 << 20)
-"""What both kinds of server accept."""
+INITIAL_LIMITS: Final = _LIMITS["PostgreSQL"]
+"""Until the kind of server is known. Both take all that can be queued: a large value goes straight to the store."""
 
 T = TypeVar("T")
 ConnectionCheck = Callable[["Connection"], Awaitable[None]] | None

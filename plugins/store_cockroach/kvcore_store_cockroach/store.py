@@ -33,7 +33,7 @@ from kvcore.backends import (
 from kvcore.model import ApplyResult, Entry, Mutation, Version
 from kvcore_store_cockroach import CAPABILITIES
 from kvcore_store_cockroach.apply import BatchWriter
-from kvcore_store_cockroach.connection import COMMON_LIMITS, Server
+from kvcore_store_cockroach.connection import INITIAL_LIMITS, Server
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.fence import fence
 from kvcore_store_cockroach.pool import Database
@@ -77,7 +77,7 @@ class PgwireStore(Store, Status):
 
     @property
     def limits(self) -> Limits:
-        return COMMON_LIMITS if self._database.server is None else self._database.server.limits
+        return INITIAL_LIMITS if self._database.server is None else self._database.server.limits
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         if not keys:

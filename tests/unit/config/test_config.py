@@ -280,3 +280,14 @@ def test_a_secret_is_never_shown() -> None:
         pickle.dumps(secret)
     with pytest.raises(TypeError):
         copy.copy(secret)
+
+
+def test_other_defaults_follow_the_size_of_values() -> None:
+    """A batch can hold the largest value in base64, and calls have time for it. What is set stays."""
+    resolved = resolve_settings(f"[limits]\nmax_value_bytes = {32 << 20}\nread_deadline_s = 3")
+    settings = resolved.settings
+    assert settings.limits.batch_bytes > (32 << 20) * 4 / 3 + 6 * settings.limits.max_key_bytes
+    assert (settings.limits.read_deadline_s, settings.limits.write_deadline_s) == (3, 16)
+    assert (settings.store.deadline_s, settings.cache.deadline_s) == (6.4, 0.8)
+    assert "limits.max_value_bytes" in resolved.sources["store.deadline_s"]
+    assert resolve_settings(f"[limits]\nmax_value_bytes = {4 << 20}").settings.limits.write_deadline_s == 2

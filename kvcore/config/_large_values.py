@@ -1,0 +1,53 @@
+"""The defaults that follow `limits.max_value_bytes`, so that raising this one setting is enough."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+import msgspec
+
+from kvcore.config.settings import CacheSettings, LimitSettings, StoreSettings
+from kvcore.model import LARGE_VALUE_BYTES
+
+__all__ = ("add_large_value_defaults", "build_limits")
+
+_OPERATION_BYTES: Final = 1 << 20
+"""Room for an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
+_MAX_FACTOR: Final = 16
+"""For 64 MiB. With longer deadlines, the store's would not end before `worker.deadline_s` and the database's own."""
+
+
+def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> None:
+    """Add the settings that large values need, unless they are set. `tree` has checked values, in tables."""
+    limits = LimitSettings()
+    value_bytes = tree.get("limits", {}).get("max_value_bytes", limits.max_value_bytes)
+    if value_bytes <= LARGE_VALUE_BYTES:
+        return
+    # A read does not know its size in advance, and small calls wait behind large ones. So all calls get the time.
+    factor = min(value_bytes / LARGE_VALUE_BYTES, _MAX_FACTOR)
+    base64_bytes = (value_bytes + 2) // 3 * 4
+    defaults = {
+        ("limits", "batch_bytes"): max(limits.batch_bytes, base64_bytes + _OPERATION_BYTES),
+        ("limits", "read_deadline_s"): round(factor * limits.read_deadline_s, 2),
+        ("limits", "write_deadline_s"): round(factor * limits.write_deadline_s, 2),
+        ("store", "deadline_s"): round(factor * StoreSettings(backend="").deadline_s, 2),
+        # The cache has no large values, but copying one delays the event loop, and so its replies.
+        ("cache", "deadline_s"): round(factor * CacheSettings(backend="").deadline_s, 2),
+    }
+    for (table, name), value in defaults.items():
+        if name not in tree.setdefault(table, {}):
+            tree[table][name] = value
+            sources[f"{table}.{name}"] = "default with limits.max_value_bytes"
+
+
+def build_limits(table: Mapping[str, Any]) -> LimitSettings:
+    """Return the limits of a node that has this table `[limits]`.
+
+    Raises:
+        ValueError: a setting is unknown or wrong.
+    """
+    msgspec.convert(table, LimitSettings)  # the defaults need checked values
+    tree = {"limits": dict(table)}
+    add_large_value_defaults(tree, {})
+    return msgspec.convert(tree["limits"], LimitSettings)

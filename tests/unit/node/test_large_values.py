@@ -1,0 +1,67 @@
+"""Large values stay out of the queue and the cache, and out of the way of other writes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from kvcore.config.settings import LimitSettings
+from kvcore.errors import ValueTooLargeError
+from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
+from kvcore.node.service import ABSENT
+from tests.support.fake_cluster import FakeCluster, make_settings
+from tests.support.fakes import FakeStore
+
+SETTINGS = make_settings(limits=LimitSettings(max_value_bytes=32 << 20))
+
+
+class RoomyStore(FakeStore):
+    """A store that takes large values."""
+
+    limits = Limits(max_key_bytes=100, max_value_bytes=32 << 20)
+
+
+async def test_only_the_store_gets_a_large_value() -> None:
+    """It replaces a cached value that is still queued, and no read puts it into the cache."""
+    cluster = FakeCluster(settings=SETTINGS, store=RoomyStore())
+    value = bytes(LARGE_VALUE_BYTES + 1)
+    assert not (await cluster.service.put("key", value[1:], ack="accepted")).stored
+    written = await cluster.service.put("key", value, ack="accepted")
+    assert written.stored
+    for _ in range(2):
+        result = await cluster.service.get("key")
+        assert (result.entry and result.entry.version, result.cache == "hit") == (written.version, False)
+    assert await cluster.cache.read(["key"]) == [None]
+
+
+@pytest.mark.parametrize("fields", [{}, {"condition": ABSENT}], ids=["unconditional", "conditional"])
+async def test_a_small_write_does_not_wait_behind_large_ones(fields: dict[str, Any]) -> None:
+    """Together they have more bytes than may wait for the store."""
+
+    class SlowStore(RoomyStore):
+        async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+            await asyncio.sleep(0.2 * sum(mutation.entry.is_large for mutation in mutations))
+            return await super().apply(mutations)
+
+        async def transact(self, transaction: Any, decide: Any) -> None:
+            await asyncio.sleep(0.2 * sum(key.startswith("large") for key in transaction.keys))
+            await super().transact(transaction, decide)
+
+    service, value = FakeCluster(settings=SETTINGS, store=SlowStore()).service, bytes(32 << 20)
+    large = [asyncio.create_task(service.put(f"large-{number}", value, **fields)) for number in range(6)]
+    await asyncio.sleep(0.05)
+    await service.put("small", b"1", ack="stored", **fields)
+    assert not any(task.done() for task in large)
+    await asyncio.gather(*large)
+
+
+async def test_the_error_says_whether_a_setting_raises_the_limit() -> None:
+    """A store can have a lower limit than the setting."""
+    value = bytes((1 << 20) + 1)
+    with pytest.raises(ValueTooLargeError, match=r"limits\.max_value_bytes"):
+        await FakeCluster().service.put("key", value)
+    with pytest.raises(ValueTooLargeError, match="limit of the store"):
+        await FakeCluster(settings=SETTINGS).service.put("key", value)
