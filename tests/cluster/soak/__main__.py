@@ -1,41 +1,63 @@
-"""Runs a mixed load on private servers. Exits with 1 unless memory, descriptors and disk level off."""
+"""Runs a mixed load on private servers with the default settings.
+
+Exits with 1 unless the results are right, the rate is achieved, and latency, memory, descriptors and disk level off.
+"""
 
 from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import signal
 import sys
+import traceback
+from collections.abc import Sequence
 from contextlib import ExitStack
 from random import Random
+from typing import Final
 
-from deploy.servers import RabbitCluster, RedisServers, database_class
-from tests.cluster.soak.run import embedded, production, retention_s, soak
+import uvloop
+
+from tests.cluster.soak.report import Report
+from tests.cluster.soak.run import soak
+from tests.cluster.soak.targets import Target, embedded, production
+
+_TOPOLOGIES: Final = {"embedded": embedded, "production": production}
 
 
 def main() -> int:
-    """Run the soak test, print its table, and return the exit code."""
+    """Run the soak test, print its tables, and return the exit code."""
     parser = argparse.ArgumentParser(prog="python -m tests.cluster.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=30, help="duration of the load (default: 30)")
-    parser.add_argument("--topology", choices=("embedded", "production"), default="embedded", help="default: embedded")
-    parser.add_argument("--rate", type=float, default=50, help="operations per second (default: 50)")
+    parser.add_argument("--topology", choices=_TOPOLOGIES, help="default: both at the same time")
+    parser.add_argument("--rate", type=float, default=2000, help="operations per second on each (default: 2000)")
     arguments = parser.parse_args()
     if arguments.minutes <= 0 or arguments.rate <= 0:
         parser.error("--minutes and --rate must be above 0")
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    problems = []
     with ExitStack() as stack:
-        if arguments.topology == "embedded":
-            target = stack.enter_context(embedded(arguments.minutes))
-        else:
-            redis, rabbit = stack.enter_context(RedisServers()), stack.enter_context(RabbitCluster())
-            database = stack.enter_context(database_class()())
-            target = stack.enter_context(production(arguments.minutes, redis, rabbit, database))
-        print(f"retention is lowered to {retention_s(arguments.minutes)} s, so that disk can level off", flush=True)
-        report = asyncio.run(soak(target, arguments.minutes, arguments.rate, Random()))
-    print(report.table)
-    print(", ".join(f"{count:,} {name}" for name, count in report.counts.most_common()))
-    print("\n".join(f"FAILED: {problem}" for problem in report.problems) or "passed")
-    return 1 if report.problems else 0
+        starts = [start for name, start in _TOPOLOGIES.items() if arguments.topology in (None, name)]
+        targets = [stack.enter_context(start()) for start in starts]
+        # By default, the collector runs several times in each burst, and its pauses would count as latency.
+        gc.freeze()
+        gc.set_threshold(100_000)
+        reports = uvloop.run(_soak_all(targets, arguments.minutes * 60, arguments.rate))
+        for target, report in zip(targets, reports, strict=True):
+            if isinstance(report, BaseException):
+                traceback.print_exception(report)
+                problems.append(f"{target.name}: the run ended with {report!r}")
+            else:
+                report.tables = target.list_tables()
+                print(f"\n{report.format()}", flush=True)
+                problems += [f"{target.name}: {problem}" for problem in report.find_problems()]
+        print("\n" + ("\n".join(f"FAILED: {problem}" for problem in problems) or "passed"), flush=True)
+    return 1 if problems else 0
+
+
+async def _soak_all(targets: Sequence[Target], seconds: float, rate_per_s: float) -> list[Report | BaseException]:
+    runs = (soak(target, seconds, rate_per_s, Random()) for target in targets)
+    return await asyncio.gather(*runs, return_exceptions=True)
 
 
 if __name__ == "__main__":
