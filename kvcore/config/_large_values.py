@@ -14,6 +14,8 @@ __all__ = ("add_large_value_defaults", "build_limits")
 
 _OPERATION_BYTES: Final = 1 << 20
 """Room for an operation of a batch without its value. JSON needs up to 384 KiB for a key."""
+_BUFFERED_VALUES: Final = 16
+"""Large requests share half of the budget, and a write needs its value twice. So four of them run at once."""
 _MAX_FACTOR: Final = 16
 """For 64 MiB. With longer deadlines, the store's would not end before `worker.deadline_s` and the database's own."""
 
@@ -29,6 +31,7 @@ def add_large_value_defaults(tree: dict[str, Any], sources: dict[str, str]) -> N
     base64_bytes = (value_bytes + 2) // 3 * 4
     defaults = {
         ("limits", "batch_bytes"): max(limits.batch_bytes, base64_bytes + _OPERATION_BYTES),
+        ("limits", "buffered_bytes"): max(limits.buffered_bytes, _BUFFERED_VALUES * value_bytes),
         ("limits", "read_deadline_s"): round(factor * limits.read_deadline_s, 2),
         ("limits", "write_deadline_s"): round(factor * limits.write_deadline_s, 2),
         ("store", "deadline_s"): round(factor * StoreSettings(backend="").deadline_s, 2),

@@ -84,7 +84,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             ge=65_536,
             le=1 << 30,
             description="Maximum size of a value, in bytes. The store may have a lower limit. Above 4 MiB, the defaults of"
-            " `limits.batch_bytes` and of the deadlines [follow it](limits.md#large-values).",
+            " `limits.batch_bytes`, `limits.buffered_bytes` and the deadlines [follow it](limits.md#large-values).",
         ),
     ] = 1 << 20
     batch_operations: Annotated[Count, Meta(description="Maximum number of operations in a batch.")] = 1000
@@ -130,13 +130,6 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     token_watchers: Annotated[
         Count, Meta(description="Maximum number of open requests for `/changes` with one token. Further ones get 429.")
     ] = 1000
-    watcher_bytes: Annotated[
-        Count,
-        Meta(
-            description="Maximum number of bytes of the pages that are being sent to watchers. Near it, pages get shorter, and the"
-            " node disconnects the watchers that do not read."
-        ),
-    ] = 32 << 20
     connections: Annotated[
         Count,
         Meta(
@@ -147,10 +140,10 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     buffered_bytes: Annotated[
         Count,
         Meta(
-            description="Maximum number of bytes of all requests in progress and unread responses. Beyond it, the node closes slow"
-            " connections, or rejects requests with 503."
+            description="The [memory](limits.md#memory) for all requests, the values that they read, and their responses,"
+            " in bytes. When it is short, requests wait or get 503, and the node disconnects clients that stall."
         ),
-    ] = 256 << 20
+    ] = 192 << 20
 
 
 _ORIGIN: Final = re.compile(

@@ -30,9 +30,17 @@ from kvcore.http.auth import AccessRule, OpenSetting
 from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers, get_dependency
 from kvcore.http.large_bodies import BodyParser
 from kvcore.http.openapi import describe_operation
-from kvcore.http.requests import AnyRequest, parse_many, parse_path_suffix, parse_query, read_body
+from kvcore.http.requests import (
+    AnyRequest,
+    estimate_parsed_bytes,
+    parse_many,
+    parse_path_suffix,
+    parse_query,
+    read_body,
+)
 from kvcore.http.responses import NO_STORE, json_response
 from kvcore.http.routing import DIRECT
+from kvcore.node.memory import acquire_room
 from kvcore.validation.strict_json import parse_json
 from kvcore.wire.kv import NoQuery
 from kvcore.wire.problems import ProblemName
@@ -67,13 +75,17 @@ class Body(Generic[T]):
         data: T = parse_json(await self.read(limits.batch_bytes), _get_decoder(self._schema))
         return data
 
+    async def read_many(self, limits: LimitSettings) -> bytes:
+        """Return the bytes of many operations or entries, when there is room to parse them."""
+        body = await self.read(limits.batch_bytes)
+        await acquire_room(estimate_parsed_bytes(body, limits))
+        return body
+
     async def parse_many(
         self, parser: BodyParser, limits: LimitSettings, convert: Callable[[Any], Item]
     ) -> dict[str, Item]:
         """Return the converted entries by key."""
-        return await parser(
-            parse_many, await self.read(limits.batch_bytes), _get_decoder(self._schema), limits, convert
-        )
+        return await parser(parse_many, await self.read_many(limits), _get_decoder(self._schema), limits, convert)
 
 
 def endpoint(

@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final, TypeVar, TypeVarTuple
 
-__all__ = ("LARGE_BODY_BYTES", "LARGE_RESPONSE_BYTES", "BodyParser", "LargeResponseThrottle")
+__all__ = ("LARGE_BODY_BYTES", "LARGE_RESPONSE_BYTES", "PIECE_BYTES", "BodyParser", "LargeResponseThrottle")
 
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")
@@ -32,6 +32,9 @@ class BodyParser:
 
 LARGE_RESPONSE_BYTES: Final = 64 * 1024
 """Copying a larger value into a response takes about as long as serving another request."""
+PIECE_BYTES: Final = 32 << 10
+"""A response that many clients share is sent in pieces of this size, so no connection has a copy of all of it."""
+_PIECES_PER_TURN: Final = 16
 
 
 class LargeResponseThrottle:
@@ -39,6 +42,12 @@ class LargeResponseThrottle:
 
     def __init__(self) -> None:
         self._lock = asyncio.Lock()
+        self._pieces = asyncio.Semaphore(_PIECES_PER_TURN)
+
+    async def wait_for_piece(self) -> None:
+        """Wait until a piece of `PIECE_BYTES` may be sent."""
+        async with self._pieces:
+            await asyncio.sleep(0)  # let other requests run
 
     async def wait(self, size: int) -> None:
         """Wait until a response of `size` bytes may be sent."""

@@ -9,7 +9,7 @@ import re
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Iterable, Mapping
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final, cast
 
 from litestar import Request
@@ -20,12 +20,14 @@ from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cors import Cors
 from kvcore.http.dependencies import DEPENDENCIES
 from kvcore.http.headers import http_date
+from kvcore.http.metering import cover_response, meter_receive, meter_send, watch_send
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers
 from kvcore.http.routing import ANY_METHOD, DIRECT, MAX_PATH_CHARS, RouteTable
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.logs import log_fields
+from kvcore.node.memory import MemoryReservation
 from kvcore.node.runtime import Instance
 from kvcore.tracing import (
     REQUEST_CONTEXT,
@@ -38,8 +40,8 @@ from kvcore.tracing import (
 )
 
 __all__ = (
-    "ABORT",
-    "LIMIT_UNSENT",
+    "DROP_PIPELINED",
+    "EVICT",
     "LONG_LIVED",
     "ORIGINAL_METHOD",
     "SAMPLED",
@@ -55,10 +57,10 @@ logger = logging.getLogger(__name__)
 
 SEND_RESPONSE: Final = "kvcore.send_response"
 """In the scope: a function of our server that sends a `Response` with more headers."""
-ABORT: Final = "kvcore.abort"
-"""In the scope: a function of our server that closes the connection at once, and drops what the client has not read."""
-LIMIT_UNSENT: Final = "kvcore.limit_unsent"
-"""In the scope: a function of our server. After a call, `send` blocks only while the client reads nothing."""
+EVICT: Final = "kvcore.evict"
+"""In the scope: a function of our server that ends the connection, and drops what the client has not read."""
+DROP_PIPELINED: Final = "kvcore.drop_pipelined"
+"""In the scope: a function of our server that drops the requests that wait behind this one."""
 SAMPLED: Final = "kvcore.sampled"
 """In the scope: whether the request gets spans, if the fast path has decided that already."""
 LONG_LIVED: Final = "kvcore.long_lived"
@@ -117,6 +119,7 @@ class Middleware:
         self._app = app
         self.authorizer = authorizer
         self.limiter = limiter
+        self.memory = instance.memory
         self.cors = Cors(instance.settings.http.cors_origins)
         self._routes = routes
         self._dependencies = dependencies
@@ -151,6 +154,18 @@ class Middleware:
 
     async def __call__(self, scope: Any, receive: Receive, send: Send) -> None:
         """Serve one request. The server has no other scopes."""
+        with MemoryReservation(self.memory) as reservation:
+            reservation.on_evict = scope.get(EVICT) or partial(self._cancel, asyncio.current_task())
+            reservation.on_refusal = scope.get(DROP_PIPELINED)  # each of them would wait as long again
+            await self._serve(scope, receive, watch_send(reservation, send), reservation)
+
+    def _cancel(self, task: asyncio.Task[Any] | None) -> None:
+        """Evict a client of another server, which closes the connection when the response ends early."""
+        self.memory.count_limit_hit()
+        if task is not None:
+            task.cancel()
+
+    async def _serve(self, scope: Any, receive: Receive, send: Send, reservation: MemoryReservation) -> None:
         started_at = time.perf_counter()
         method = scope["method"]
         request_id, traceparent = self._get_request_ids(scope)
@@ -168,18 +183,21 @@ class Middleware:
         server_scope = scope
         scope = self._route_head(scope) if method == "HEAD" else scope
         scope[DEPENDENCIES] = self._dependencies
-        tracked_receive = self._track_receive(receive, scope["path"])
+        tracked_receive = self._track_receive(meter_receive(reservation, scope, receive), scope["path"])
         self.begin_requests(1)
         try:
-            response = await self._dispatch(scope, tracked_receive)
+            response = await self._dispatch(scope, tracked_receive, reservation)
             if isinstance(response, Response) and SEND_RESPONSE in scope:
+                response = cover_response(reservation, scope, len(response.body)) or response
                 status = response.status
+                reservation.release()  # the connection counts what the client does not take
                 scope[SEND_RESPONSE](response, self._build_headers(scope, request_id))
             elif isinstance(response, LongLivedResponse):
                 waited_s = await self._await_long_lived(response(scope, receive, send_with_id))
                 status = status or _CLIENT_CLOSED
             else:
-                await _run_app(response, scope, tracked_receive, send_with_id, server_scope=server_scope)
+                metered_send = meter_send(reservation, scope, send_with_id)
+                await _run_app(response, scope, tracked_receive, metered_send, server_scope=server_scope)
         except asyncio.CancelledError:  # the node stops at once
             if not status:
                 await shutdown_response()(scope, receive, send_with_id)
@@ -224,7 +242,7 @@ class Middleware:
             parse_traceparent(traceparents[0]) if len(traceparents) == 1 else "",
         )
 
-    async def _dispatch(self, scope: HTTPScope, receive: Receive) -> ASGIApp:
+    async def _dispatch(self, scope: HTTPScope, receive: Receive, reservation: MemoryReservation) -> ASGIApp:
         """Authorize a request and call its handler. Return the response, or the Litestar app for other routes."""
         path = scope["path"]
         # Before the limits: a page can read the error of its request, but not that of the preflight.
@@ -233,7 +251,9 @@ class Middleware:
         try:
             self.limiter.check_concurrency(path, self.active_requests)
             self.limiter.check_address(scope)
-            self.limiter.check_token(await self.authorizer.authorize(scope))
+            grant = await self.authorizer.authorize(scope)
+            self.limiter.check_token(grant)
+            reservation.caller = grant.name
             handlers = self._routes.find(path)
             handler = handlers.get(scope["method"]) or handlers.get(ANY_METHOD)
             if handler is None:

@@ -15,7 +15,6 @@ from litestar.types import HTTPScope
 from kvcore.access import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError, RateLimitedError
-from kvcore.http.page_budget import PageBudget
 from kvcore.node.metrics.families import Metrics
 
 __all__ = ("ClientAddressResolver", "Limiter", "RateLimit")
@@ -80,8 +79,6 @@ class Limiter:
         self._limits = limits
         self._watchers: Counter[str] = Counter()
         metrics.changes.watchers.set_function(self._watchers.total)
-        self.page_budget = PageBudget(limits.watcher_bytes)
-        metrics.changes.watcher_bytes.set_function(lambda: self.page_budget.used_bytes)
 
     @contextmanager
     def track_watcher(self, grant: Grant) -> Iterator[None]:

@@ -29,6 +29,7 @@ __all__ = (
     "convert_many",
     "decode_many",
     "decode_query_component",
+    "estimate_parsed_bytes",
     "parse_many",
     "parse_patch",
     "parse_path_suffix",
@@ -45,6 +46,8 @@ _MAX_BATCH_DEPTH: Final = MAX_DEPTH + 1
 _ENVELOPE_BYTES: Final = 4096
 _MAX_ESCAPE_BYTES: Final = 6
 """JSON needs up to six bytes for one byte of a key: \\u0001."""
+_OPERATION_BYTES: Final = 2048
+"""The memory of an operation in progress, and of its result, without the key and the value."""
 
 T = TypeVar("T")
 Q = TypeVar("Q", bound=msgspec.Struct)
@@ -240,6 +243,13 @@ def _decode_data(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
 def _add_hint(error: InvalidRequestError) -> InvalidRequestError:
     hint = next((hint for pattern, hint in _HINTS if re.search(pattern, str(error))), None)
     return error.with_message(f"{error}: {hint}") if hint else error
+
+
+def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
+    """Return the memory that the operations or entries in a body need, besides a copy of the body."""
+    # Python stores four bytes for each character of a key that has a single emoji.
+    wide_bytes = 0 if body.isascii() and b"\\u" not in body else 3 * len(body)
+    return min(body.count(b"{"), limits.batch_operations) * _OPERATION_BYTES + wide_bytes
 
 
 def parse_many(

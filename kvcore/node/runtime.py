@@ -31,6 +31,7 @@ from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
+from kvcore.node.memory import MemoryBudget
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
 from kvcore.node.tiers.circuit_breaker import BreakerState
@@ -83,6 +84,7 @@ class Instance:
         self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self.invalidator, self._migration, _ = (
             components
         )
+        self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.

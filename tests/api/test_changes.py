@@ -25,6 +25,7 @@ from kvcore.auth.tokens import new_token
 from tests.api.calls import JSON, make_client, metric
 from tests.api.test_auth import format_token_entry
 
+SMALL_BUDGET = {"profile": "memory", "limits.buffered_bytes": str(64 << 20)}
 STREAM = {"Accept": "text/event-stream"}
 RAW_STREAM = b"GET /changes?after=beginning&values=true HTTP/%s\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
 
@@ -129,13 +130,12 @@ def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
 
         with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
             connection.sendall(RAW_STREAM[:-2] % b"1.1" + b"Content-Length: 7900000\r\n\r\n" + bytes(7_900_000))
-            wait_for_buffered(7_900_000)
+            wait_until(lambda: metric(client, "kvcore_watchers") == 1, timeout_s=20, what="it watches")
             for n in range(12):
                 client.put(f"/kv/{n}?ack=stored", content=bytes(1_000_000)).raise_for_status()
         with socket.create_connection(("127.0.0.1", node.port), timeout=20) as connection:
             connection.sendall(RAW_STREAM % b"1.1")
-            wait_until(lambda: metric(client, "kvcore_watcher_bytes") > 100_000, timeout_s=20, what="a page is held")
-            wait_for_buffered(1000)
+            wait_for_buffered(1_300_000)
             node.signal(signal.SIGTERM)
             assert node.wait(15) == 0
     assert "ERROR" not in node.log_tail()
@@ -146,7 +146,7 @@ def test_a_hostile_watcher_blocks_neither_writes_nor_the_shutdown() -> None:
 def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
     """Each of them would hold a page of 2.7 MB. A watcher that reads gets every change meanwhile."""
     keys = [f"{n:02}" for n in range(20)]
-    with running_node({"profile": "memory"}) as node, make_client(node) as client, ExitStack() as stack:
+    with running_node(SMALL_BUDGET) as node, make_client(node) as client, ExitStack() as stack:
         cursors = []
         for key in keys:
             cursors.append(client.get("/changes").json()["cursor"])
@@ -163,7 +163,7 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
             connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
             connection.connect(("127.0.0.1", node.port))
             connection.sendall(request)
-        evictions = 'kvcore_http_limited_total{limit="watcher-bytes"}'
+        evictions = 'kvcore_http_limited_total{limit="buffered-bytes"}'
         seen: list[str] = []
         with stream(client, after=cursors[0], values=True) as events:
             while len(seen) < len(keys):
@@ -172,14 +172,16 @@ def test_stuck_watchers_share_a_memory_budget(kind: str) -> None:
         wait_until(lambda: metric(client, evictions) > 0, timeout_s=30, what="watchers are disconnected")
         assert memory().rss - before_bytes < 100e6
         stack.close()
-        wait_until(lambda: metric(client, "kvcore_watcher_bytes") == 0, timeout_s=20, what="all room is returned")
+        wait_until(
+            lambda: metric(client, "kvcore_http_buffered_bytes") < 8192, timeout_s=20, what="all room is returned"
+        )
     assert "ERROR" not in node.log_tail()
 
 
 @pytest.mark.slow
 def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
     """It reads 650 KB per second while stuck ones fill the budget."""
-    with running_node({"profile": "memory"}) as node, make_client(node) as client, ExitStack() as stack:
+    with running_node(SMALL_BUDGET) as node, make_client(node) as client, ExitStack() as stack:
         for n in range(8):
             client.put(f"/kv/{n}?ack=stored", content=bytes(900_000)).raise_for_status()
 
@@ -197,13 +199,16 @@ def test_a_slow_watcher_is_not_taken_for_a_stuck_one() -> None:
                 watch()
             assert slow.recv(32768), f"disconnected at read {number}"
             time.sleep(0.05)  # sets the rate of reading
-        assert metric(client, 'kvcore_http_limited_total{limit="watcher-bytes"}') > 0
+        assert metric(client, 'kvcore_http_limited_total{limit="buffered-bytes"}') > 0
 
 
 def test_shortened_pages_have_every_change_once() -> None:
     """With the smallest budget, a page has one large change or a few small ones."""
-    sizes = {f"{n:02}": 50_000 if n % 5 == 0 else 9000 for n in range(12)}
-    with running_node({"profile": "memory", "limits.watcher_bytes": "1"}) as node, make_client(node) as client:
+    sizes = {f"{n:02}": 900_000 if n % 5 == 0 else 150_000 for n in range(12)}
+    with (
+        running_node({"profile": "memory", "limits.buffered_bytes": str(1 << 20)}) as node,
+        make_client(node) as client,
+    ):
         first_cursor = client.get("/changes").json()["cursor"]
         for key, size in sizes.items():
             client.put(f"/kv/{key}?ack=stored", content=bytes(size)).raise_for_status()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import collections
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Collection, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any, Final, cast
@@ -24,6 +24,7 @@ from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
 from kvcore.http.writes import convert_patch, embed_entry, require_stored, write_status
 from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version
+from kvcore.node.memory import NoRoomError
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import (
     ABSENT,
@@ -96,11 +97,8 @@ class BatchController(Controller):
         """
         runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
         idempotency_key = runner.check_head(headers)
-        operations, is_atomic = await parser(parse_batch, await body.read(limits.batch_bytes), limits, idempotency_key)
-        if not is_atomic:
-            return await runner.run_independently(operations, headers)
-        (result,) = await service.transact_many([runner.build_transaction(operations, idempotency_key)])
-        return runner.build_transaction_response(operations, result)
+        operations, is_atomic = await parser(parse_batch, await body.read_many(limits), limits, idempotency_key)
+        return await runner.run(operations, is_atomic, idempotency_key, headers)
 
 
 class BatchRunner(msgspec.Struct, frozen=True):
@@ -126,6 +124,15 @@ class BatchRunner(msgspec.Struct, frozen=True):
         if "write" not in self.grant.scopes:
             self.grant.check_scope("read")  # enough until the operations are known
         return parsed.idempotency_key
+
+    async def run(
+        self, operations: Sequence[Operation], is_atomic: bool, idempotency_key: bytes, headers: RawHeaders
+    ) -> Response:
+        """Run a parsed batch of either kind. Raises the errors of `build_transaction`."""
+        if not is_atomic:
+            return await self.run_independently(operations, headers)
+        (result,) = await self.service.transact_many([self.build_transaction(operations, idempotency_key)])
+        return self.build_transaction_response(operations, result)
 
     def build_transaction(self, operations: Sequence[Operation], idempotency_key: bytes) -> TransactionRequest:
         """Return a transaction for the service.
@@ -183,7 +190,9 @@ class BatchRunner(msgspec.Struct, frozen=True):
             [*keys, *(write.key for write in writes), *(patch.key for patch in patches)], returned, strict=True
         ):
             results[key] = result.entry if isinstance(result, ReadResult) else result
-        return self._respond(operations, [_build_result(operation, results[operation.key]) for operation in operations])
+        return _refuse_without_room(results.values()) or self._respond(
+            operations, [_build_result(operation, results[operation.key]) for operation in operations]
+        )
 
     def _authorize(self, operation: Operation) -> None:
         if not isinstance(operation, Write):
@@ -201,6 +210,13 @@ class BatchRunner(msgspec.Struct, frozen=True):
 
 
 # --- results ----------------------------------------------------------------------------------------------------------
+
+
+def _refuse_without_room(results: Collection[object]) -> Response | None:
+    """Return 503 for the whole batch if no operation has found room. Only that response has `Retry-After`."""
+    first = next(iter(results), None)
+    is_refused = isinstance(first, NoRoomError) and all(isinstance(result, NoRoomError) for result in results)
+    return problem_response(cast("NoRoomError", first)) if is_refused else None
 
 
 def _build_result(operation: Operation, result: Entry | WriteResult | KvcoreError | None) -> BatchResult:

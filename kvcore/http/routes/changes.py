@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Sequence
-from functools import partial
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -15,8 +14,8 @@ from kvcore.access import Grant
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
-from kvcore.http.middleware import ABORT, LIMIT_UNSENT, LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
-from kvcore.http.page_budget import PIECE_BYTES
+from kvcore.http.large_bodies import PIECE_BYTES, LargeResponseThrottle
+from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
 from kvcore.http.requests import AnyRequest
@@ -33,6 +32,7 @@ from kvcore.http.sse import (
 from kvcore.model import JSON, Entry, to_datetime
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
+from kvcore.node.memory import RESERVATION, get_reservation
 from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
@@ -74,6 +74,7 @@ class ChangesController(Controller):
         grant: Grant,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
+        throttle: LargeResponseThrottle,
     ) -> LongLivedResponse:
         """Watch the keys that begin with a prefix.
 
@@ -85,7 +86,9 @@ class ChangesController(Controller):
             node.service.validator.check_key(query.prefix)
         if node.feed is None:
             raise UnsupportedError(f"{node.tiers['store'].name} has no change feed: choose another backend")
-        return _WatchResponse(node, node.feed, authorizer, limiter, request.scope, query)
+        return _WatchResponse(
+            node, node.feed, request.scope, query, authorizer=authorizer, limiter=limiter, throttle=throttle
+        )
 
 
 class _Page(NamedTuple):
@@ -104,7 +107,15 @@ class _WatchResponse(LongLivedResponse):
     """
 
     def __init__(
-        self, node: Node, feed: Feed, authorizer: RequestAuthorizer, limiter: Limiter, scope: Any, query: ChangesQuery
+        self,
+        node: Node,
+        feed: Feed,
+        scope: Any,
+        query: ChangesQuery,
+        *,
+        authorizer: RequestAuthorizer,
+        limiter: Limiter,
+        throttle: LargeResponseThrottle,
     ) -> None:
         self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
         self._scope, self._query = scope, query
@@ -112,8 +123,8 @@ class _WatchResponse(LongLivedResponse):
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
         self._has_started = False
-        self._budget = limiter.page_budget
-        self._task: asyncio.Task[None] | None = None
+        self._throttle = throttle
+        self._reservation = get_reservation()
         self._authorized_at = asyncio.get_running_loop().time()
         after = last_event_id(scope) or query.after or NOW
         self._position: Position | None = None
@@ -130,9 +141,7 @@ class _WatchResponse(LongLivedResponse):
     async def respond(self, receive: Receive, send: Send) -> None:
         """Send a page, or a stream that ends with the reason."""
         response = _DRAINING
-        self._task = asyncio.current_task()
-        if LIMIT_UNSENT in self._scope:  # so that the budget can tell a slow client from a stuck one
-            self._scope[LIMIT_UNSENT]()
+        RESERVATION.set(None)  # the feed makes few reads at once, and the finished pages count
         try:
             with self._limiter.track_watcher(get_grant(self._scope)):
                 if self._is_stream:
@@ -145,20 +154,11 @@ class _WatchResponse(LongLivedResponse):
         except Exception as error:  # noqa: BLE001 - it is logged
             response = internal_error("", error)
         finally:
-            self._budget.release(self)
-            self._task = None  # a cancelled task refers to its page: free both without a garbage collection
+            self._reservation.release()
         if self._has_started:
             await _send_body(send, format_event(response.body, name=b"problem"), more=False)
         else:
             await adapt_for_event_source(self._scope, response)(self._scope, receive, send)
-
-    def evict(self) -> None:
-        """Break off the response. The client resumes with its last cursor, so it misses nothing."""
-        self._node.metrics.http.count_limit_hit("watcher-bytes")
-        if self._task is not None:
-            self._task.cancel()
-        if ABORT in self._scope:  # another server closes the connection when the response ends early
-            self._scope[ABORT]()
 
     async def _long_poll(self, send: Send) -> None:
         parts = _format_json(await self._hold_next_page(self._query.wait))
@@ -182,7 +182,7 @@ class _WatchResponse(LongLivedResponse):
             is_behind = page.more
             # Wait until the client has read this page, without holding it or the next one.
             del page, parts
-            self._budget.release(self)
+            self._reservation.release()
             await _send_body(send, b"", more=True)
 
     async def _send_parts(self, send: Send, parts: Sequence[bytes], *, more: bool) -> None:
@@ -192,7 +192,8 @@ class _WatchResponse(LongLivedResponse):
             return
         for piece in _split_into_pieces(parts):
             remaining -= len(piece)
-            await self._budget.send_piece(self, partial(_send_body, send, piece, more=more or remaining > 0))
+            await self._throttle.wait_for_piece()
+            await _send_body(send, piece, more=more or remaining > 0)
 
     async def _hold_next_page(self, wait_s: float) -> _Page:
         """Return as much of the next page as the budget has room for. If it has none, wait and read the page again."""
@@ -201,7 +202,7 @@ class _WatchResponse(LongLivedResponse):
         start = self._position, self._is_listing, self._last_listed_key
         while True:
             page = await self._next_page(wait_s)
-            count = self._budget.hold(self, [data for _, data in page.changes])
+            count = self._reservation.share(data for _, data in page.changes)
             if count == len(page.changes):
                 return page
             if count:
@@ -211,7 +212,7 @@ class _WatchResponse(LongLivedResponse):
             size, wait_s = len(page.changes[0][1]), 0
             del page
             self._position, self._is_listing, self._last_listed_key = start
-            await self._budget.reserve(self, size)
+            await self._reservation.reserve(size, has_deadline=False)
 
     async def _next_page(self, wait_s: float) -> _Page:
         """Return the next page, if the token is still valid."""
@@ -237,8 +238,8 @@ class _WatchResponse(LongLivedResponse):
         """
         prefix = self._query.prefix
         # Get a position, or check that ours has not expired.
-        page = await self._feed.read(self._position, prefix, limit=1)
-        self._position = self._position or page.position
+        position = (await self._feed.read(self._position, prefix, limit=1)).position
+        self._position = self._position or position
         start = f"{self._position}{_LISTING_SEPARATOR}"
         async with self._feed.listing_semaphore:
             scan_page = await self._node.service.scan(prefix, after=self._last_listed_key, limit=self._limit)

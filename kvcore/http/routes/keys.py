@@ -13,13 +13,14 @@ from litestar import Controller
 from kvcore.access import Grant
 from kvcore.backends import KeyMetadata, KeyRange, ScanPage
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import KvcoreError
+from kvcore.errors import KvcoreError, OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, to_datetime
 from kvcore.node.listing.folders import FolderRequest
+from kvcore.node.memory import get_reservation, response_bytes
 from kvcore.node.service import KeyValueService
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery
@@ -28,6 +29,8 @@ from kvcore.wire.kv import embed_value
 __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 
 _DIGEST_BYTES: Final = 6
+_MAX_GROWTH_BYTES: Final = 8 << 20
+"""By this much, the values of a page may be larger than the scan has found them."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
@@ -111,7 +114,7 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
 
 async def _build_items(service: KeyValueService, query: ListQuery, items: Sequence[KeyMetadata]) -> list[ListedKey]:
     if query.values:
-        return await _read_items_with_values(service, [metadata.key for metadata in items])
+        return await _read_items_with_values(service, items)
     return [_build_item(metadata) for metadata in items]
 
 
@@ -121,10 +124,15 @@ def _build_item(metadata: KeyMetadata) -> ListedKey:
     )
 
 
-async def _read_items_with_values(service: KeyValueService, keys: Sequence[str]) -> list[ListedKey]:
+async def _read_items_with_values(service: KeyValueService, listed: Sequence[KeyMetadata]) -> list[ListedKey]:
     """Return keys with their current values. Keys that were deleted since the scan are missing."""
+    keys, size_bytes = [metadata.key for metadata in listed], sum(metadata.size_bytes for metadata in listed)
+    await get_reservation().reserve(response_bytes(size_bytes))
     items = []
-    for key, result in zip(keys, await service.read(keys, from_store=True), strict=True):
+    results = await service.read(keys, from_store=True, max_bytes=size_bytes + _MAX_GROWTH_BYTES)
+    for key, result in zip(keys, results, strict=True):
+        if isinstance(result, ResponseTooLargeError):
+            raise OverloadedError("the values have grown while they were listed: try again")
         if isinstance(result, KvcoreError):
             raise result
         if (entry := result.entry) is not None:

@@ -6,6 +6,8 @@ import asyncio
 import logging
 from abc import ABC, abstractmethod
 from collections import OrderedDict
+from collections.abc import Callable
+from operator import attrgetter
 from typing import Final, Literal
 
 from kvcore.config.settings import Settings
@@ -13,16 +15,20 @@ from kvcore.errors import OverloadedError
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.responses import Response
 from kvcore.http.server.fast_path import FastPath
-from kvcore.http.server.system import raise_file_limit
+from kvcore.http.server.system import limit_unsent_bytes, raise_file_limit
 from kvcore.http.server.uvicorn_adapter import ServerState
+from kvcore.node.memory import MemoryBudget, MemoryReservation
 from kvcore.node.metrics.families import Limit, Metrics
 
-__all__ = ("ConnectionManager", "LimitedConnection", "WaitState")
+__all__ = ("UNCOUNTED_BYTES", "ConnectionManager", "LimitedConnection", "WaitState")
 
 logger = logging.getLogger(__name__)
 
 WaitState = Literal["request", "head", "body", "response", "close"]
 """What a client can keep the node waiting for: its next request, the rest of one, reading the response, closing."""
+
+UNCOUNTED_BYTES: Final = 16 << 10
+"""Unread responses of up to this size are counted only once a second. Input of this size is never refused."""
 
 _TIMEOUT_LABELS: Final[dict[WaitState, Limit]] = {
     "head": "head-timeout",
@@ -44,11 +50,11 @@ class LimitedConnection(ABC):
     is_new: bool
     """It has had no response."""
     received_bytes: int
-    """Bytes of requests without a response."""
+    """The memory of its requests that have no response."""
     unread_bytes: int
     """Bytes of responses that the client has not read."""
-    held_bytes: int
-    """Bytes of responses in memory. The transport keeps all of a response until its last byte is sent."""
+    responses: MemoryReservation | None
+    """Their room, once there were any. The transport keeps all of a response until its last byte is sent."""
     waiting_since: float
     """When the client began to keep the node waiting.
 
@@ -63,19 +69,62 @@ class LimitedConnection(ABC):
     def refuse(self, response: Response, limit: Limit | None = None) -> None:
         """Respond to the incoming request, and close the connection."""
 
-    def set_buffered(self, received_bytes: int, unread_bytes: int) -> None:
-        """Set how many bytes this connection buffers."""
-        held_bytes = unread_bytes and max(unread_bytes, self.held_bytes)
-        self.manager.buffered_bytes += received_bytes + held_bytes - self.received_bytes - self.held_bytes
-        self.received_bytes, self.unread_bytes, self.held_bytes = received_bytes, unread_bytes, held_bytes
+    @abstractmethod
+    def has_pipelined(self) -> bool:
+        """Return True if requests wait behind the one that is being served."""
 
-    def record_large_write(self, size: int) -> None:
-        """Count a response in full if the transport could not send all of it."""
+    @abstractmethod
+    def drop_pipelined(self) -> None:
+        """Drop these requests, and close after the current response. The client sends them again."""
+
+    @abstractmethod
+    def abort(self) -> None:
+        """Close the connection at once, and drop all that it holds."""
+
+    @property
+    def held_bytes(self) -> int:
+        """The memory of its unread responses."""
+        return 0 if self.responses is None else self.responses.size_bytes
+
+    def set_unread(self, unread_bytes: int, held_bytes: int = 0) -> None:
+        """Set how many bytes the client has not read, and the size of the responses to which they belong."""
+        self.unread_bytes = unread_bytes
+        if unread_bytes:
+            responses = self._open_responses()
+            responses.add(max(0, max(unread_bytes, held_bytes) - responses.size_bytes))
+        elif self.responses is not None:
+            self.responses.release()
+
+    def _open_responses(self) -> MemoryReservation:
+        if self.responses is None:
+            limit_unsent_bytes(self.transport)  # so that a slow client does not look like a stuck one
+            self.responses = MemoryReservation(self.manager.memory)
+            self.responses.blocked = 1
+            self.responses.on_tick = lambda: self._observe_unread(self.loop.time())
+            self.responses.on_evict = self.evict_for_memory
+        return self.responses
+
+    def write_counted(self, *parts: bytes) -> None:
+        """Write to the transport. Count a large response in full if the transport could not send all of it."""
+        if (size_bytes := sum(map(len, parts))) <= UNCOUNTED_BYTES:
+            self.transport.writelines(parts)
+            return
+        self._open_responses()
+        held_bytes = self.held_bytes if self.transport.get_write_buffer_size() else 0
+        self.transport.writelines(parts)
         if unread_bytes := self.transport.get_write_buffer_size():
             self.waiting_since = self.loop.time()
-            self.set_buffered(self.received_bytes, max(size, unread_bytes))
-            self.unread_bytes = unread_bytes
-            self.manager.reserve_bytes(self, self.waiting_since)
+            self.set_unread(unread_bytes, held_bytes + size_bytes)
+            self.manager.make_room(self, self.waiting_since)
+
+    def _observe_unread(self, now: float) -> None:
+        previous_bytes, unread_bytes = self.unread_bytes, self.transport.get_write_buffer_size()
+        self.set_unread(unread_bytes)
+        if unread_bytes > previous_bytes or (previous_bytes and not unread_bytes):
+            self.waiting_since = now  # the client has just begun to keep the node waiting, or has stopped
+        elif unread_bytes:
+            self.record_progress(previous_bytes - unread_bytes)
+            self._open_responses().record_progress(previous_bytes - unread_bytes)
 
     def record_progress(self, size: int) -> None:
         """Extend the timeout by the time that `size` bytes take at the minimum rate. Credit does not accumulate."""
@@ -83,17 +132,10 @@ class LimitedConnection(ABC):
 
     def check(self, now: float) -> None:
         """End the connection if the client has kept the node waiting for too long."""
-        state, previous_unread, unread_bytes = (
-            self.wait_state(),
-            self.unread_bytes,
-            self.transport.get_write_buffer_size(),
-        )
-        self.set_buffered(self.received_bytes, unread_bytes)
-        if state is None or unread_bytes > previous_unread or (previous_unread and not unread_bytes):
-            self.waiting_since = now  # the client does not keep the node waiting, or has just begun to
-            return
-        self.record_progress(previous_unread - unread_bytes)
-        if now - self.waiting_since >= self.manager.timeouts_s[state]:
+        self._observe_unread(now)
+        if (state := self.wait_state()) is None:
+            self.waiting_since = now
+        elif now - self.waiting_since >= self.manager.timeouts_s[state]:
             response = problem("request-timeout", f"the {state} of the request takes too long")
             self._terminate(response, _TIMEOUT_LABELS.get(state))
 
@@ -109,20 +151,23 @@ class LimitedConnection(ABC):
         detail = "other clients needed the room, and this request took the longest to arrive: try again"
         self._terminate(problem_response(OverloadedError(detail)), limit)
 
+    def evict_for_memory(self) -> None:
+        """Close the connection, because others need its memory."""
+        self.evict("buffered-bytes")
+
     def _terminate(self, response: Response, limit: Limit | None) -> None:
         if self.wait_state() in ("head", "body"):
             self.refuse(response, limit)
             return
         if limit is not None:
             self.manager.metrics.count_limit_hit(limit)
-        self.set_buffered(0, 0)
-        self.transport.abort()
+        self.abort()
 
 
 class ConnectionManager(ServerState):
     """All connections of a server. uvicorn keeps them in `connections`, and gives this object to each of them."""
 
-    def __init__(self, settings: Settings, metrics: Metrics) -> None:
+    def __init__(self, settings: Settings, metrics: Metrics, memory: MemoryBudget) -> None:
         super().__init__()
         http = settings.http
         self.metrics = metrics.http
@@ -137,12 +182,10 @@ class ConnectionManager(ServerState):
         }
         self.is_draining = False  # each connection ends with its next response
         self.fast_path: FastPath | None = None  # without it, the application gets all requests
-        self.buffered_bytes = 0
-        self.max_buffered_bytes = settings.limits.buffered_bytes
+        self.memory = memory
         self._max_connections = raise_file_limit(settings.limits.connections)
         self._by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
         self.metrics.connections.set_function(lambda: len(self.connections))
-        self.metrics.buffered.set_function(lambda: self.buffered_bytes)
 
     def mark_active(self, connection: LimitedConnection) -> None:
         """Mark a connection as the most recently active."""
@@ -167,31 +210,42 @@ class ConnectionManager(ServerState):
         connection.evict("connections")
         return True
 
-    def reserve_bytes(self, connection: LimitedConnection, now: float) -> bool:
-        """Return True if there is room for what a connection buffers now.
+    def make_room(self, connection: LimitedConnection, now: float) -> bool:
+        """Return True if there is room for what a connection holds now.
 
-        If too many bytes are buffered, evict those that have buffered the most for the longest. Return False if that is
-        not enough. There is always room for a single large request, even if the limit is lower.
+        Input and unread responses are in memory before they are counted. So if there is too much, this does not wait
+        for clients to stall: it evicts those that have held the most for the longest. It returns False if that is not
+        enough. There is always room for a single large request or response, even if the limit is lower.
         """
-        while (
-            self.buffered_bytes > self.max_buffered_bytes
-            and self.buffered_bytes - connection.received_bytes - connection.held_bytes > self.max_buffered_bytes // 2
-        ):
-            evictable = [
-                candidate
-                for candidate in self._by_activity
-                if candidate.received_bytes + candidate.held_bytes and candidate.is_evictable(now)
-            ]
-            if not evictable:
+        memory = self.memory
+        while memory.input_bytes > memory.max_input_bytes:
+            if memory.input_bytes - connection.received_bytes <= memory.max_input_bytes // 2:
+                break
+            if (largest := self._find_largest(attrgetter("received_bytes"), now)) is None:
                 return False
-            largest = max(
-                evictable,
-                key=lambda candidate: (
-                    (candidate.received_bytes + candidate.held_bytes) * (now - candidate.waiting_since + _MIN_AGE_S)
-                ),
-            )
-            largest.evict("buffered-bytes")
+            if largest.has_pipelined():
+                memory.count_limit_hit()
+                largest.drop_pipelined()
+            else:
+                largest.evict_for_memory()
+        while memory.used_bytes - connection.held_bytes > memory.max_bytes:
+            largest = self._find_largest(attrgetter("held_bytes"), now)
+            if largest is None:
+                break
+            largest.evict_for_memory()
         return True
+
+    def _find_largest(self, size_of: Callable[[LimitedConnection], int], now: float) -> LimitedConnection | None:
+        candidates = (
+            candidate
+            for candidate in self._by_activity
+            if size_of(candidate) and (candidate.has_pipelined() or candidate.is_evictable(now))
+        )
+        return max(
+            candidates,
+            key=lambda candidate: size_of(candidate) * (now - candidate.waiting_since + _MIN_AGE_S),
+            default=None,
+        )
 
     async def enforce_timeouts(self) -> None:
         """Check every connection once a second. One timer for all costs less than one for each request."""

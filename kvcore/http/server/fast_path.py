@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Context
 from functools import lru_cache, partial
@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol, TypeVar, final
 import msgspec
 
 from kvcore.access import Grant
-from kvcore.errors import KvcoreError
+from kvcore.errors import KvcoreError, unwrap
 from kvcore.http.browsers import get_page_headers, is_from_browser
 from kvcore.http.headers import (
     READ_OPTION_HEADERS,
@@ -32,7 +32,14 @@ from kvcore.http.headers import (
 from kvcore.http.large_bodies import LARGE_BODY_BYTES, LARGE_RESPONSE_BYTES, LargeResponseThrottle
 from kvcore.http.middleware import Middleware, build_common_headers, internal_error, shutdown_response
 from kvcore.http.problems import problem_response
-from kvcore.http.requests import decode_query_component, parse_patch, parse_put, parse_query, percent_decode
+from kvcore.http.requests import (
+    decode_query_component,
+    estimate_parsed_bytes,
+    parse_patch,
+    parse_put,
+    parse_query,
+    percent_decode,
+)
 from kvcore.http.responses import Response
 from kvcore.http.routes.batch import BatchRunner, parse_batch
 from kvcore.http.routes.kv import build_read_response
@@ -47,8 +54,9 @@ from kvcore.http.writes import (
     check_raw_write_head,
 )
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
+from kvcore.node.memory import MemoryReservation, NoRoomError, acquire_room, get_reservation, response_bytes
 from kvcore.node.runtime import Node
-from kvcore.node.service import Operation, ReadResult, TransactionRequest, Write, WriteResult
+from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
 from kvcore.tracing import (
     REQUEST_CONTEXT,
@@ -118,6 +126,9 @@ class ResponseWriter(Protocol):
     def send_response(self, request: FastRequest, data: bytes) -> None:
         """Write the whole response to the oldest request."""
 
+    def drop_pipelined(self) -> None:
+        """Drop the requests that wait behind the oldest one."""
+
 
 _GroupKey = tuple[bytes, bytes, bytes, bool, bytes | None, bytes | None, bytes, object]
 """What the requests of a group share: method, form, query, whether they may wait for a version, `Host`,
@@ -146,6 +157,7 @@ class FastRequest(msgspec.Struct, eq=False):
     response_started: bool = False
     disconnected: bool = False
     body: bytes = b""
+    head_bytes: int = 0
     key: str = ""
     is_sampled: bool | None = None
     """Whether the request gets spans, and so goes to a handler. None: the node has no tracer."""
@@ -178,6 +190,7 @@ class FastPath:
         self.service = node.service
         self.limits = node.settings.limits
         self.metrics = node.metrics
+        self.memory = node.memory
         # The log takes the trace of a patch or a batch from its task, which a group shares. A `Write` has its own.
         self._targets = _TARGETS if middleware.logs_requests else _TARGETS | _TRANSACTION_TARGETS
         self.throttle = LargeResponseThrottle()
@@ -302,7 +315,8 @@ class _RequestGroup:
         self._is_raw = self._form in _RAW_FORMS
         self._decode_key = percent_decode if self._form == b"/kv/" else decode_query_component
         self._operation = "none"
-        self._send_tasks: list[asyncio.Task[None]] = []
+        self._caller = ""
+        self._tasks: list[asyncio.Task[None]] = []
 
     async def serve(self, requests: list[FastRequest]) -> None:
         """Respond to the requests. An error that is raised is the response to all that have none yet."""
@@ -314,7 +328,7 @@ class _RequestGroup:
         grant = await self._middleware.authorizer.authorize(self._scope)
         if limiter.limits_tokens:
             requests = self._apply_token_limit(requests, grant)
-        self._operation = _OPERATIONS[self._method, self._form]
+        self._operation, self._caller = _OPERATIONS[self._method, self._form], grant.name
         if self._method == b"GET":
             await self._read(requests, grant)
         elif self._method == b"PUT":
@@ -323,6 +337,40 @@ class _RequestGroup:
             await self._patch(requests, grant)
         else:
             await self._run_batches(requests, grant)
+        for task in self._tasks:  # the group holds no values and no room meanwhile
+            await task
+
+    def _reserve_for(self, requests: Sequence[FastRequest]) -> MemoryReservation:
+        """Return an empty reservation. Only that of a single request waits for room."""
+        reservation = MemoryReservation(self._fast_path.memory, self._caller, requests=len(requests))
+        if len(requests) == 1:
+            reservation.on_refusal = requests[0].connection.drop_pipelined
+        return reservation
+
+    def _serve_alone(
+        self,
+        request: FastRequest,
+        respond: Callable[[], Awaitable[Response]],
+        *,
+        held_bytes: int = 0,
+        needed_bytes: int = 0,
+    ) -> None:
+        """Give a request its own task and reservation. It has `held_bytes` already, and waits for `needed_bytes`."""
+        reservation = self._reserve_for([request])
+        reservation.add(held_bytes)
+
+        async def serve() -> None:
+            try:
+                with reservation, _log_context(request):
+                    await reservation.reserve(needed_bytes)
+                    response = await respond()
+            except Exception as error:  # noqa: BLE001 - it becomes the response
+                self.fail(request, error)
+            else:
+                if not request.response_started:  # else its group has failed
+                    self._send([(request, response)])
+
+        self._tasks.append(self._fast_path.start(serve()))
 
     def _apply_request_limits(self, requests: list[FastRequest]) -> list[FastRequest]:
         limiter, other_requests = self._middleware.limiter, self._middleware.active_requests - len(requests)
@@ -363,23 +411,25 @@ class _RequestGroup:
         if has_min_versions or service.cache_is_in_process:
             requests = self._send_ready(requests, await service.read_hits(keys, min_versions))
         if has_min_versions:
-            self._send_tasks += [self._fast_path.start(self._wait_for_version(request)) for request in requests]
+            for request in requests:
+                self._serve_alone(request, partial(self._read_one, request))
         elif requests:
-            async for results in service.iter_reads([request.key for request in requests]):
-                requests = self._send_ready(requests, [results.get(request.key) for request in requests])
-        for task in self._send_tasks:
-            await task
+            with self._reserve_for(requests) as reservation:
+                async for results in service.iter_reads([request.key for request in requests]):
+                    reservation.release()  # each request takes the room for its own value
+                    requests = self._send_ready(requests, [results.get(request.key) for request in requests])
 
-    async def _wait_for_version(self, request: FastRequest) -> None:
-        try:
-            results = await self._fast_path.service.read(
-                [request.key], min_version=request.min_version, wait_s=request.wait_s
-            )
-        except Exception as error:  # noqa: BLE001 - it becomes the response
-            self.fail(request, error)
-        else:
-            if not request.response_started:  # else its group was cancelled
-                self._send_ready([request], results)
+    async def _read_one(self, request: FastRequest) -> Response:
+        service = self._fast_path.service
+        (result,) = await service.read([request.key], min_version=request.min_version, wait_s=request.wait_s)
+        return await self._build_in_turn(request, unwrap(result))
+
+    async def _build_in_turn(self, request: FastRequest, result: ReadResult) -> Response:
+        entry, headers = result.entry, request.read_headers
+        not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
+        if entry is not None and not not_modified:
+            await self._fast_path.throttle.wait(len(entry.value or b""))
+        return build_read_response(result, self._is_raw, int(time.time()), not_modified)
 
     def _send_ready(
         self, requests: list[FastRequest], results: Sequence[ReadResult | KvcoreError | None]
@@ -393,12 +443,15 @@ class _RequestGroup:
             if result is None:
                 remaining.append(request)
             elif not isinstance(result, ReadResult):
-                self.fail(request, result)
+                if isinstance(result, NoRoomError):
+                    self._serve_alone(request, partial(self._read_one, request), needed_bytes=result.size_bytes)
+                else:
+                    self.fail(request, result)
             else:
                 entry, headers = result.entry, request.read_headers
                 not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
                 if entry is not None and not not_modified and (size := len(entry.value or b"")) > LARGE_RESPONSE_BYTES:
-                    self._send_tasks.append(self._fast_path.start(self._send_large(request, result, size)))
+                    self._send_large(request, result, response_bytes(size))
                     continue
                 try:
                     responses.append((request, build_read_response(result, self._is_raw, now_s, not_modified)))
@@ -411,13 +464,12 @@ class _RequestGroup:
             self._send(responses)
         return remaining
 
-    async def _send_large(self, request: FastRequest, result: ReadResult, size: int) -> None:
-        await self._fast_path.throttle.wait(size)
-        if not request.response_started:  # else its group has failed
-            try:
-                self._send([(request, build_read_response(result, self._is_raw, int(time.time())))])
-            except Exception as error:  # noqa: BLE001 - as above
-                self.fail(request, error)
+    def _send_large(self, request: FastRequest, result: ReadResult, size_bytes: int) -> None:
+        """Keep a value until its turn. Without room, drop it, and read it again when there is some."""
+        if size_bytes <= self._fast_path.memory.spare_bytes:
+            self._serve_alone(request, partial(self._build_in_turn, request, result), held_bytes=size_bytes)
+        else:
+            self._serve_alone(request, partial(self._read_one, request), needed_bytes=size_bytes)
 
     # --- writes -------------------------------------------------------------------------------------------------------
 
@@ -474,87 +526,103 @@ class _RequestGroup:
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         requests = _filter_pending(requests)
-        on_early_result = partial(self._send_early_result, requests, patches, build_patch_response)
-        results = await self._fast_path.service.patch(patches, caller=grant.name, on_early_result=on_early_result)
-        self._send_results(requests, patches, build_patch_response, results)
+        service = self._fast_path.service
+        with self._reserve_for(requests):
+            await self._transact(requests, patches, partial(service.patch, caller=grant.name), build_patch_response)
 
     async def _run_batches(self, requests: list[FastRequest], grant: Grant) -> None:
         """Pass all transactions to the service in one call. Other batches get a task each, if there are several."""
         fast_path, query = self._fast_path, _parse_shared_query(self._query, WriteQuery)
         runner = BatchRunner(fast_path.service, fast_path.limits, fast_path.metrics, grant, query.ack)
         transactions: dict[FastRequest, TransactionRequest] = {}
-        for request in requests:
-            try:
-                idempotency_key = runner.check_head(request.headers.items())
-                operations, is_atomic = parse_batch(request.body, fast_path.limits, idempotency_key)
-                if is_atomic:
-                    transactions[request] = runner.build_transaction(operations, idempotency_key)
-                elif len(requests) == 1:
-                    await self._run_independently(runner, request, operations)
-                else:
-                    self._send_tasks.append(fast_path.start(self._run_independently(runner, request, operations)))
-            except Exception as error:  # noqa: BLE001 - as above
-                self.fail(request, error)
-        if transactions:
-            await self._transact(runner, transactions)
-        for task in self._send_tasks:
-            await task
-
-    async def _transact(self, runner: BatchRunner, transactions: Mapping[FastRequest, TransactionRequest]) -> None:
-        requests, build = list(transactions), runner.build_transaction_response
-        operations = [transaction.operations for transaction in transactions.values()]
-        on_early_result = partial(self._send_early_result, requests, operations, build)
-        try:
-            results = await runner.service.transact_many(list(transactions.values()), on_early_result=on_early_result)
-        except Exception as error:  # noqa: BLE001 - it says nothing about the other batches of the group
+        with self._reserve_for(requests) as parsed:
             for request in requests:
-                self.fail(request, error)
-        else:
-            self._send_results(requests, operations, build, results)
+                try:
+                    headers, size_bytes = request.headers.items(), estimate_parsed_bytes(request.body, fast_path.limits)
+                    idempotency_key = runner.check_head(headers)
+                    if not parsed.take(size_bytes):
+                        self._serve_alone(
+                            request, partial(self._run_batch, runner, request, idempotency_key, size_bytes)
+                        )
+                        continue
+                    operations, is_atomic = parse_batch(request.body, fast_path.limits, idempotency_key)
+                    if is_atomic:
+                        transactions[request] = runner.build_transaction(operations, idempotency_key)
+                    elif len(requests) == 1:
+                        with _log_context(request):
+                            response = await runner.run_independently(operations, headers)
+                        parsed.release()
+                        self._send([(request, response)])
+                    else:
+                        self._serve_alone(
+                            request, partial(runner.run_independently, operations, headers), held_bytes=size_bytes
+                        )
+                        parsed.give_back(size_bytes)
+                except Exception as error:  # noqa: BLE001 - as above
+                    self.fail(request, error)
+            if transactions:
+                await self._transact(
+                    list(transactions),
+                    list(transactions.values()),
+                    runner.service.transact_many,
+                    lambda transaction, result: runner.build_transaction_response(transaction.operations, result),
+                )
 
-    async def _run_independently(self, runner: BatchRunner, request: FastRequest, operations: list[Operation]) -> None:
+    async def _run_batch(
+        self, runner: BatchRunner, request: FastRequest, idempotency_key: bytes, size_bytes: int
+    ) -> Response:
+        await acquire_room(size_bytes)
+        operations, is_atomic = parse_batch(request.body, self._fast_path.limits, idempotency_key)
+        return await runner.run(operations, is_atomic, idempotency_key, request.headers.items())
+
+    async def _transact(
+        self,
+        requests: Sequence[FastRequest],
+        items: Sequence[Item],
+        run: Callable[..., Awaitable[Sequence[Result]]],
+        build: Callable[[Item, Result], Response],
+    ) -> None:
+        """Run the patches or transactions of requests in the current reservation, and respond.
+
+        Those that find no room for their values run again alone, where they can wait for it.
+        """
+        pending, reservation = dict(enumerate(requests)), get_reservation()
+
+        async def run_again(item: Item) -> Response:
+            (result,) = await run([item])
+            return build(item, result)
+
+        def build_due(results: Iterable[tuple[int, Result]]) -> Iterator[tuple[FastRequest, Response]]:
+            for position, result in results:
+                if (request := pending.pop(position, None)) is None or request.response_started:
+                    continue
+                if isinstance(result, NoRoomError) and result.outcome == "not-applied" and not reservation.may_wait:
+                    held_bytes = estimate_parsed_bytes(request.body, self._fast_path.limits)
+                    self._serve_alone(request, partial(run_again, items[position]), held_bytes=held_bytes)
+                    continue
+                try:
+                    yield request, build(items[position], result)
+                except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the others
+                    self.fail(request, error)
+
         try:
-            with _log_context(request):
-                response = await runner.run_independently(operations, request.headers.items())
-        except Exception as error:  # noqa: BLE001 - it becomes the response
-            self.fail(request, error)
-        else:
-            if not request.response_started:  # else its group was cancelled
-                self._send([(request, response)])
-
-    def _send_early_result(
-        self,
-        requests: Sequence[FastRequest],
-        items: Sequence[Item],
-        build: Callable[[Item, Result], Response],
-        position: int,
-        result: Result,
-    ) -> None:
-        """Respond to one request, while others of its group wait for a queued write."""
-        self._send_results([requests[position]], [items[position]], build, [result])
-
-    def _send_results(
-        self,
-        requests: Sequence[FastRequest],
-        items: Sequence[Item],
-        build: Callable[[Item, Result], Response],
-        results: Sequence[Result],
-    ) -> None:
-        """Build and send the responses that are due. A large one is sent before the next is built, to limit memory."""
-        responses = []
-        for request, item, result in zip(requests, items, results, strict=True):
-            if request.response_started:
-                continue
-            try:
-                response = build(item, result)
-            except Exception as error:  # noqa: BLE001 - a damaged entry must not fail the others
+            results = await run(items, on_early_result=lambda *result: self._send_in_chunks(build_due([result])))
+        except Exception as error:  # noqa: BLE001 - it says nothing about the other requests of the group
+            for request in pending.values():
                 self.fail(request, error)
-                continue
-            responses.append((request, response))
-            if len(response.body) > LARGE_RESPONSE_BYTES or len(responses) == _RESPONSE_CHUNK_SIZE:
-                self._send(responses)
-                responses = []
-        self._send(responses)
+        else:
+            reservation.release()  # the connections count what their clients do not take
+            self._send_in_chunks(build_due(enumerate(results)))
+
+    def _send_in_chunks(self, responses: Iterable[tuple[FastRequest, Response]]) -> None:
+        """Send responses as they are built. A large one is sent before the next is built, to limit memory."""
+        chunk = []
+        for request, response in responses:
+            chunk.append((request, response))
+            if len(response.body) > LARGE_RESPONSE_BYTES or len(chunk) == _RESPONSE_CHUNK_SIZE:
+                self._send(chunk)
+                chunk = []
+        self._send(chunk)
 
     # --- responses ----------------------------------------------------------------------------------------------------
 

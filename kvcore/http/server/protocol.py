@@ -12,14 +12,12 @@ from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrad
 
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
-from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
-from kvcore.http.middleware import ABORT, LIMIT_UNSENT, LONG_LIVED, SAMPLED, SEND_RESPONSE
+from kvcore.http.middleware import DROP_PIPELINED, EVICT, LONG_LIVED, SAMPLED, SEND_RESPONSE
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
-from kvcore.http.server.connections import ConnectionManager, LimitedConnection, WaitState
+from kvcore.http.server.connections import UNCOUNTED_BYTES, ConnectionManager, LimitedConnection, WaitState
 from kvcore.http.server.fast_path import FastRequest
-from kvcore.http.server.system import limit_unsent_bytes
 from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
 from kvcore.node.metrics.families import Limit
 
@@ -33,7 +31,11 @@ _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
 """The maximum length of a path that is decoded here. Only paths of keys are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
-_MAX_WATCHER_BYTES: Final = 16 << 10
+# The memory of a parsed head is far more than its bytes on the wire.
+_REQUEST_BYTES: Final = 3072
+_HEADER_BYTES: Final = 192
+_TARGET_COPIES: Final = 6
+"""As it has arrived, as a path, and as a key with up to four bytes for each character."""
 _HEAD_TOO_LARGE: Final = problem(
     "header-too-large", f"a request has at most {MAX_HEAD_BYTES} bytes of headers, and {_MAX_HEADERS} headers"
 )
@@ -62,27 +64,32 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         self._unparsed_bytes = 0  # at least as many bytes as have arrived of a head or trailer that is not complete
         self._ignores_input = self._is_half_closed = self._has_eof = False
         self.is_new = True
-        self.received_bytes = self.unread_bytes = self.held_bytes = 0
+        self.received_bytes = self.unread_bytes = 0
+        self.responses = None
         self.waiting_since = self.loop.time()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Accept a connection, or refuse it if there are too many."""
         has_capacity = self.manager.reserve_connection(self.waiting_since)
         super().connection_made(transport)
+        self.transport.set_write_buffer_limits(UNCOUNTED_BYTES, 0)
         self.manager.mark_active(self)
         if not has_capacity:
             self.refuse(problem_response(OverloadedError("there are too many connections: try again")), "connections")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Tell every request that its client is gone."""
-        self.parser = cast(
-            "HttpRequestParser", None
-        )  # it refers to this object: free both without a garbage collection
-        self.last_request = None
         super().connection_lost(exc)
         self.manager.remove(self)
-        self._disconnect_requests()
-        self.set_buffered(0, 0)
+        request = self._pending[0] if self._is_serving else None
+        is_running = request is not None and not (request.disconnected or request.response_started)
+        self._release()
+        if request is not None and is_running and _size_of(request) > UNCOUNTED_BYTES:
+            # It goes on without its client, so it counts until it ends.
+            self.received_bytes = _size_of(request)
+            self.manager.memory.input_bytes += self.received_bytes
+            if isinstance(request, AsgiRequest) and request.task is not None:
+                request.task.add_done_callback(lambda _: self._count_input())
 
     # --- reading requests ---------------------------------------------------------------------------------------------
 
@@ -159,25 +166,31 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         fast_request = None
         if fast_path is not None and parser.get_http_version() == "1.1":
             fast_request = fast_path.match_request(self, method, self.url, self.headers, keep_alive)
+        head_bytes = (
+            _REQUEST_BYTES + _TARGET_COPIES * len(self.url) + self._header_bytes + _HEADER_BYTES * self._header_count
+        )
+        if head_bytes > UNCOUNTED_BYTES:
+            self._check_room(head_bytes)
         if fast_request is None:
-            self._begin_asgi(keep_alive)
+            self._begin_asgi(keep_alive, head_bytes)
         elif fast_request.is_sampled:  # spans need a task for each request
-            self._begin_asgi(keep_alive, is_sampled=True)
+            self._begin_asgi(keep_alive, head_bytes, is_sampled=True)
         else:
+            fast_request.head_bytes = head_bytes
             self.last_request = fast_request
             self._pending.append(fast_request)
         self._parse_state = "body"
         self._header_count = self._header_bytes = 0
         self.waiting_since = self.loop.time()
 
-    def _begin_asgi(self, keep_alive: bool, *, is_sampled: bool | None = None) -> AsgiRequest:
+    def _begin_asgi(self, keep_alive: bool, head_bytes: int, *, is_sampled: bool | None = None) -> AsgiRequest:
         """Turn the head into a request for the application. `is_sampled`: see `FastRequest`."""
         self._check_headers()
         version = self.parser.get_http_version()
         scope = self.build_scope(self.parser.get_method().decode(), version, self.headers)
         scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
-        scope[SEND_RESPONSE], scope[ABORT] = self._send_handler_response, self._abort
-        scope[LIMIT_UNSENT] = self._limit_unsent
+        scope[SEND_RESPONSE], scope[EVICT] = self._send_handler_response, self.evict_for_memory
+        scope[DROP_PIPELINED] = self.drop_pipelined
         if is_sampled is not None:
             scope[SAMPLED] = is_sampled
         expects_continue = version == "1.1" and any(  # RFC 9110, section 10.1.1
@@ -186,6 +199,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         # A client that expects 100 may send its body after another response, or not: the next request cannot be found.
         keep_alive = keep_alive and version != "1.0" and not expects_continue
         request = self.last_request = AsgiRequest(self, scope, keep_alive=keep_alive, expects_continue=expects_continue)
+        request.head_bytes = head_bytes
         self._pending.append(request)
         self._serve_next()
         return request
@@ -195,7 +209,9 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         request = self.last_request
         if type(request) is FastRequest and self._parse_state == "body":
             self._pending.pop()
-            self._begin_asgi(request.keep_alive, is_sampled=request.is_sampled).feed_body(request.body)
+            self._begin_asgi(request.keep_alive, request.head_bytes, is_sampled=request.is_sampled).feed_body(
+                request.body
+            )
 
     def _check_headers(self) -> None:
         """Refuse a request if a proxy could see the end of its body elsewhere."""
@@ -213,6 +229,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         self.record_progress(len(body))
         if type(self.last_request) is FastRequest:
             self.last_request.body += body
+            if 2 * len(self.last_request.body) > UNCOUNTED_BYTES:
+                self._check_room(_size_of(self.last_request))
         elif self.last_request is not None:
             self.last_request.feed_body(body)
 
@@ -255,12 +273,15 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
     def send_response(self, request: FastRequest | AsgiRequest, data: bytes) -> None:
         """Write the whole response to the oldest request, and continue with the next one."""
         if not (request.disconnected or self.transport.is_closing()):
-            self.transport.write(data)
-            if len(data) > LARGE_RESPONSE_BYTES:
-                self.record_large_write(len(data))
+            if len(data) > UNCOUNTED_BYTES:
+                self.write_counted(data)
+            else:
+                self.transport.write(data)
             if not request.keep_alive:
                 self.close()
             self.on_response_complete()
+        else:
+            self._count_input()
 
     def on_response_complete(self) -> None:
         """Continue with the next request."""
@@ -269,29 +290,26 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         if self._is_half_closed:
             return
         if not self._pending:
-            self.set_buffered(self._partial_head_bytes, self.unread_bytes)
             self.last_request = None
-            if not self._parse_state:  # an idle connection keeps no head, which may be large
+            if self._parse_state != "head":  # an idle connection keeps no head, which may be large
                 self.url, self.headers = b"", []
+        self._count_input()
         if self.flow.read_paused:
             self.flow.resume_reading()
         if self._pending:
             self._serve_next()
 
-    def _limit_unsent(self) -> None:
-        limit_unsent_bytes(self.transport)
-
     def pause_writing(self) -> None:
         """Note that the client does not read its responses as fast as it gets them."""
         super().pause_writing()
         self.waiting_since = self.loop.time()
-        self.set_buffered(self.received_bytes, self.transport.get_write_buffer_size())
-        self.manager.reserve_bytes(self, self.waiting_since)
+        self.set_unread(self.transport.get_write_buffer_size())
+        self.manager.make_room(self, self.waiting_since)
 
     def resume_writing(self) -> None:
-        """Go on: the client has read nearly everything."""
+        """Go on: the client has read everything."""
         super().resume_writing()
-        self.set_buffered(self.received_bytes, 0)
+        self.set_unread(0)
         self._serve_next()
 
     def is_closing(self) -> bool:
@@ -308,25 +326,54 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         rest.
         """
         if not self.is_closing():
-            self._ignores_input = self._is_half_closed = True
+            self._is_half_closed = True
             self._disconnect_requests()
-            self.set_buffered(0, self.unread_bytes)
             self.waiting_since = self.loop.time()
             self.flow.resume_reading()
             self.transport.write_eof()
             if self._has_eof:
                 self.transport.close()
 
-    def _abort(self) -> None:
-        self._disconnect_requests()
+    def abort(self) -> None:
+        """Close the connection at once, and drop all that it holds."""
+        self._release()
         self.transport.abort()
 
+    def _release(self) -> None:
+        self._disconnect_requests()
+        self.unread_bytes = 0
+        if self.responses is not None:
+            self.responses.close()
+
     def _disconnect_requests(self) -> None:
+        """Tell the current request that its client is gone, and drop the others."""
         for request in self._pending:
             if type(request) is FastRequest:
                 request.disconnected = True
             else:
                 request.disconnect()
+        self._stop_reading(keep=int(self._is_serving))
+        self._count_input()
+
+    def _stop_reading(self, *, keep: int) -> None:
+        """Ignore further input, and free all requests but the first ones."""
+        self._ignores_input, self._parse_state = True, ""
+        # The parser has a part of a head. It also refers to this object: free both without a garbage collection.
+        self.parser = cast("HttpRequestParser", None)
+        self.url, self.headers, self.last_request = b"", [], None
+        while len(self._pending) > keep:
+            self._pending.pop()
+
+    def has_pipelined(self) -> bool:
+        """Return True if requests wait behind the one that is being served."""
+        return len(self._pending) + (self._parse_state == "head") > 1
+
+    def drop_pipelined(self) -> None:
+        """Drop these requests, and close after the current response. The client sends them again."""
+        if self.has_pipelined():
+            self._stop_reading(keep=1)
+            self._pending[0].keep_alive = False
+            self._count_input()
 
     def eof_received(self) -> bool:
         """Return True to keep the connection until a client that has stopped sending has its responses."""
@@ -372,6 +419,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         earlier_requests = [request for request in self._pending if request is not refused_request]
         if earlier_requests:
             earlier_requests[-1].keep_alive = False
+            self._stop_reading(keep=len(earlier_requests))
+            self._count_input()
             return
         if not (has_response or is_deleting):
             self.transport.write(response.encode(b"date: %s\r\n" % http_date(int(time.time())), keep_alive=False))
@@ -386,31 +435,48 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         if self._has_eof and self._is_watching():  # the client left before its stream began
             self.transport.close()
         self._move_upload_to_asgi()
+        self._count_input()
         super().check(now)
 
     def is_evictable(self, now: float) -> bool:
-        """Include a watcher that has sent a lot of data, because its bytes count for as long as it watches."""
-        return super().is_evictable(now) or (self.received_bytes > _MAX_WATCHER_BYTES and self._is_watching())
+        """Include a watcher with a large head, because its bytes count for as long as it watches."""
+        return super().is_evictable(now) or (self.received_bytes > UNCOUNTED_BYTES and self._is_watching())
 
     def _enforce_buffer_limits(self, size: int) -> None:
         """Refuse an endless request head, and data that exceeds the buffer limit."""
         self._unparsed_bytes += size
         if self._unparsed_bytes > 2 * MAX_HEAD_BYTES:
             self.refuse(_HEAD_TOO_LARGE, "head-size")
-        if self._ignores_input:
-            return
-        self.set_buffered(self.received_bytes + size if self._pending else self._partial_head_bytes, self.unread_bytes)
-        if self.manager.buffered_bytes > self.manager.max_buffered_bytes and not self.manager.reserve_bytes(
-            self, self.loop.time()
-        ):
-            self.refuse(
-                problem_response(OverloadedError("too many bytes are being received: try again")), "buffered-bytes"
-            )
+        self._count_input()
+        memory = self.manager.memory
+        if memory.input_bytes > memory.max_input_bytes:
+            self._refuse_without_room(self.received_bytes)
 
-    @property
-    def _partial_head_bytes(self) -> int:
-        """The bytes received of an incomplete request head."""
-        return self._unparsed_bytes if self._parse_state == "head" else 0
+    def _check_room(self, size_bytes: int) -> None:
+        """Stop the parser if there is no room for a request. Once it is complete, it can no longer be refused."""
+        memory = self.manager.memory
+        if memory.input_bytes > memory.max_input_bytes:
+            self._refuse_without_room(size_bytes)
+            if self._ignores_input:
+                raise ValueError
+
+    def _refuse_without_room(self, size_bytes: int) -> None:
+        if not self.manager.make_room(self, self.loop.time()) and size_bytes > UNCOUNTED_BYTES:
+            error = OverloadedError("too many bytes are being received: try again")
+            self.refuse(problem_response(error), "buffered-bytes")
+
+    def _count_input(self) -> None:
+        """Count the memory of the requests. A body that the application has taken counts in its reservation."""
+        received_bytes = 0
+        for request in self._pending:
+            if not request.disconnected:
+                received_bytes += _size_of(request)
+        if self._parse_state == "head":
+            received_bytes += self._unparsed_bytes + _HEADER_BYTES * self._header_count
+        elif self._parse_state and self._unparsed_bytes > UNCOUNTED_BYTES:  # it may be a part of a trailer
+            received_bytes += max(0, self._unparsed_bytes - len(self.last_request.body if self.last_request else b""))
+        self.manager.memory.input_bytes += received_bytes - self.received_bytes
+        self.received_bytes = received_bytes
 
     def wait_state(self) -> WaitState | None:
         """Return what the client keeps the node waiting for. None: the node works on a request."""
@@ -423,6 +489,11 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         if self._pending:
             return None
         return "head" if self._parse_state else "request"
+
+
+def _size_of(request: FastRequest | AsgiRequest) -> int:
+    """Return the memory of a request. The fast path copies the value from the body."""
+    return request.head_bytes + len(request.body) * (2 if type(request) is FastRequest else 1)
 
 
 def _split_target(target: bytes) -> tuple[str, bytes, bytes]:

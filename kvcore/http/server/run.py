@@ -98,7 +98,7 @@ class InstanceServer(UvicornServer):
     pages: tuple[tuple[str, str], ...] = (("health", "/health"), ("metrics", "/metrics"))
 
     def __init__(self, app: ASGIApp, instance: Instance, shutdown_s: float) -> None:
-        self.connections = ConnectionManager(instance.settings, instance.metrics)
+        self.connections = ConnectionManager(instance.settings, instance.metrics, instance.memory)
         super().__init__(app, HttpProtocol, self.connections, shutdown_s)
         self._instance = instance
 

@@ -20,8 +20,6 @@ from uvicorn.protocols.http.httptools_impl import RequestResponseCycle
 from uvicorn.protocols.utils import get_local_addr, get_remote_addr
 from uvicorn.server import ServerState
 
-from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
-
 __all__ = ("AsgiRequest", "ServerState", "UvicornProtocol", "UvicornServer")
 
 _UVICORN_LOG: Final = logging.getLogger("uvicorn.error")
@@ -105,8 +103,8 @@ class UvicornProtocol(asyncio.Protocol, ABC):
         """Continue with the next request."""
 
     @abstractmethod
-    def record_large_write(self, size: int) -> None:
-        """Note that `size` bytes were written to the transport at once."""
+    def write_counted(self, *parts: bytes) -> None:
+        """Write to the transport, and count what the client does not take."""
 
     @abstractmethod
     def close(self) -> None:
@@ -154,7 +152,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
 
     def start_request(self, request: AsgiRequest) -> None:
         """Run the application in a task, which the server waits for when it stops."""
-        task = self.loop.create_task(request.run_asgi(self._app))
+        task = request.task = self.loop.create_task(request.run_asgi(self._app))
         self.server_state.tasks.add(task)
         task.add_done_callback(self.server_state.tasks.discard)
 
@@ -170,6 +168,8 @@ class AsgiRequest(RequestResponseCycle):
     """The body is not complete yet."""
     response_started: bool
     disconnected: bool
+    body: bytearray
+    """What has arrived, and the application has not taken yet."""
 
     def __init__(self, connection: UvicornProtocol, scope: Any, *, keep_alive: bool, expects_continue: bool) -> None:
         super().__init__(
@@ -185,6 +185,8 @@ class AsgiRequest(RequestResponseCycle):
             keep_alive=keep_alive,
             on_response=connection.on_response_complete,
         )
+        self.head_bytes = 0  # the memory of the request without its body
+        self.task: asyncio.Task[None] | None = None
 
     def feed_body(self, data: bytes) -> None:
         """Pass on a part of the body. Pause reading if the application falls behind."""
@@ -219,7 +221,7 @@ class _ResponseTransport:
     def __init__(self, connection: UvicornProtocol, scope: dict[str, Any]) -> None:
         self.close = connection.close
         self.is_closing = connection.is_closing
-        self._record_large_write = connection.record_large_write
+        self._write_counted = connection.write_counted
         self._transport = connection.transport
         self._has_body = scope["method"] != "HEAD"
         self._is_http_10 = scope["http_version"] == "1.0"
@@ -234,9 +236,7 @@ class _ResponseTransport:
             size, _, rest = data.partition(b"\r\n")
             data = rest[: int(size or b"0", 16)]
         if self._head or data:
-            self._transport.writelines((self._head, data))
-        if len(data) > LARGE_RESPONSE_BYTES:
-            self._record_large_write(len(data))
+            self._write_counted(self._head, data)
         self._head = b""
 
     def _write_head(self, head: bytes) -> None:

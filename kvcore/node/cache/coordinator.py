@@ -12,9 +12,10 @@ import itertools
 import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import aclosing
 from typing import Any, Final, Self
 
-from kvcore.backends import Cache, Capability, InstallRequest, RefreshRequest, ReserveRequest, require
+from kvcore.backends import MAX_READ_BYTES, Cache, Capability, InstallRequest, RefreshRequest, ReserveRequest, require
 from kvcore.backends.slots import Reservation
 from kvcore.config.settings import NO_CACHE
 from kvcore.errors import KvcoreError, UnavailableError
@@ -159,7 +160,7 @@ class CacheCoordinator:
     def read_all(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
         """Return what `read` yields for the first keys, or for all. May raise `UnavailableError`."""
         if not self.is_in_process:
-            return self._reads.many(keys)
+            return _read_first(self._reads, keys)
         self._observe_read(len(keys))
         return self._read(keys)
 
@@ -213,6 +214,10 @@ class CacheCoordinator:
     def peek(self, keys: Sequence[str]) -> CachedChunks:
         """Yield what `read` does, even if the circuit breaker is open. Transactions find accepted writes with this."""
         return self._peeks.iter_results(keys)
+
+    def peek_first(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
+        """Return what `peek` yields for the first keys, or for all. It reads no further while the caller is busy."""
+        return _read_first(self._peeks, keys)
 
     async def reserve(self, keys: Iterable[str]) -> Leases:
         """Announce writes: take the leases on keys, also from others.
@@ -356,6 +361,18 @@ class CacheCoordinator:
                     logger.debug("could not release leases, which will expire: %s", error)
         finally:
             self._release_task = None
+
+
+async def _read_first(batcher: Batcher[str, Entry | None], keys: Sequence[str]) -> list[Entry | KvcoreError | None]:
+    """Read keys until their values have `MAX_READ_BYTES`."""
+    entries: list[Entry | KvcoreError | None] = []
+    async with aclosing(batcher.iter_results(keys)) as chunks:
+        async for chunk in chunks:
+            entries += [entry for _, entry in chunk]
+            sizes = (len(entry.value or b"") for entry in entries if isinstance(entry, Entry))
+            if len(entries) < len(keys) and sum(sizes) > MAX_READ_BYTES:
+                break
+    return entries
 
 
 def build_refreshes(

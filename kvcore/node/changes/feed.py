@@ -38,7 +38,7 @@ _ROUND_DELAY_S: Final = 0.01
 _MAX_READS_PER_ROUND: Final = 3
 """Reads in one round. Further watchers that are behind take turns, so they cannot take all connections to the store."""
 _MAX_PAGE_BYTES: Final = 2 << 20
-"""Less than for a listing, because the pages of all watchers share `limits.watcher_bytes`."""
+"""Less than for a listing, because many watchers may get a page at the same moment."""
 _TRIM_INTERVAL_S: Final = 60.0
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from sys import getsizeof
 from typing import Final
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
@@ -11,6 +12,7 @@ from kvcore.model import Ack
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
+from kvcore.node.memory import RESERVATION
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.path import WritePath
@@ -23,6 +25,8 @@ _PREFIX_TIMEOUT_S: Final = 2.0
 """The timeout of each call that prepares a deletion by prefix."""
 _MAX_SCAN_MS: Final = 30_000
 """A scan of the cache must end before the cache forgets its floor."""
+_ITEM_BYTES: Final = 512
+"""The memory of a listed key and of its part of the response, without the key itself."""
 
 
 class PrefixOperations:
@@ -44,7 +48,7 @@ class PrefixOperations:
         self._validator = validator
         self._write_path = write_path
         self._backlog = backlog
-        self._scan = store.guarded("scan", self._scan_store)
+        self._guarded_scan = store.guarded("scan", self._scan_store)
 
     async def scan(self, prefix: str, key_range: KeyRange, *, after: str | None, limit: int) -> ScanPage:
         """Return a page of keys. See `KeyValueService.scan`."""
@@ -81,6 +85,17 @@ class PrefixOperations:
         require(self._store.backend, Capability.LISTING)
         if prefix:
             self._validator.check_key(prefix)
+
+    async def _scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        """Return a page that counts in the reservation of the request. Without room, wait and read it again."""
+        reservation = RESERVATION.get()
+        while True:
+            page = await self._guarded_scan(key_range, limit)
+            size_bytes = sum(_ITEM_BYTES + getsizeof(item.key) + len(item.media_type) for item in page.items)
+            if reservation is None or reservation.take(size_bytes):
+                return page
+            del page
+            await reservation.reserve(size_bytes)
 
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
         return await require(self._store.backend, Capability.LISTING).scan(key_range, limit)

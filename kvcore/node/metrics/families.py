@@ -91,7 +91,6 @@ Limit = Literal[
     "waiting-readers",
     "watchers",
     "token-watchers",
-    "watcher-bytes",
     "connections",
     "buffered-bytes",
     "head-size",
@@ -123,7 +122,7 @@ class HttpMetrics:
         ).labels()
         self.buffered = families.gauge(
             "kvcore_http_buffered_bytes",
-            "Bytes of requests without a response, and of responses that clients have not read. limits.buffered_bytes is the limit.",
+            "Memory of requests, of the values that they read, and of unread responses. limits.buffered_bytes is the limit.",
         ).labels()
         self._limited = families.counter(
             "kvcore_http_limited_total",
@@ -243,10 +242,6 @@ class ChangeMetrics:
     def __init__(self, families: MetricFamilies) -> None:
         self.watchers = families.gauge(
             "kvcore_watchers", "Open requests for /changes. limits.watchers is the limit."
-        ).labels()
-        self.watcher_bytes = families.gauge(
-            "kvcore_watcher_bytes",
-            "Bytes of the pages that are being sent to watchers. limits.watcher_bytes is the limit.",
         ).labels()
         self.delay = families.histogram(
             "kvcore_change_delay_seconds",

@@ -31,11 +31,13 @@ from kvcore.errors import (
     ResponseTooLargeError,
     UnavailableError,
     VersionNotReachedError,
+    copy_error,
     read_only_call,
 )
 from kvcore.model import ZERO, Entry, Version, version_stamp
 from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
 from kvcore.node.clock import HybridClock, purge_horizon
+from kvcore.node.memory import RESERVATION, MemoryReservation, NoRoomError, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated
@@ -119,7 +121,22 @@ class ReadPath:
         """Return a result or an error for each key. See `KeyValueService.read`."""
         if min_version != ZERO and self._clock.is_ahead(min_version):
             raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
-        on_entry = None if max_bytes == math.inf else _ByteBudget(max_bytes).consume
+        reservation = RESERVATION.get()
+        while True:
+            counter = _ValueCounter(max_bytes, min_version, reservation)
+            results = await self._read_once(keys, min_version, wait_s, from_store, counter.count)
+            if reservation is None or not counter.lacks_room:
+                return results
+            del results  # wait without the values
+            reservation.give_back(counter.taken_bytes)
+            try:
+                await reservation.reserve(counter.estimate(len(keys)))
+            except NoRoomError as error:
+                return [copy_error(error) for _ in keys]
+
+    async def _read_once(
+        self, keys: Sequence[str], min_version: Version, wait_s: float, from_store: bool, on_entry: EntryCallback
+    ) -> list[ReadResult | KvcoreError]:
         hits: Sequence[ReadResult | None] = [None] * len(keys)
         if self._cache.is_in_process and not from_store:
             hits = await self.read_hits(keys, [min_version] * len(keys), on_entry)
@@ -203,11 +220,15 @@ class ReadPath:
         elif self._invalidator.trusts_cache():
             async for chunk in self._cache.read(keys, on_entry):
                 yield self._collect_hits(list(chunk), min_version, now_ms, remaining, expired)
+                del chunk  # it may have an outdated value, and the wait for a newer one may be long
             if expired:
                 yield await self._revalidate(expired, min_version, now_ms, remaining)
         else:
-            async for chunk in self._cache.read(keys, on_entry):
-                yield await self._revalidate(dict(chunk), min_version, now_ms, remaining)
+            # The values add up while the store is asked, so they count even if the caller would hold none.
+            count = on_entry or _ValueCounter(math.inf, min_version, RESERVATION.get()).count
+            cached = {key: entry async for chunk in self._cache.read(keys, count) for key, entry in chunk}
+            yield await self._revalidate(cached, min_version, now_ms, remaining)
+            del cached
             # Another reader's fill could be stale too, so do not wait for one.
             remaining = {
                 key: "bypass" if cache_status == "miss" else cache_status for key, cache_status in remaining.items()
@@ -233,9 +254,9 @@ class ReadPath:
                 async for entries in chunks:
                     yield self._build_results(entries, remaining, now_ms)
         else:
-            entries = await _merge_chunks(miss_reads) | await _merge_chunks(bypass_reads)
+            entries = await _merge_chunks(miss_reads, min_version) | await _merge_chunks(bypass_reads, min_version)
             results = self._build_results(entries, remaining, now_ms)
-            yield results | await self._reread_outdated(entries, remaining, min_version, wait_s)
+            yield results | await self._reread_outdated(entries, remaining, min_version, wait_s, on_entry)
 
     def _collect_hits(
         self,
@@ -254,10 +275,10 @@ class ReadPath:
         for (key, entry), hit in zip(cached, hits, strict=True):
             if hit is not None:
                 results[key] = hit
-            elif isinstance(entry, ResponseTooLargeError):
+            elif isinstance(entry, (ResponseTooLargeError, NoRoomError)):
                 results[key] = entry
             elif isinstance(entry, Entry) and entry.version >= min_version:
-                expired[key] = entry
+                expired[key] = Entry(entry.version)  # its value is of no use
             elif isinstance(entry, KvcoreError):
                 remaining[key] = "bypass"
                 self._reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
@@ -321,6 +342,7 @@ class ReadPath:
         cache_statuses: Mapping[str, CacheStatus],
         min_version: Version,
         wait_s: float,
+        on_entry: EntryCallback | None,
     ) -> dict[str, ReadResult | KvcoreError]:
         """Wait for the entries that are older than `min_version`, and read them again."""
         outdated = {
@@ -336,7 +358,7 @@ class ReadPath:
         )
         deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
         reached, now_ms = [key for key in outdated if key not in timed_out], self._clock.now_ms()
-        newer = await _merge_chunks(self._from_store(reached, deadline_at))
+        newer = await _merge_chunks(self._from_store(reached, deadline_at, on_entry), ZERO)
         return self._build_results(dict.fromkeys(timed_out, error) | newer, cache_statuses, now_ms)
 
     async def wait_for_versions(self, min_versions: Mapping[str, Version], wait_s: float) -> set[str]:
@@ -424,25 +446,47 @@ class ReadPath:
         return [entry or Entry(ZERO) for entry in await self._store_get(keys)]
 
 
-class _ByteBudget:
-    """Stops a read when its values have too many bytes. A single value is never too large."""
+class _ValueCounter:
+    """Counts the values of a read as they arrive, and stops it at `max_bytes` or when its reservation cannot grow.
 
-    def __init__(self, max_bytes: float) -> None:
+    A single value is never too large. Values that are older than `min_version` are dropped, so they do not count.
+    """
+
+    def __init__(self, max_bytes: float, min_version: Version, reservation: MemoryReservation | None) -> None:
         self._max_bytes = max_bytes
-        self._total = 0
+        self._min_version = min_version
+        self._reservation = reservation
+        self._total = self._count = self.taken_bytes = 0
+        self.lacks_room = False
 
-    def consume(self, entry: Entry | None) -> None:
+    def count(self, entry: Entry | None) -> None:
         """Count an entry.
 
         Raises:
-            ResponseTooLargeError: it does not fit.
+            ResponseTooLargeError: it exceeds `max_bytes`.
+            NoRoomError: the node has no room for it now.
         """
-        size = len(entry.value) if entry is not None and entry.value is not None else 0
-        if self._total and self._total + size > self._max_bytes:
+        if entry is None or entry.value is None or entry.version < self._min_version:
+            return
+        if self.lacks_room:
+            raise NoRoomError(response_bytes(len(entry.value)))
+        if self._total and self._total + len(entry.value) > self._max_bytes:
             raise ResponseTooLargeError(
                 f"the values of one batch may have {self._max_bytes} bytes together: read this key in another request"
             )
-        self._total += size
+        self._total += len(entry.value)
+        self._count += 1
+        if self._reservation is not None:
+            size_bytes = response_bytes(len(entry.value))
+            if not self._reservation.take(size_bytes):
+                self.lacks_room = True
+                raise NoRoomError(size_bytes)
+            self.taken_bytes += size_bytes
+
+    def estimate(self, key_count: int) -> int:
+        """Return the room for all keys, if the others are like those so far."""
+        expected_bytes = min(self._total * key_count / self._count, self._max_bytes)
+        return response_bytes(max(self._total, math.ceil(expected_bytes)))
 
 
 def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:
@@ -453,5 +497,12 @@ def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:
     return True
 
 
-async def _merge_chunks(chunks: AsyncIterator[dict[str, Entry | KvcoreError]]) -> dict[str, Entry | KvcoreError]:
-    return {key: entry async for chunk in chunks for key, entry in chunk.items()}
+async def _merge_chunks(
+    chunks: AsyncIterator[dict[str, Entry | KvcoreError]], min_version: Version
+) -> dict[str, Entry | KvcoreError]:
+    """Return all entries. Those that are older than `min_version` lose their values."""
+    return {
+        key: Entry(entry.version) if isinstance(entry, Entry) and entry.version < min_version else entry
+        async for chunk in chunks
+        for key, entry in chunk.items()
+    }

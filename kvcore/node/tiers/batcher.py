@@ -11,7 +11,7 @@ import contextvars
 import copy
 import itertools
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence, Sized
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence, Sized
 from typing import Any, Final, Generic, TypeVar
 
 import msgspec
@@ -78,7 +78,7 @@ class _Caller:
                     if not isinstance(result, KvcoreError):
                         on_result(result)
                 except KvcoreError as error:
-                    results[position] = error
+                    results[position] = error.with_traceback(None)  # its frames would keep the results in memory
                     if self.pending_count:
                         self.abort(error)
         return results
@@ -138,7 +138,7 @@ class Batcher(Generic[Item, Result]):
 
     async def iter_results(
         self, items: Sequence[Item], deadline_at: float | None = None, on_result: Callable[[Result], None] | None = None
-    ) -> AsyncIterator[Iterator[tuple[Item, Result | KvcoreError]]]:
+    ) -> AsyncGenerator[Iterator[tuple[Item, Result | KvcoreError]], None]:
         """Yield the items with their results, in order, as soon as a bulk call has returned them.
 
         Instead of a result, an item can have the error of its bulk call, or `OverloadedError` if too many items wait.

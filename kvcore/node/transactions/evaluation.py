@@ -24,6 +24,7 @@ from kvcore.errors import (
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor, version_stamp
 from kvcore.node.clock import HybridClock
+from kvcore.node.memory import MemoryReservation, response_bytes
 from kvcore.node.transactions.json_values import JsonWork
 from kvcore.node.transactions.operations import (
     Check,
@@ -71,11 +72,13 @@ class Deferral(msgspec.Struct, frozen=True):
         cached: The versions that the cache has of them.
         expected: The versions that its conditions name. They may be in the queue, even if the cache has lost them.
         is_costly: It needs more work on JSON than the others in its group should wait for.
+        needed_bytes: The node has no room for the values that it returns. They need this much.
     """
 
     cached: Mapping[str, Version] = {}
     expected: Mapping[str, Version] = {}
     is_costly: bool = False
+    needed_bytes: int = 0
 
     @property
     def needs_workers(self) -> bool:
@@ -89,9 +92,11 @@ class ResponseBudget:
     Attributes:
         is_costly: There is a limit, and one of the requests has turned out costly. Then all count as costly. Otherwise
             the store would read every value once before the first is returned and charged.
+        reservation: Where the values count in the memory of the node.
     """
 
-    def __init__(self, max_bytes: int | None) -> None:
+    def __init__(self, max_bytes: int | None, reservation: MemoryReservation | None) -> None:
+        self.reservation = reservation
         self.remaining_bytes = _UNLIMITED_BYTES if max_bytes is None else max_bytes
         self.is_costly = False
         self._has_limit = max_bytes is not None
@@ -99,7 +104,10 @@ class ResponseBudget:
     def charge(self, result: TransactionResult | Deferral) -> None:
         """Subtract the values of a result."""
         if isinstance(result, list):
-            self.remaining_bytes -= sum(map(_size_bytes, result))
+            if size_bytes := sum(map(_size_bytes, result)):
+                self.remaining_bytes -= size_bytes
+                if self.reservation is not None:
+                    self.reservation.add(response_bytes(size_bytes))
         elif isinstance(result, Deferral) and result.is_costly:
             self.is_costly = self._has_limit
 
@@ -249,6 +257,8 @@ class Evaluation:
         self._max_bytes = max_bytes
         self._request_bytes = 0
         self._group_steps = 0
+        self._returned_bytes: dict[MemoryReservation, int] = {}
+        self._all_returned_bytes = 0
 
     def version(self, key: str) -> Version:
         """Return the version of a key after the requests so far."""
@@ -298,18 +308,36 @@ class Evaluation:
         """Return the saved result of a request, or run it and save its result."""
         if pending.digest and (saved := self._saved_result(pending.digest)):
             self._request_bytes = len(saved)
-            return decode_result(
+            first_result = decode_result(
                 saved, pending.request, pending.fingerprint, self._read_for_retry, is_batch=pending.is_batch
             )
+            return self._take_room(pending, first_result) or first_result
         if pending.may_defer and (deferral := self._find_deferral(pending)):
             return deferral
         try:
             result = pending.refusal or self._run_request(pending)
         except ClockSkewError as error:
             return error  # not final: another node may succeed
-        if pending.digest:
+        if pending.digest and not isinstance(result, Deferral):
             self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
         return result
+
+    def _take_room(self, pending: PendingTransaction, result: TransactionResult) -> Deferral | None:
+        """Defer a request if the node has no room for the values of its result. They are charged after the commit."""
+        reservation = pending.budget.reservation
+        if reservation is None or not (pending.value_keys and isinstance(result, list)):
+            return None
+        size_bytes = response_bytes(sum(map(_size_bytes, result)))
+        own_bytes = self._returned_bytes.get(reservation, 0) + size_bytes
+        if (
+            size_bytes
+            and own_bytes > reservation.own_spare_bytes
+            and self._all_returned_bytes + size_bytes > reservation.budget.spare_bytes
+        ):
+            return Deferral(needed_bytes=size_bytes)
+        self._returned_bytes[reservation] = own_bytes
+        self._all_returned_bytes += size_bytes
+        return None
 
     def _find_deferral(self, pending: PendingTransaction) -> Deferral | None:
         cached = {key: self._cached[key] for key in pending.read_keys if self._is_unstored(key, self._cached.get(key))}
@@ -324,7 +352,7 @@ class Evaluation:
         """Return True if a version is newer than the stored one, and too young to have been stored and purged."""
         return version is not None and version > self.version(key) and version_stamp(version) > self._horizon
 
-    def _run_request(self, pending: PendingTransaction) -> TransactionResult:
+    def _run_request(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Run the operations of a request. Keep its writes only if all succeed."""
         written: dict[str, Entry] = {}
         entries: list[Entry | None] = []
@@ -345,6 +373,8 @@ class Evaluation:
                     return operation_error(error, index, is_batch=pending.is_batch)
         if failures:
             return conditions_error(failures, is_batch=pending.is_batch)
+        if deferral := self._take_room(pending, entries):
+            return deferral
         self._keep_writes(pending, written)
         return entries
 

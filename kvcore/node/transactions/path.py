@@ -35,6 +35,7 @@ from kvcore.errors import (
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock, purge_horizon
+from kvcore.node.memory import RESERVATION, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import bisect
@@ -162,7 +163,7 @@ class TransactionPath:
 
         Without `is_batch`, each request is a single patch or conditional write.
         """
-        budget = ResponseBudget(max_bytes)
+        budget = ResponseBudget(max_bytes, RESERVATION.get())
         deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
         traceparent = REQUEST_CONTEXT.get().traceparent
         call = _Call(deadline_at, on_early_result)
@@ -203,8 +204,11 @@ class TransactionPath:
             call.deliver_early()
             # A version that only the queue has, or nobody, must not delay the requests that the cache can serve.
             slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
-            fast = {position: pair for position, pair in deferred.items() if position not in slow}
-            await asyncio.gather(*(self._resume(call, part) for part in (fast, slow) if part))
+            large = {position: pair for position, pair in deferred.items() if pair[1].needed_bytes}
+            fast = {
+                position: pair for position, pair in deferred.items() if not (position in slow or position in large)
+            }
+            await asyncio.gather(*(self._resume(call, part) for part in (fast, slow, large) if part))
 
     def _batcher_of(self, pending: PendingTransaction) -> _GroupBatcher:
         if not pending.is_costly:
@@ -213,12 +217,19 @@ class TransactionPath:
         return self._costly.get(key) or self._costly.setdefault(key, self._build_batcher(in_flight=1))
 
     async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
-        """Bring the store up to date, and run requests again. They wait outside their groups, which hold locks."""
+        """Bring the store up to date or wait for room, and run requests again.
+
+        They wait outside their groups, which hold locks.
+        """
         waiting = {position: pending for position, (pending, _) in deferred.items()}
         cached = _newest(deferral.cached for _, deferral in deferred.values())
         expected = _newest(deferral.expected for _, deferral in deferred.values())
+        needed_bytes = sum(deferral.needed_bytes for _, deferral in deferred.values())
         try:
             await self._backlog.catch_up(cached, expected, call.deadline_at)
+            if needed_bytes and (reservation := RESERVATION.get()) is not None:
+                # The patches of a batch stop soon after the limit, so they need no room for all their values.
+                await reservation.reserve(min(needed_bytes, response_bytes(2 * self._max_bytes)))
         except UnavailableError as error:
             for position, pending in waiting.items():
                 call.finish(position, pending, copy_error(error))

@@ -57,8 +57,10 @@ class Backlog:
             keys = [
                 key for key, version in cached.items() if version > stored[key] and version_stamp(version) > horizon
             ]
-            async for chunk in self._cache.peek(keys):
-                entries = [(key, unwrap(entry)) for key, entry in chunk if entry is not None]
+            while keys:
+                found = await self._cache.peek_first(keys)
+                entries = [(key, unwrap(entry)) for key, entry in zip(keys, found, strict=False) if entry is not None]
+                keys = keys[len(found) :]
                 writes = [Mutation(key, entry) for key, entry in entries if entry.version > stored[key]]
                 for write, result in zip(writes, await self._direct_writer.store(writes, deadline_at), strict=True):
                     stored[write.key] = unwrap(result).version

@@ -11,6 +11,7 @@ import uvicorn
 from kvcore.config.settings import HttpSettings, LimitSettings
 from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.protocol import HttpProtocol
+from kvcore.node.memory import MemoryBudget
 from kvcore.node.metrics.families import Metrics
 from tests.support.fake_cluster import make_settings
 
@@ -90,16 +91,26 @@ class ProtocolHarness:
     """Connections to an application that reads each body and responds at once or, if `paused`, in `finish_requests`."""
 
     def __init__(
-        self, *, app: App | None = None, paused: bool = False, connections: int = 10, buffered_bytes: int = 1 << 20
+        self,
+        *,
+        app: App | None = None,
+        paused: bool = False,
+        connections: int = 10,
+        memory: MemoryBudget | int = 1 << 24,
     ) -> None:
         http_settings = HttpSettings(
             head_timeout_s=10, body_timeout_s=10, send_timeout_s=30, keep_alive_s=75, min_bytes_per_s=100
         )
-        limits = LimitSettings(connections=connections, buffered_bytes=buffered_bytes)
+        limits = LimitSettings(
+            connections=connections, buffered_bytes=memory if isinstance(memory, int) else memory.max_bytes
+        )
         self.config = uvicorn.Config(app or self.app, http=HttpProtocol, log_config=None, interface="asgi3")
         self.config.load()
         self.metrics = Metrics()
-        self.connections = ConnectionManager(make_settings(http=http_settings, limits=limits), self.metrics)
+        self.memory = MemoryBudget(limits, self.metrics) if isinstance(memory, int) else memory
+        self.connections = ConnectionManager(
+            make_settings(http=http_settings, limits=limits), self.metrics, self.memory
+        )
         self.clock = FakeLoop()
         self.may_respond = asyncio.Event()
         if not paused:

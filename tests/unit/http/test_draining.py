@@ -47,7 +47,7 @@ async def test_requests_in_progress_are_served_at_shutdown(payload: bytes) -> No
     await harness.finish_requests()
     assert transport.count_responses(200) == payload.count(b"HTTP/1.1")
     assert CLOSE in transport.written[transport.written.rindex(b"HTTP/1.1 ") :]
-    assert harness.connections.buffered_bytes == 0
+    assert harness.memory.used_bytes == 0
 
 
 @pytest.mark.parametrize(
@@ -71,7 +71,7 @@ async def test_a_client_can_finish_sending_after_an_early_response(request_line:
     assert not transport.is_closing()
     harness.advance()
     assert transport.is_closing()
-    assert harness.connections.buffered_bytes == 0
+    assert harness.memory.used_bytes == 0
     assert transport.written.count(CLOSE) == 1
 
 

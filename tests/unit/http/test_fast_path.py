@@ -105,14 +105,14 @@ async def open_server(
     async with AsyncExitStack() as stack:
         stack.enter_context(patch.object(FakeCache, "in_process", in_process))
         node, app = await stack.enter_async_context(open_app(plugin, tuning=tuning, **settings))
-        harness = ProtocolHarness(app=app, connections=1000, buffered_bytes=1 << 28)
+        harness = ProtocolHarness(app=app, connections=1000, memory=node.memory)
         if fast_path:
             harness.connections.fast_path = FastPath(app, node, harness.connections.tasks)
         server = Server(node, harness, plugin.opened["FakeCache"], plugin.opened["FakeStore"])
         await harness.run()  # the first purge would use up a planned fault
         yield server
         await server.wait_until_idle()
-        assert (app.in_progress, harness.connections.buffered_bytes) == (0, 0)
+        assert (app.in_progress, harness.memory.used_bytes) == (0, 0)
 
 
 def fake_tracer(*decisions: bool) -> Mock:

@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import resource
+import tracemalloc
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -109,59 +111,112 @@ async def test_a_client_that_reads_too_slowly_is_disconnected(bytes_per_s: int, 
     assert harness.limit_hit_once("send-timeout") == (aborted_at is not None)
 
 
+MEMORY_BYTES = 300_000
+"""A third of it is for input."""
+
+
 async def test_buffered_bytes_are_released_in_every_case() -> None:
     """Requests and unread responses count until the response, until it is read, or until the connection ends."""
     harness = ProtocolHarness(paused=True)
-    first = PUT % 10 + b"0123456789"
-    harness.connect(first)
+    harness.connect(PUT % 10 + b"0123456789")
+    first_bytes = harness.memory.used_bytes
     lost, transport = harness.connect(PUT % 10 + b"01234")
-    buffered_bytes = harness.connections.buffered_bytes
-    assert buffered_bytes == len(first) * 2 - 5
+    buffered_bytes = harness.memory.used_bytes
+    assert buffered_bytes == first_bytes * 2 - 5
     transport.unread_bytes = 1000
     lost.pause_writing()
-    assert harness.connections.buffered_bytes == buffered_bytes + 1000
+    assert harness.memory.used_bytes == buffered_bytes + 1000
     lost.resume_writing()
-    assert harness.connections.buffered_bytes == buffered_bytes
+    assert harness.memory.used_bytes == buffered_bytes
     lost.pause_writing()
     lost.connection_lost(None)
-    assert harness.connections.buffered_bytes == len(first)
+    assert harness.memory.used_bytes == first_bytes
     await harness.finish_requests()
-    assert harness.connections.buffered_bytes == 0
+    assert harness.memory.used_bytes == 0
+
+
+async def test_a_large_request_counts_while_it_runs_without_its_client() -> None:
+    """Otherwise clients could send long heads and leave, again and again."""
+    harness = ProtocolHarness(paused=True)
+    protocol, _ = harness.connect(GET[:-2] + b"X: %s\r\n\r\n" % (b"x" * 100_000))
+    await harness.run()
+    protocol.connection_lost(None)
+    assert harness.memory.used_bytes > 100_000
+    await harness.finish_requests()
+    await harness.run()
+    assert harness.memory.used_bytes == 0
+
+
+@pytest.mark.parametrize("header_count", [0, 98])
+async def test_pipelined_requests_count_with_their_real_memory(header_count: int) -> None:
+    """Parsed, a short header takes 20 times its bytes."""
+    harness = ProtocolHarness(paused=True)
+    payload = (GET[:-2] + b"".join(b"h%d:xy\r\n" % n for n in range(header_count)) + b"\r\n") * 90
+    protocol, _ = harness.connect()
+    tracemalloc.start()
+    protocol.data_received(payload)
+    allocated_bytes, _ = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+    assert allocated_bytes <= harness.memory.used_bytes < 2 * allocated_bytes
+    await harness.finish_requests()
+
+
+async def test_pipelined_requests_are_dropped_for_room() -> None:
+    """The current request gets its response, which says that the connection ends."""
+    harness = ProtocolHarness(paused=True, memory=MEMORY_BYTES)
+    transports = [harness.connect(GET * 20)[1]]
+    harness.clock.now_s += 1
+    transports.append(harness.connect(GET * 20)[1])
+    assert harness.memory.used_bytes <= MEMORY_BYTES // 3
+    await harness.finish_requests()
+    assert [(transport.count_responses(), CLOSE in transport.written) for transport in transports] == [
+        (1, True),
+        (20, False),
+    ]
+    assert harness.limit_hit_once("buffered-bytes")
 
 
 async def test_a_response_counts_in_full_until_its_last_byte_is_sent() -> None:
     """The transport frees it only then."""
     harness = ProtocolHarness()
     protocol, transport = harness.connect(b"")
-    transport.unread_bytes = 1000
-    protocol.record_large_write(500_000)
+    with patch.object(transport, "get_write_buffer_size", side_effect=[0, 1000]):
+        protocol.write_counted(bytes(500_000))
     for transport.unread_bytes, buffered_bytes in ((1000, 500_000), (10, 500_000), (0, 0)):
         protocol.check(protocol.loop.time())
-        assert harness.connections.buffered_bytes == buffered_bytes
+        assert harness.memory.used_bytes == buffered_bytes
 
 
-async def test_a_body_over_the_buffer_limit_is_refused() -> None:
-    """When all bodies together are too large, the latest gets a 503, and its bytes are released."""
-    harness = ProtocolHarness(paused=True, buffered_bytes=1000)
-    harness.connect(PUT % 900 + b"x" * 900)
-    buffered_bytes = harness.connections.buffered_bytes
-    second, transport = harness.connect(PUT % 900 + b"x" * 200)
+@pytest.mark.parametrize(
+    "payload", [PUT % 90_000 + b"x" * 20_000, GET[:-2] + b"X: %s\r\n\r\n" % (b"x" * 20_000)], ids=["body", "head"]
+)
+async def test_a_request_over_the_buffer_limit_is_refused(payload: bytes) -> None:
+    """When all requests together are too large, the latest gets a 503, and its bytes are released. Small ones pass."""
+    harness = ProtocolHarness(paused=True, memory=MEMORY_BYTES)
+    harness.connect(PUT % 98_000 + b"x" * 98_000)
+    buffered_bytes = harness.memory.used_bytes
+    second, transport = harness.connect(payload)
     assert transport.count_responses(503) == 1
     assert transport.is_half_closed
     assert harness.limit_hit_once("buffered-bytes")
-    second.data_received(b"x" * 700)
-    assert harness.connections.buffered_bytes == buffered_bytes
+    second.data_received(b"x" * 70_000)
+    assert harness.memory.used_bytes == buffered_bytes
+    _, small = harness.connect(GET)
     await harness.finish_requests()
+    assert small.count_responses(200) == 1
 
 
 @pytest.mark.parametrize(
     "parts",
-    [[CHUNKED, b"7d0\r\n", b"x" * 2000 + b"\r\n0\r\n\r\n"], [(PUT % 2000)[:20], (PUT % 2000)[20:] + b"x" * 2000]],
+    [
+        [CHUNKED, b"30d40\r\n", b"x" * 200_000 + b"\r\n0\r\n\r\n"],
+        [(PUT % 200_000)[:20], (PUT % 200_000)[20:] + b"x" * 200_000],
+    ],
     ids=["chunk", "head"],
 )
 async def test_a_single_large_body_is_always_accepted(parts: list[bytes]) -> None:
     """The limit on all bodies together never refuses a body that is alone, or beside small requests."""
-    harness = ProtocolHarness(buffered_bytes=1000, paused=True)
+    harness = ProtocolHarness(memory=MEMORY_BYTES, paused=True)
     harness.connect(GET)
     protocol, transport = harness.connect()
     for part in parts:
@@ -171,11 +226,15 @@ async def test_a_single_large_body_is_always_accepted(parts: list[bytes]) -> Non
     assert transport.count_responses(200) == 1
 
 
-@pytest.mark.parametrize("payload", [PUT % 20 + bytes(10), CHUNKED + b"a\r\n" + bytes(10) + b"malformed"])
+@pytest.mark.parametrize(
+    "payload",
+    [PUT % 40_000 + bytes(20_000), CHUNKED + b"4e20\r\n" + bytes(20_000) + b"malformed"],
+    ids=["incomplete", "malformed"],
+)
 async def test_an_upload_beside_a_very_large_body_is_refused_once(payload: bytes) -> None:
     """A second response, about the limit or a later request, would break the connection before the first is read."""
-    harness = ProtocolHarness(paused=True, buffered_bytes=1000)
-    harness.connect(PUT % 1500 + bytes(1500))
+    harness = ProtocolHarness(paused=True, memory=MEMORY_BYTES)
+    harness.connect(PUT % 150_000 + bytes(150_000))
     _, transport = harness.connect(payload)
     assert transport.count_responses(503) + transport.count_responses(400) == 1
     assert not transport.close_state
@@ -184,39 +243,50 @@ async def test_an_upload_beside_a_very_large_body_is_refused_once(payload: bytes
 
 async def test_the_client_with_the_most_unread_bytes_is_evicted() -> None:
     """When connections hold too much, the one with the largest unread response is closed. No request is refused."""
-    harness = ProtocolHarness(buffered_bytes=1000)
+    harness = ProtocolHarness(memory=MEMORY_BYTES)
     transports = []
-    for unread_bytes in (300, 360, 330):
+    for unread_bytes in (100_000, 120_000, 110_000, 20_000):
         protocol, transport = harness.connect()
         transport.unread_bytes = unread_bytes
         protocol.pause_writing()
         transports.append(transport)
-    protocol, transport = harness.connect(PUT % 2 + b"ab")
-    assert [other.close_state for other in transports] == ["", "aborted", ""]
+    assert [other.close_state for other in transports] == ["", "aborted", "", ""]
     assert harness.limit_hit_once("buffered-bytes")
+    _, transport = harness.connect(PUT % 2 + b"ab")
     await harness.finish_requests()
     assert transport.count_responses(200) == 1
-    assert harness.connections.buffered_bytes == 630
-    transport.unread_bytes = 600
-    protocol.pause_writing()
-    assert [other.close_state for other in (*transports, transport)] == ["", "aborted", "", "aborted"]
-    assert harness.connections.buffered_bytes == 630
+    assert harness.memory.used_bytes == 230_000
+
+
+@pytest.mark.parametrize(("bytes_per_tick", "is_evicted"), [(0, True), (100, True), (1000, False)])
+async def test_a_client_that_stalls_is_evicted_while_room_is_short(bytes_per_tick: int, is_evicted: bool) -> None:
+    """The minimum rate does not save it then. It must be fast enough to finish within 10 seconds."""
+    harness = ProtocolHarness(memory=MEMORY_BYTES)
+    (first, slow), (second, fast) = harness.connect(), harness.connect()
+    slow.unread_bytes = fast.unread_bytes = 100_000
+    first.pause_writing()
+    second.pause_writing()
+    for _ in range(20):
+        slow.unread_bytes -= bytes_per_tick
+        fast.unread_bytes -= 2000
+        harness.memory.tick()
+    assert (bool(slow.close_state), fast.close_state) == (is_evicted, "")
 
 
 async def test_an_incomplete_head_counts_as_buffered() -> None:
     """A head takes room like a body, also behind a completed request, until it is complete, refused or lost."""
-    harness = ProtocolHarness(buffered_bytes=100_000)
+    harness = ProtocolHarness(memory=MEMORY_BYTES)
     protocol, _ = harness.connect(GET + b"GET /" + b"a" * 40_000)
     await harness.finish_requests()
-    assert 40_000 < harness.connections.buffered_bytes <= 40_005 + len(GET)
+    assert 40_000 < harness.memory.used_bytes <= 40_005 + len(GET)
     protocol.data_received(b" HTTP/1.1\r\nHost: a\r\n\r\n")
     await harness.finish_requests()
-    assert harness.connections.buffered_bytes == 0
+    assert harness.memory.used_bytes == 0
     others = [harness.connect(b"GET /" + b"a" * 40_000) for _ in range(3)]
     assert sum(transport.count_responses(503) for _, transport in others) == 1
     for other, _ in others:
         other.connection_lost(None)
-    assert harness.connections.buffered_bytes == 0
+    assert harness.memory.used_bytes == 0
 
 
 async def test_an_idle_connection_keeps_nothing_of_its_last_request() -> None:
@@ -287,12 +357,12 @@ async def test_a_new_connection_is_refused_while_all_others_are_in_use() -> None
 
 async def test_slow_uploads_are_evicted_for_other_requests() -> None:
     """The one that has held the most for the longest gets an error that says so, and another client is served."""
-    harness = ProtocolHarness(buffered_bytes=1000)
+    harness = ProtocolHarness(memory=MEMORY_BYTES)
     transports = []
-    for size in (250, 500, 50):
-        transports.append(harness.connect(PUT % 1000 + b"x" * size)[1])
+    for size in (22_000, 47_000, 2000):
+        transports.append(harness.connect(PUT % 100_000 + b"x" * size)[1])
         harness.clock.now_s += 1
-    _, transport = harness.connect(PUT % 200 + b"x" * 200)
+    _, transport = harness.connect(PUT % 20_000 + b"x" * 20_000)
     await harness.run()
     assert [other.count_responses(503) for other in transports] == [0, 1, 0]
     assert b"not-applied" in transports[1].written
@@ -359,7 +429,7 @@ async def test_a_malformed_request_does_not_lose_earlier_responses(
         assert transport.written.count(CLOSE) == 1
         assert transport.is_half_closed
         protocol.connection_lost(None)
-        assert harness.connections.buffered_bytes == 0
+        assert harness.memory.used_bytes == 0
     assert [record for record in caplog.records if record.levelname == "ERROR"] == []
 
 
@@ -393,7 +463,7 @@ async def test_an_offer_to_upgrade_is_ignored(chunk_size: int) -> None:
     assert requests == [(True, body) for body in (b"", b"", b"abc", b"de", b"f")]
     assert CLOSE not in transport.written
     assert not transport.close_state
-    assert harness.connections.buffered_bytes == 0
+    assert harness.memory.used_bytes == 0
 
 
 @pytest.mark.parametrize(("size", "status"), [(MAX_HEAD_BYTES - 100, 200), (MAX_HEAD_BYTES + 100, 431)])

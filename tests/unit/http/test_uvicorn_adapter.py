@@ -41,6 +41,7 @@ def make_request(
     """Return a request and its connection."""
     transport = FakeTransport()
     connection = Mock(transport=transport, flow=FlowControl(transport), is_closing=transport.is_closing)
+    connection.write_counted = lambda *parts: transport.writelines(parts)
     scope = {"method": method, "http_version": version}
     return AsgiRequest(connection, scope, keep_alive=True, expects_continue=expects_continue), connection
 
