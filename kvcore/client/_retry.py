@@ -22,7 +22,7 @@ from kvcore.errors import (
     VersionNotReachedError,
 )
 from kvcore.idempotency import RETRY_WINDOW_S
-from kvcore.model import Ack
+from kvcore.model import LARGE_VALUE_BYTES, Ack
 
 __all__ = (
     "MAX_ATTEMPT_S",
@@ -46,13 +46,16 @@ T_co = TypeVar("T_co", covariant=True)
 
 MAX_ATTEMPT_S: Final = 1e6
 """Sockets and timers refuse infinity, so no attempt waits longer than this."""
+_NODE_BYTES_PER_S: Final = 2 << 20
+"""How fast a busy node checks and stores a large body. Sending it again too early would only add to its work."""
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """How often a client sends a request, and how long it waits.
 
     `tries` is the maximum number of attempts. Each may take `try_timeout_s` without receiving anything, and all of
-    them, with the pauses between them, `deadline_s`.
+    them, with the pauses between them, `deadline_s`. An attempt with a body above 4 MiB gets one more second for each
+    2 MiB, within that deadline.
 
     The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
     random by up to half. If the node sends `Retry-After`, that time is added.
@@ -194,6 +197,8 @@ class RetryState:
             window.record_attempt(now)
             remaining_s = min(remaining_s, window_s)
         timeout_s = self._retries.try_timeout_s + self._call.wait_s
+        if call.body is not None and len(call.body) > LARGE_VALUE_BYTES:
+            timeout_s += len(call.body) / _NODE_BYTES_PER_S
         if not timeout_s < remaining_s < MAX_ATTEMPT_S:
             remaining_s = min(max(remaining_s, 0.001), MAX_ATTEMPT_S)
             timeout_s = min(timeout_s, remaining_s)

@@ -205,3 +205,11 @@ def test_retries_must_be_positive(invalid: dict[str, Any]) -> None:
     """A limit of zero would mean that nothing is ever sent."""
     with pytest.raises(SettingsError):
         Retries(**invalid)
+
+
+def test_an_attempt_with_a_large_body_gets_more_time(node: FakeNode, connect: Connect) -> None:
+    """A retry would make the node check the value twice."""
+    node.respond_with(httpx.Response(400))
+    with pytest.raises(RequestError):
+        connect(retries=Retries(try_timeout_s=5)).put("key", bytes(8 << 20))
+    assert node.last_request.extensions["timeout"]["read"] == pytest.approx(9, abs=1)
