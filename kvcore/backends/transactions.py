@@ -19,6 +19,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
         max_bytes: The max size of these values together.
         digests: The digests of idempotency keys whose saved results it needs: 16 bytes each, each once, sorted.
         read_only: Its `Commit` will be empty, so a snapshot is enough and the store need not lock anything.
+        deadline_s: How long other calls wait for the store. If this node falls silent, release its locks before that.
     """
 
     keys: Sequence[str]
@@ -26,6 +27,7 @@ class Transaction(msgspec.Struct, frozen=True, kw_only=True):
     max_bytes: int
     digests: Sequence[bytes] = ()
     read_only: bool = False
+    deadline_s: float = 0.8
 
     def check_size(self, size_bytes: int) -> None:
         """Raise `ResponseTooLargeError` if values of this total size exceed `max_bytes`."""

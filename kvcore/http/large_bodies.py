@@ -7,6 +7,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final, TypeVar, TypeVarTuple
 
+from kvcore.model import LARGE_VALUE_BYTES
+
 __all__ = ("LARGE_BODY_BYTES", "LARGE_RESPONSE_BYTES", "PIECE_BYTES", "BodyParser", "LargeResponseThrottle")
 
 Result = TypeVar("Result")
@@ -17,7 +19,10 @@ LARGE_BODY_BYTES: Final = 32 * 1024
 
 
 class BodyParser:
-    """Parses bodies: short ones at once, long ones in a thread, one at a time for each function."""
+    """Parses bodies: short ones at once, long ones in a thread, one at a time for each function.
+
+    Those with the size of a large value take seconds, so others do not wait for them.
+    """
 
     def __init__(self) -> None:
         self._locks: defaultdict[object, asyncio.Lock] = defaultdict(asyncio.Lock)
@@ -26,7 +31,7 @@ class BodyParser:
         """Return `parse(body, *args)`. `parse` must be a function of a module, because its lock is kept."""
         if len(body) < LARGE_BODY_BYTES:
             return parse(body, *args)
-        async with self._locks[parse]:
+        async with self._locks[parse, len(body) > LARGE_VALUE_BYTES]:
             return await asyncio.to_thread(lambda: parse(body, *args))
 
 

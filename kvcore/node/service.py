@@ -99,7 +99,7 @@ class KeyValueService:
         self._read_path = ReadPath(
             settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics
         )
-        direct_writer = DirectWriter(cache, store, metrics=metrics, observer=observer)
+        direct_writer = DirectWriter(settings.limits, cache, store, metrics=metrics, observer=observer)
         queued_writer = None
         if queue is not None and self.can_queue_writes:
             queued_writer = QueuedWriter(cache, queue, direct_writer=direct_writer, metrics=metrics)

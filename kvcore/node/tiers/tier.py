@@ -15,8 +15,10 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Generic, Literal, ParamSpec, TypeVar
 
+from msgspec.structs import replace
+
 from kvcore.backends import Capability, Kind, require
-from kvcore.config.settings import StoreSettings, TierSettings
+from kvcore.config.settings import LimitSettings, StoreSettings, TierSettings
 from kvcore.errors import (
     BackendError,
     CircuitOpenError,
@@ -182,6 +184,15 @@ class Tier(Generic[B]):
         """Return the tier with a circuit breaker that never opens, for rare calls that say nothing about the others."""
         tier = copy.copy(self)
         tier.breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
+        return tier
+
+    def for_large_values(self, limits: LimitSettings) -> Tier[B]:
+        """Return the tier for calls that write large values.
+
+        They may take the whole time of their request. If they fail, that says nothing about other calls.
+        """
+        tier = self.with_own_breaker(f"{self.name} for large values")
+        tier.settings = replace(self.settings, deadline_s=max(self.settings.deadline_s, limits.write_deadline_s))
         return tier
 
     def guarded_slow(

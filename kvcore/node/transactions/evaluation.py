@@ -166,7 +166,8 @@ class PendingTransaction:
             if not is_blind(operation):
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
-        self.is_costly = self.size_bytes > LARGE_VALUE_BYTES  # others must not wait behind it
+        self.is_large = self.size_bytes > LARGE_VALUE_BYTES
+        self.is_costly = self.is_large  # others must not wait behind it
 
 
 def is_blind(operation: Operation) -> bool:

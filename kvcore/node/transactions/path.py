@@ -118,8 +118,10 @@ class TransactionPath:
         self._backlog = backlog
         self._metrics = metrics.writes
         self._observer = observer
-        self._transact = store.guarded(
-            "transact", store.backend.transact, refusals=(ResponseTooLargeError, RejectedError)
+        refusals = (ResponseTooLargeError, RejectedError)
+        self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
+        self._transact_large = store.for_large_values(settings.limits).guarded(
+            "transact", store.backend.transact, refusals=refusals
         )
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
@@ -328,6 +330,7 @@ class TransactionPath:
             max_bytes=self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),
+            deadline_s=self._settings.store.deadline_s,
         )
         write_keys = {key for pending in group for key in pending.write_keys}
         with await self._cache.reserve(sorted(write_keys)) as leases:
@@ -371,7 +374,7 @@ class TransactionPath:
             return Commit(list(evaluation.writes.values()), evaluation.saved_results)
 
         try:
-            await self._transact(transaction, decide)
+            await (self._transact_large if group[0].is_large else self._transact)(transaction, decide)
         except UnavailableError as error:
             if not transaction.read_only:
                 self._cache.record_failed_write(error)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from operator import attrgetter
 
 from kvcore.backends import Store
+from kvcore.config.settings import LimitSettings
 from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_error
 from kvcore.model import ApplyResult, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -13,7 +15,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated_apply
 from kvcore.node.tiers.tier import Tier
-from kvcore.node.writes.apply import WriteObserver, apply_all
+from kvcore.node.writes.apply import ApplyFunction, WriteObserver, apply_all
 
 __all__ = ("DirectWriter",)
 
@@ -22,19 +24,24 @@ class DirectWriter:
     """Applies mutations to the store. `observer` gets their results."""
 
     def __init__(
-        self, cache: CacheCoordinator, store: Tier[Store], *, metrics: Metrics, observer: WriteObserver
+        self,
+        limits: LimitSettings,
+        cache: CacheCoordinator,
+        store: Tier[Store],
+        *,
+        metrics: Metrics,
+        observer: WriteObserver,
     ) -> None:
         self._cache = cache
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
-        self._apply = isolated_apply(store)
         observe = metrics.tiers.batch_observer("store", "apply")
         self._batcher: Batcher[Mutation, ApplyResult] = store.batcher(
-            self._apply_batch, item_size=attrgetter("size_bytes"), observe=observe
+            partial(self._apply_batch, isolated_apply(store)), item_size=attrgetter("size_bytes"), observe=observe
         )
         # Large values wait apart and go one by one, so that other writes find room and do not wait behind them.
         self._large_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
-            self._apply_batch,
+            partial(self._apply_batch, isolated_apply(store.for_large_values(limits))),
             item_size=lambda write: min(write.size_bytes, store.tuning.batch_bytes),
             observe=observe,
             in_flight=1,
@@ -50,20 +57,22 @@ class DirectWriter:
         is_large = any(write.entry.is_large for write in writes)
         return await (self._large_batcher if is_large else self._batcher).many(writes, deadline_at)
 
-    async def _apply_batch(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
+    async def _apply_batch(
+        self, apply: ApplyFunction, writes: Sequence[Mutation]
+    ) -> Sequence[ApplyResult | KvcoreError]:
         """Apply a batch. On a full disk, its puts must not fail the deletes that would make room."""
         try:
-            return await self._apply_and_refresh(writes)
+            return await self._apply_and_refresh(apply, writes)
         except DiskFullError as error:
             deletes = [write for write in writes if write.entry.value is None]
             if error.outcome == "unknown" or len(deletes) in (0, len(writes)):
                 raise
-            results = iter(await self._apply_and_refresh(deletes))
+            results = iter(await self._apply_and_refresh(apply, deletes))
             return [next(results) if write.entry.value is None else copy_error(error) for write in writes]
 
-    async def _apply_and_refresh(self, writes: Sequence[Mutation]) -> Sequence[ApplyResult]:
+    async def _apply_and_refresh(self, apply: ApplyFunction, writes: Sequence[Mutation]) -> Sequence[ApplyResult]:
         try:
-            results = await apply_all(self._apply, writes)
+            results = await apply_all(apply, writes)
         except UnavailableError as error:
             self._cache.record_failed_write(error)
             raise

@@ -23,9 +23,13 @@ from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 
 __all__ = ("TransactionRunner",)
 
-_IDLE_TIMEOUT_MS: Final = 500
-"""How long a silent node keeps its locks. It is below the default `store.deadline_s` of those who wait for them."""
-_MAX_IDLE_TIMEOUT_MS: Final = 4_000
+_IDLE_SHARE: Final = 0.625
+"""How long a silent node keeps its locks, as a share of the deadline of those who wait for them.
+
+Sending a large value counts as silence, and the deadline grows with the limit for values.
+"""
+_MIN_IDLE_TIMEOUT_MS: Final = 500
+_MAX_IDLE_TIMEOUT_MS: Final = 8_000
 _MESSAGE_BYTES: Final = 1 << 20
 """Larger commits are split, so that the node builds and sends each message within the idle timeout."""
 _MAX_COCKROACH_MESSAGE_BYTES: Final = (16 << 20) - 1024
@@ -39,7 +43,8 @@ class TransactionRunner:
         self._database = database
         self._transaction = transaction
         self._decide = decide
-        self._idle_timeout_ms = _IDLE_TIMEOUT_MS
+        timeout_ms = int(1000 * _IDLE_SHARE * transaction.deadline_s)
+        self._idle_timeout_ms = max(min(timeout_ms, _MAX_IDLE_TIMEOUT_MS), _MIN_IDLE_TIMEOUT_MS)
         self._has_sent_commit = False
         self._snapshot_parameters = {
             "value_keys": TextArray(transaction.value_keys),

@@ -243,7 +243,7 @@ async def test_a_large_commit_is_atomic(remote: PgwireStore, test_db: CockroachS
 
 async def test_all_writers_lock_in_the_same_order(store: PgwireStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """Transactions, unconditional writes, and the purge never deadlock."""
-    monkeypatch.setattr(transact, "_IDLE_TIMEOUT_MS", 30_000)  # only a deadlock causes a retry
+    monkeypatch.setattr(transact, "_MIN_IDLE_TIMEOUT_MS", 30_000)  # only a deadlock causes a retry
     numbers = count(1)
 
     async def write(kind: int) -> None:

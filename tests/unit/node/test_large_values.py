@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvcore.config.settings import LimitSettings
-from kvcore.errors import ValueTooLargeError
+from kvcore.errors import UnavailableError, ValueTooLargeError
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
 from kvcore.node.service import ABSENT
 from tests.support.fake_cluster import FakeCluster, make_settings
@@ -65,3 +65,18 @@ async def test_the_error_says_whether_a_setting_raises_the_limit() -> None:
         await FakeCluster().service.put("key", value)
     with pytest.raises(ValueTooLargeError, match="limit of the store"):
         await FakeCluster(settings=SETTINGS).service.put("key", value)
+
+
+@pytest.mark.parametrize("fields", [{}, {"condition": ABSENT}], ids=["unconditional", "conditional"])
+async def test_large_writes_that_time_out_leave_the_store_open_to_others(fields: dict[str, Any]) -> None:
+    """As many small writes would open the circuit breaker."""
+    cluster = FakeCluster(settings=SETTINGS, store=RoomyStore())
+    await cluster.service.get("large")
+    cluster.store.faults.always = "hang"
+    for invalidator in cluster.invalidators:
+        invalidator.cancel()  # it calls the store too
+    for _ in range(3):
+        with pytest.raises(UnavailableError):
+            await cluster.service.put("large", bytes(LARGE_VALUE_BYTES + 1), **fields)
+    cluster.heal()
+    assert (await cluster.service.put("small", b"1", ack="stored")).stored
