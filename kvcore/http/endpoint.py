@@ -53,6 +53,8 @@ Handler = Callable[..., Awaitable[Any]]
 _Dependency: TypeAlias = NamedDependency[Any]
 
 _NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "return"))
+_MAX_DATA_BYTES: Final = 512 << 10
+"""For a body without values. It is parsed in the event loop, and then takes up to 15 times its size."""
 _get_decoder: Final[Callable[[Any], msgspec.json.Decoder[Any]]] = cache(msgspec.json.Decoder)
 
 
@@ -72,7 +74,7 @@ class Body(Generic[T]):
 
     async def parse(self, limits: LimitSettings) -> T:
         """Return the parsed JSON."""
-        data: T = parse_json(await self.read(limits.batch_bytes), _get_decoder(self._schema))
+        data: T = parse_json(await self.read(min(limits.batch_bytes, _MAX_DATA_BYTES)), _get_decoder(self._schema))
         return data
 
     async def read_many(self, limits: LimitSettings) -> bytes:

@@ -118,6 +118,7 @@ FLOODS = {
     "getRawValue: long heads": Flood("GET /kv/raw/{n}", headers=f"X-Long: {'x' * 250_000}\r\n"),
     "getRawValueByQuery": Flood("GET /raw?key=raw/{n}", headers="Range: bytes=1-\r\n"),
     "putValue": Flood("PUT /kv", b'{"data":{"key":"put","value":%s}}' % NESTED),
+    "putValue: a repeated member": Flood("PUT /kv", b'{"data":{"key":"put","value":%s,"b":2}}}' % NESTED[:-1]),
     "putRawValue": Flood("PUT /kv/put/{n}", bytes(VALUE_BYTES), BINARY),
     "putRawValue: 32 kB, pipelined": Flood("PUT /kv/put/{n}", bytes(32_000), BINARY, repeat=10),
     "putRawValue: chunked": Flood(
@@ -136,6 +137,11 @@ FLOODS = {
     "runBatch: patches": batch(RENEWALS),
     "runBatch: many operations": batch([{"op": "get", "key": str(n)} for n in range(1000)]),
     "runBatch: 8 MB of puts": batch([{"op": "put", "key": f"put/{n}", "value": "x" * 999_000} for n in range(8)]),
+    "runBatch: too many operations": batch([{"op": "get", "key": "ab"}] * 290_000),
+    "runBatch: nested values": Flood(
+        "POST /batch",
+        b'{"operations":[{"op":"put","key":"a","value":%s},{"op":"put","key":"b","value":%s}]}' % (NESTED, NESTED),
+    ),
     "listKeys: values": Flood("GET /keys?prefix=raw/&values=true"),
     "listKeys: long keys": Flood("GET /keys?prefix=long/&limit=1000"),
     "listKeys: folder": Flood("GET /keys?prefix=long/&limit=1000&delimiter=/"),
@@ -154,7 +160,7 @@ FLOODS = {
     "measureLag": small("GET /admin/queue/lag"),
     "listDeadLetters": small("GET /admin/dead-letters"),
     "getDeadLetter": small("GET /admin/dead-letters/a"),
-    "replayDeadLetters": Flood("POST /admin/dead-letters/replay", {"ids": ["x" * 8000] * 1000}),
+    "replayDeadLetters": Flood("POST /admin/dead-letters/replay", {"ids": ["x" * 500] * 1000}),
     "discardDeadLetters": Flood("POST /admin/dead-letters/discard", {"ids": ["ab"] * 1_300_000}),
     "getHealth": small("GET /health"),
     "getLiveness": Flood("GET /health/live", headers="".join(f"h{n}: xy\r\n" for n in range(98)), repeat=20),
@@ -179,7 +185,8 @@ MIXED = (
     "putValue",
     "putRawValueByQuery",
     "runBatch: transaction",
-    "runBatch: 8 MB of puts",
+    "runBatch: too many operations",
+    "runBatch: nested values",
     "listKeys: values",
     "listChanges: stream",
     "docs: script",
@@ -250,7 +257,7 @@ def is_served(node: NodeProcess, request: bytes) -> bool:
         if response.status == 503:
             assert response.headers["Retry-After"]
         else:
-            assert response.status < 300 or response.status in (400, 501), body
+            assert response.status < 300 or response.status in (400, 413, 501), body
         return response.status != 503 and b'"status":503' not in body
     return False
 

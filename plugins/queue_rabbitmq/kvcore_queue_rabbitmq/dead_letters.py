@@ -23,6 +23,8 @@ from kvcore_queue_rabbitmq.settings import RabbitSettings
 __all__ = ("DeadLetterQueue",)
 
 _REQUEUE_TIMEOUT_S: Final = 2.0
+_MAX_LISTED_BYTES: Final = 64 << 20
+"""A listing ends after this much, because it holds the values in memory."""
 
 
 class DeadLetterQueue:
@@ -39,13 +41,15 @@ class DeadLetterQueue:
         self._lock = asyncio.Lock()
 
     async def letters(self, limit: int) -> Sequence[DeadLetter]:
-        """Return up to `limit` dead letters."""
+        """Return up to `limit` dead letters, or fewer if their values are large."""
         letters_by_id: dict[str, DeadLetter] = {}
+        size_bytes = 0
         async with self._messages() as messages:
             async for message in messages:
                 for letter in _parse_dead_letters(message):
                     letters_by_id.setdefault(letter.id, letter)
-                if len(letters_by_id) >= limit:
+                size_bytes += len(message.body)
+                if len(letters_by_id) >= limit or size_bytes >= _MAX_LISTED_BYTES:
                     break
         return list(letters_by_id.values())[:limit]
 
@@ -80,7 +84,8 @@ class DeadLetterQueue:
 
         async def messages() -> AsyncIterator[AbstractIncomingMessage]:
             while message := await asyncio.shield(in_background(queue.get(fail=False))):
-                fetched.append(message)
+                # One `nack` returns all earlier messages too, so only the last open one stays in memory.
+                fetched[:] = [*[earlier for earlier in fetched if not earlier.processed][-1:], message]
                 yield message
 
         async def requeue() -> None:

@@ -181,6 +181,18 @@ async def test_an_unreadable_message_becomes_a_dead_letter(
     assert (await queue.stats()).waiting["writes"] == 0
 
 
+async def test_a_list_of_dead_letters_ends_after_many_bytes(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The others stay in the queue, and can be removed by their ids."""
+    body = pack(mutations(1))
+    await queue.session.publisher.dead_letter([(str(n), body, "for a test") for n in range(5)])
+    monkeypatch.setattr("kvcore_queue_rabbitmq.dead_letters._MAX_LISTED_BYTES", 3 * len(body))
+    assert len(await queue.dead_letters(9)) == 3
+    assert await queue.discard(["1", "4"]) == 2
+    assert {letter.id for letter in await queue.dead_letters(9)} == {"0", "2", "3"}
+
+
 async def test_foreign_messages_get_different_ids(
     queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
 ) -> None:
