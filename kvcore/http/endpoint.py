@@ -74,7 +74,9 @@ class Body(Generic[T]):
 
     async def parse(self, limits: LimitSettings) -> T:
         """Return the parsed JSON."""
-        data: T = parse_json(await self.read(min(limits.batch_bytes, _MAX_DATA_BYTES)), _get_decoder(self._schema))
+        source = "limits.batch_bytes" if limits.batch_bytes <= _MAX_DATA_BYTES else "the limit of this route"
+        body = await self.read(min(limits.batch_bytes, _MAX_DATA_BYTES), source=source)
+        data: T = parse_json(body, _get_decoder(self._schema))
         return data
 
     async def read_many(self, limits: LimitSettings) -> bytes:

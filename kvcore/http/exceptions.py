@@ -20,6 +20,8 @@ __all__ = ("handle_exception",)
 
 logger = logging.getLogger(__name__)
 
+_CLIENT_LEFT: Final = "client disconnected prematurely"
+"""Litestar calls this an internal error. Logging it would let any client fill the log."""
 _PROBLEMS_BY_STATUS: Final = {
     PROBLEMS[name].status: PROBLEMS[name]
     for name in (
@@ -56,7 +58,7 @@ def _http_exception_response(error: HTTPException) -> Response[Any]:
         return Response(None, status_code=status, headers=headers)
     if status == 413:
         headers["connection"] = "close"  # the rest of the body is not read
-    elif status == 500:
+    elif status == 500 and error.detail != _CLIENT_LEFT:
         logger.error("a route raised an internal error", exc_info=error)
     problem_type = _PROBLEMS_BY_STATUS.get(status)
     document: dict[str, Any] = {

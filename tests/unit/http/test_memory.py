@@ -105,3 +105,10 @@ async def test_a_large_response_that_was_not_reserved_needs_room_too(path: str) 
         holders[0].close()
         assert (await client.get(path)).status_code == 200
         assert node.memory.used_bytes == holders[1].size_bytes
+
+
+async def test_a_list_of_ids_is_too_short_to_fill_the_memory() -> None:
+    """Parsed, 8 MiB of short ids would take 100 MB."""
+    async with serve_node() as (_, client):
+        response = await client.post("/admin/dead-letters/discard", json={"ids": ["ab"] * 200_000})
+        assert (response.status_code, response.json()["limit_bytes"]) == (413, 512 << 10)
