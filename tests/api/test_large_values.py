@@ -30,6 +30,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 SIZE: Final = 32 << 20
 BINARY: Final = "application/octet-stream"
+NO_RETRIES: Final = Retries(tries=1, try_timeout_s=30)
+"""The node's own deadlines decide."""
 TYPESCRIPT: Final = """
 import assert from "node:assert/strict";
 import { Client } from "kvcore";
@@ -77,7 +79,7 @@ def small_requests_succeed(url: str, node_urls: Sequence[str]) -> Iterator[None]
     stop, transitions = threading.Event(), list_breaker_transitions(node_urls)
 
     def send() -> None:
-        with Client(url, retries=Retries(tries=1)) as client:
+        with Client(url, retries=NO_RETRIES) as client:
             for number in count():
                 client.put("small/accepted", number)
                 client.put("small/stored", number, ack="stored")
@@ -100,7 +102,7 @@ def small_requests_succeed(url: str, node_urls: Sequence[str]) -> Iterator[None]
 def check_writes(url: str, values: dict[str, tuple[bytes, str]]) -> None:
     """Write values in every way, and read them back."""
     binary, document = values["large/binary"][0], values["large/json"][0]
-    with Client(url, retries=Retries(tries=1)) as client, httpx.Client(base_url=url, timeout=30) as http:
+    with Client(url, retries=NO_RETRIES) as client, httpx.Client(base_url=url, timeout=30) as http:
         client.put("large/binary", b"cached before")
         with ThreadPoolExecutor(len(values)) as pool:
             list(pool.map(lambda key: client.put(key, values[key][0], media_type=values[key][1]), values))

@@ -166,8 +166,7 @@ class PendingTransaction:
             if not is_blind(operation):
                 self.read_keys.add(key)
             self.size_bytes += len(key) + len(content or b"")
-        self.is_large = self.size_bytes > LARGE_VALUE_BYTES
-        self.is_costly = self.is_large  # others must not wait behind it
+        self.is_costly = self.size_bytes > LARGE_VALUE_BYTES  # others must not wait behind it
 
 
 def is_blind(operation: Operation) -> bool:
@@ -284,6 +283,8 @@ class Evaluation:
         """Run a request that may work on JSON. Only a costly one is refused, so no refusal depends on the group."""
         if pending.is_costly:
             max_steps = max(_REQUEST_STEPS, _STEPS_PER_BYTE * self._max_bytes)
+        elif any(self._entries.get(key, _NEVER_WRITTEN).is_large for key in pending.value_keys & pending.write_keys):
+            return Deferral(is_costly=True)  # even a new TTL writes the whole value
         else:
             max_steps = max(_CHEAP_STEPS, _SHARED_STEPS - self._group_steps)
         self._json = JsonWork(max_steps)

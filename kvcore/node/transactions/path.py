@@ -120,7 +120,7 @@ class TransactionPath:
         self._observer = observer
         refusals = (ResponseTooLargeError, RejectedError)
         self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
-        self._transact_large = store.for_large_values(settings.limits).guarded(
+        self._transact_costly = store.for_large_values(settings.limits).guarded(
             "transact", store.backend.transact, refusals=refusals
         )
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
@@ -374,7 +374,7 @@ class TransactionPath:
             return Commit(list(evaluation.writes.values()), evaluation.saved_results)
 
         try:
-            await (self._transact_large if group[0].is_large else self._transact)(transaction, decide)
+            await (self._transact_costly if group[0].is_costly else self._transact)(transaction, decide)
         except UnavailableError as error:
             if not transaction.read_only:
                 self._cache.record_failed_write(error)
