@@ -13,7 +13,7 @@ import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Generic, Literal, ParamSpec, TypeVar
+from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
 
 from msgspec.structs import replace
 
@@ -38,6 +38,9 @@ from kvcore.wire.health import ComponentHealth
 __all__ = ("CallOutcome", "Tier", "check_result_count", "ping", "with_none_results")
 
 logger = logging.getLogger(__name__)
+
+_MAX_LATE_S: Final = 0.1
+"""A deadline that is noticed later shows that this process was busy, as with a large value. The tier may be fine."""
 
 B = TypeVar("B")
 P = ParamSpec("P")
@@ -137,7 +140,7 @@ class Tier(Generic[B]):
                 result = await timed_call(*args, **kwargs)
             except TimeoutError:
                 outcome = "timeout"
-                if slow_is_failure:
+                if slow_is_failure and time.perf_counter() - started_at < timeout_s + _MAX_LATE_S:
                     self.breaker.record_failure()
                 else:
                     self.breaker.record_cancellation()

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
 
 from kvcore.backends import Commit, Snapshot, Transaction
-from kvcore.config.settings import LimitSettings
+from kvcore.config.settings import CacheSettings, LimitSettings
 from kvcore.errors import UnavailableError, ValueTooLargeError
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
 from kvcore.node.service import ABSENT, Patch
+from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore
 
@@ -101,3 +103,17 @@ async def test_renewing_a_large_value_has_a_commit_of_its_own() -> None:
     commits.clear()
     await asyncio.gather(*(service.batch.patch([patch]) for patch in (Patch("large", ttl_s=60), Patch("small", 1))))
     assert commits == [["small"], ["large"]]
+
+
+async def test_a_deadline_that_passes_while_the_node_is_busy_opens_no_breaker() -> None:
+    """The reply may have been there in time."""
+
+    async def call(busy_s: float) -> None:
+        time.sleep(busy_s)  # noqa: ASYNC251 - like copying a large value
+        await asyncio.sleep(10)
+
+    tier = Tier("cache", None, CacheSettings(backend="fake", deadline_s=0.01))
+    for busy_s, state in ((0.15, "closed"), (0, "open")):
+        with pytest.raises(UnavailableError):
+            await tier.guarded("read", call)(busy_s)
+        assert tier.breaker.state == state
