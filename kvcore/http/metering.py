@@ -23,7 +23,8 @@ _MAX_AHEAD_BYTES: Final = 8 << 20
 
 def meter_receive(reservation: MemoryReservation, scope: Any, receive: Receive) -> Receive:
     """Return a `receive` that reserves room for the body before it reads. It raises `NoRoomError`."""
-    has_started, more_body = False, True
+    # The body of a GET is only discarded. Its length must not let a client without a token reserve room.
+    has_started, more_body = scope["method"] == "GET", True
 
     async def receive_body() -> Any:
         nonlocal has_started, more_body

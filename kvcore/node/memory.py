@@ -78,12 +78,17 @@ async def acquire_room(size_bytes: int) -> None:
         reservation.add(size_bytes)
 
 
+_LineKey = tuple[str, int, bool]
+"""The caller, the order of the size, and whether the waiters have a deadline."""
+
+
 class _Waiter(NamedTuple):
-    """A reservation that waits until it can use `size_bytes` more."""
+    """A reservation that waits until it can use `size_bytes` more. `admitted` is False if it has lost its place."""
 
     reservation: MemoryReservation
     size_bytes: int
-    admitted: asyncio.Future[None]
+    admitted: asyncio.Future[bool]
+    has_deadline: bool
 
 
 class MemoryBudget:
@@ -95,12 +100,15 @@ class MemoryBudget:
         self.max_reserved_bytes = self.max_bytes - self.max_input_bytes
         self.max_large_bytes = self.max_bytes // 2
         self.input_bytes = self.reserved_bytes = 0
-        self.wait_s = limits.read_deadline_s
+        self._wait_s = limits.read_deadline_s
+        # Requests in line count as in progress. The rest of that limit stays free for small ones.
+        self._waiting_requests, self._max_waiting_requests = 0, max(1, limits.concurrent_requests * 3 // 4)
+        self._passing_bytes = self._max_passing_bytes = self.max_bytes // 128  # in each tick
         self.count_limit_hit = partial(metrics.http.count_limit_hit, "buffered-bytes")
         self._holders: dict[MemoryReservation, None] = {}
         self._references: Counter[int] = Counter()  # by the id of a shared object
         # A line for each caller and order of size. They take turns, so a flood delays only requests like its own.
-        self._lines: dict[tuple[str, int], deque[_Waiter]] = {}
+        self._lines: dict[_LineKey, deque[_Waiter]] = {}
         self._timer: asyncio.TimerHandle | None = None
         metrics.http.buffered.set_function(lambda: self.used_bytes)
 
@@ -145,26 +153,50 @@ class MemoryBudget:
                 self.reserved_bytes -= min(len(data), self.max_large_bytes)
         self._admit()
 
-    async def wait(self, reservation: MemoryReservation, size_bytes: int, timeout_s: float | None) -> bool:
-        """Wait in line until a reservation has grown by `size_bytes`. Return False after `timeout_s`."""
-        loop = asyncio.get_running_loop()
-        waiter = _Waiter(reservation, size_bytes, loop.create_future())
-        key = reservation.caller, size_bytes.bit_length()
+    def may_pass_line(self, size_bytes: int) -> bool:
+        """Return True if there is room for a response that cannot wait.
+
+        It may use the room that is kept for small ones. But only a few may pass the line, or that would never move.
+        """
+        if self.reserved_bytes + min(size_bytes, self.max_large_bytes) > self.max_reserved_bytes:
+            return False
+        if self._lines:
+            if self._passing_bytes <= 0:
+                return False
+            self._passing_bytes -= size_bytes
+        return True
+
+    async def wait(self, reservation: MemoryReservation, size_bytes: int, *, has_deadline: bool) -> bool:
+        """Wait in line until a reservation has grown by `size_bytes`. Return False if it has waited in vain."""
+        waiter = _Waiter(reservation, size_bytes, asyncio.get_running_loop().create_future(), has_deadline)
+        key = reservation.caller, size_bytes.bit_length(), has_deadline
         self._lines.setdefault(key, deque()).append(waiter)
+        self._waiting_requests += has_deadline
         self._admit()
+        if self._waiting_requests > self._max_waiting_requests:
+            self._shorten_longest_line()
         self._start_timer()
         try:
-            await asyncio.wait([waiter.admitted], timeout=timeout_s)
+            if not waiter.admitted.done():
+                await asyncio.wait([waiter.admitted], timeout=self._wait_s if has_deadline else None)
         finally:
             if not waiter.admitted.done():
-                self._leave(key, waiter)
+                self._leave(key, waiter, is_admitted=False)
                 self._admit()
-        return waiter.admitted.done()
+        return waiter.admitted.result()
 
-    def _leave(self, key: tuple[str, int], waiter: _Waiter) -> None:
+    def _shorten_longest_line(self) -> None:
+        key = max(
+            (key for key, line in self._lines.items() if line[0].has_deadline), key=lambda key: len(self._lines[key])
+        )
+        self._leave(key, self._lines[key][-1], is_admitted=False)
+
+    def _leave(self, key: _LineKey, waiter: _Waiter, *, is_admitted: bool) -> None:
         self._lines[key].remove(waiter)
         if not self._lines[key]:
             del self._lines[key]
+        self._waiting_requests -= waiter.has_deadline
+        waiter.admitted.set_result(is_admitted)
 
     def _admit(self) -> None:
         """Give room to those whose turn it is."""
@@ -175,12 +207,11 @@ class MemoryBudget:
                 return
             self._grant(key, waiter)
 
-    def _grant(self, key: tuple[str, int], waiter: _Waiter) -> None:
+    def _grant(self, key: _LineKey, waiter: _Waiter) -> None:
         self._lines[key] = self._lines.pop(key)  # to the end
-        self._leave(key, waiter)
+        self._leave(key, waiter, is_admitted=True)
         if not waiter.reservation.is_closed:
             self.resize(waiter.reservation, waiter.reservation.size_bytes + waiter.size_bytes)
-        waiter.admitted.set_result(None)
 
     def _admit_one_alone(self) -> None:
         """If hardly anybody but the waiters holds room, none will come free. Let the one go on that holds the most.
@@ -211,6 +242,7 @@ class MemoryBudget:
         Time is counted in ticks. By the clock, a busy event loop would make every client look slow.
         """
         self._timer = None
+        self._passing_bytes = min(self._passing_bytes, 0) + self._max_passing_bytes
         try:
             stalled = [reservation for reservation in tuple(self._holders) if reservation.fall_behind(_TICK_S)]
             for reservation in sorted(stalled, key=lambda reservation: reservation.held_bytes, reverse=True):
@@ -286,14 +318,9 @@ class MemoryReservation:
         return True
 
     def cover(self, size_bytes: int) -> bool:
-        """Make the room large enough for a response that exists already. Return False if it must be dropped.
-
-        It cannot wait, so it may use the room that is kept for small ones.
-        """
+        """Make the room large enough for a response that exists already. Return False if it must be dropped."""
         budget, missing_bytes = self.budget, size_bytes - self.size_bytes
-        if missing_bytes > SMALL_BYTES and (
-            budget.reserved_bytes + min(missing_bytes, budget.max_large_bytes) > budget.max_reserved_bytes
-        ):
+        if missing_bytes > SMALL_BYTES and not budget.may_pass_line(missing_bytes):
             budget.count_limit_hit()
             return False
         if missing_bytes > 0 and not self.is_closed:
@@ -313,7 +340,7 @@ class MemoryReservation:
             raise NoRoomError(size_bytes)
         budget = self.budget
         missing_bytes = self.used_bytes + size_bytes - self.size_bytes
-        if not await budget.wait(self, missing_bytes, budget.wait_s if has_deadline else None):
+        if not await budget.wait(self, missing_bytes, has_deadline=has_deadline):
             budget.count_limit_hit()
             if self.on_refusal is not None:
                 self.on_refusal()

@@ -70,6 +70,37 @@ async def test_callers_take_turns() -> None:
     assert budget.used_bytes == 2 * 1_900_000
 
 
+async def test_a_flood_in_line_leaves_places_for_others() -> None:
+    """Requests in line count as in progress, so the longest line loses its last one."""
+    budget = MemoryBudget(LimitSettings(buffered_bytes=8 * MB, concurrent_requests=4), Metrics())
+    holder = hold(budget, 4 * MB)
+    tasks = [await start_waiting(MemoryReservation(budget, caller), MB) for caller in (*["flood"] * 3, "other")]
+    with pytest.raises(NoRoomError):
+        await tasks.pop(2)
+    assert not any(task.done() for task in tasks)
+    holder.close()
+    await asyncio.gather(*tasks)
+
+
+async def test_responses_that_cannot_wait_do_not_starve_the_line() -> None:
+    """Clients without a token ask for a static file again and again, and never read it."""
+    budget = make_budget()
+    waiter = MemoryReservation(budget)
+
+    def flood(ticks: int) -> None:
+        for _ in range(ticks):
+            response = MemoryReservation(budget)
+            response.blocked, response.on_evict = 1, Mock()
+            response.cover(400_000)
+            budget.tick()
+
+    flood(10)
+    task = await start_waiting(waiter, 3 * MB)
+    flood(50)
+    assert waiter.size_bytes == 3 * MB
+    await task
+
+
 async def test_a_request_beyond_the_budget_is_served_alone() -> None:
     """It waits for other large ones, but not for small ones."""
     budget = make_budget()
