@@ -46,7 +46,7 @@ x-kvcore: &kvcore
     - ./kvcore.toml:/etc/kvcore/kvcore.toml:ro
     - kvcore-secrets:/run/secrets:ro
   cpus: 1.0
-  mem_limit: 768m
+  mem_limit: ${KVCORE_MAX_MEMORY}
   stop_grace_period: 30s # longer than http.drain_s and http.shutdown_s together
   depends_on:
     migrate: {condition: service_completed_successfully}
