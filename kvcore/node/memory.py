@@ -245,10 +245,14 @@ class MemoryBudget:
         self._passing_bytes = min(self._passing_bytes, 0) + self._max_passing_bytes
         try:
             stalled = [reservation for reservation in tuple(self._holders) if reservation.fall_behind(_TICK_S)]
+            wanted_bytes = self.reserved_bytes + sum(
+                waiter.size_bytes for line in self._lines.values() for waiter in line
+            )
             for reservation in sorted(stalled, key=lambda reservation: reservation.held_bytes, reverse=True):
                 # One that is alone may be larger than the budget, and need not make room for small ones.
                 is_alone = self.reserved_bytes - reservation.held_bytes <= self.max_bytes // 16
-                if self._lines or (self._is_short and not is_alone):
+                if wanted_bytes > self.max_large_bytes and (self._lines or not is_alone):
+                    wanted_bytes -= min(reservation.held_bytes, self.max_large_bytes)
                     reservation.evict()
             self._admit_one_alone()
         finally:
@@ -398,7 +402,7 @@ class MemoryReservation:
         return self._behind_s > _STALL_S
 
     def evict(self) -> None:
-        """Disconnect the client, and return its room."""
-        if (on_evict := self.on_evict) is not None:
-            self.close()
+        """Disconnect the client. The room returns only when the request has ended, and so has freed its memory."""
+        on_evict, self.on_evict = self.on_evict, None
+        if on_evict is not None:
             on_evict()

@@ -11,6 +11,7 @@ from litestar import Controller
 from litestar.types import Receive, Send
 
 from kvcore.access import Grant
+from kvcore.backends import ScanPage
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
@@ -32,7 +33,7 @@ from kvcore.http.sse import (
 from kvcore.model import JSON, Entry, to_datetime
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
-from kvcore.node.memory import RESERVATION, get_reservation
+from kvcore.node.memory import RESERVATION, get_reservation, response_bytes
 from kvcore.node.runtime import Node
 from kvcore.wire.changes import BEGINNING, MAX_CHANGES, NOW, Change, ChangePage, ChangesQuery, Heartbeat, StreamHeaders
 from kvcore.wire.kv import embed_value
@@ -241,11 +242,8 @@ class _WatchResponse(LongLivedResponse):
         position = (await self._feed.read(self._position, prefix, limit=1)).position
         self._position = self._position or position
         start = f"{self._position}{_LISTING_SEPARATOR}"
-        async with self._feed.listing_semaphore:
-            scan_page = await self._node.service.scan(prefix, after=self._last_listed_key, limit=self._limit)
-            scan_page = truncate_page(scan_page, self._feed.page_bytes, with_values=True)
-            keys = [metadata.key for metadata in scan_page.items]
-            entries = await self._feed.entries(keys)
+        scan_page, entries = await self._read_listing()
+        keys = [metadata.key for metadata in scan_page.items]
         self._last_listed_key = scan_page.after if len(entries) == len(keys) else keys[len(entries) - 1]
         self._is_listing = self._last_listed_key is not None
         changes = [
@@ -259,6 +257,22 @@ class _WatchResponse(LongLivedResponse):
             else start + encode_cursor(prefix, self._last_listed_key)
         )
         return _Page(changes, cursor, more=True)
+
+    async def _read_listing(self) -> tuple[ScanPage, list[Entry | None]]:
+        """Return the next keys, and the entries of the first ones. Wait before reading values that have no room."""
+        reservation = self._reservation
+        while True:
+            async with self._feed.listing_semaphore:
+                page = await self._node.service.scan(self._query.prefix, after=self._last_listed_key, limit=self._limit)
+                max_bytes, needed_bytes = self._feed.page_bytes, 0
+                room_bytes = max(reservation.own_spare_bytes, reservation.budget.spare_bytes)
+                if self._query.values and page.items:
+                    max_bytes, needed_bytes = min(max_bytes, room_bytes), response_bytes(page.items[0].size_bytes)
+                if needed_bytes <= room_bytes:
+                    page = truncate_page(page, max_bytes, with_values=True)
+                    return page, await self._feed.entries([metadata.key for metadata in page.items])
+            del page
+            await reservation.reserve(needed_bytes + PIECE_BYTES, has_deadline=False)  # with the key and the cursor
 
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
         if entry.value is None:

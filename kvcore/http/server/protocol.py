@@ -88,8 +88,14 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             # It goes on without its client, so it counts until it ends.
             self.received_bytes = _size_of(request)
             self.manager.memory.input_bytes += self.received_bytes
-            if isinstance(request, AsgiRequest) and request.task is not None:
-                request.task.add_done_callback(lambda _: self._count_input())
+        if isinstance(request, AsgiRequest) and request.task is not None:
+            request.task.add_done_callback(self._forget_request)
+
+    def _forget_request(self, _: object = None) -> None:
+        """Free a request that has ended without its client. It refers to this object, which refers to it."""
+        self._stop_reading(keep=0)
+        self._is_serving = False
+        self._count_input()
 
     # --- reading requests ---------------------------------------------------------------------------------------------
 
@@ -281,7 +287,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
                 self.close()
             self.on_response_complete()
         else:
-            self._count_input()
+            self._forget_request()
 
     def on_response_complete(self) -> None:
         """Continue with the next request."""

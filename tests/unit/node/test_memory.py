@@ -90,7 +90,7 @@ async def test_responses_that_cannot_wait_do_not_starve_the_line() -> None:
     def flood(ticks: int) -> None:
         for _ in range(ticks):
             response = MemoryReservation(budget)
-            response.blocked, response.on_evict = 1, Mock()
+            response.blocked, response.on_evict = 1, response.close
             response.cover(400_000)
             budget.tick()
 
@@ -131,7 +131,7 @@ async def test_only_a_client_that_stalls_loses_its_room() -> None:
     budget = make_budget()
     stuck, reading, working = reservations = [hold(budget, MB) for _ in range(3)]
     for reservation in reservations:
-        reservation.on_evict = Mock()
+        reservation.on_evict = reservation.close
     stuck.blocked = reading.blocked = 1
     task = await start_waiting(MemoryReservation(budget), 2 * MB)
     for _ in range(20):
@@ -139,6 +139,21 @@ async def test_only_a_client_that_stalls_loses_its_room() -> None:
         budget.tick()
     await task
     assert (stuck.is_closed, reading.is_closed, working.is_closed) == (True, False, False)
+
+
+async def test_the_room_of_an_evicted_request_returns_when_it_ends() -> None:
+    """Until then it has its memory. Meanwhile, no further clients are evicted for the same waiter."""
+    budget, on_evict = make_budget(), Mock()
+    holders = [hold(budget, size_bytes) for size_bytes in (2 * MB, MB, MB)]
+    for holder in holders:
+        holder.blocked, holder.on_evict = 1, on_evict
+    waiter = MemoryReservation(budget)
+    task = await start_waiting(waiter, MB)
+    for _ in range(20):
+        budget.tick()
+    assert (on_evict.call_count, waiter.size_bytes) == (1, 0)
+    holders[0].close()
+    await task
 
 
 async def test_shared_objects_count_once() -> None:
