@@ -14,6 +14,7 @@ from typing import Final, Literal, NewType
 import msgspec
 
 __all__ = (
+    "BELOW_HORIZON",
     "FENCED",
     "JSON",
     "LARGE_VALUE_BYTES",
@@ -52,6 +53,9 @@ ZERO: Final = Version("0" * 24)
 
 FENCED: Final = "fenced"
 """The `reason` of a mutation that a fence has superseded."""
+
+BELOW_HORIZON: Final = "below the horizon"
+"""The `reason` of a mutation that is older than a delete that the store has forgotten."""
 
 JSON: Final = "application/json"
 
@@ -146,7 +150,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
         entry: The new entry. A tombstone deletes the key.
         traceparent: The trace of the write, or nothing. See `kvcore.tracing`.
         restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
-            written later, even if that has a lower base. Fences do not stop it.
+            written later, even if that has a lower base. Fences and the horizon do not stop it.
         lease_id: The writer's lease in the cache, if it has one. A worker that is faster than the writer fills it.
     """
 
@@ -188,8 +192,8 @@ class ApplyStatus(StrEnum):
 class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a mutation.
 
-    `version` is the version in the store now (`ZERO`: nothing). A mutation that a fence has stopped gets the version of
-    the fence, and the `reason` `FENCED`.
+    `version` is the version in the store now (`ZERO`: nothing). A mutation that a fence or the horizon has stopped is
+    SUPERSEDED by that version, with the `reason` `FENCED` or `BELOW_HORIZON`.
     """
 
     status: ApplyStatus
@@ -198,20 +202,24 @@ class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def evaluate_mutation(
-    mutation: Mutation, current: Entry | None, now_ms: int, fences: Iterable[Version] = ()
+    mutation: Mutation, current: Entry | None, now_ms: int, fences: Iterable[Version] = (), horizon: Version = ZERO
 ) -> ApplyResult:
     """Decide what a store that has the entry `current` does with a mutation.
 
     If the status is APPLIED, the store writes `mutation.entry`, unless it has that version already. Otherwise it does
     not change the key. `fences` are the versions of the fences whose prefix the key has: see `kvcore.backends.Fences`.
+    `horizon` is that of the store: see `kvcore.backends.Store.purge`.
     """
     stored, version = ZERO if current is None else current.version, mutation.version
     if stored > version or mutation.is_probe or (mutation.restored and version_stamp(stored) > version_stamp(version)):
         return ApplyResult(ApplyStatus.SUPERSEDED, stored)
     # No key is created below a fence. So a key that exists here did before the fence too, and the deletion finds it.
     creates_key = stored != version and (current is None or not current.is_live(now_ms))
-    if creates_key and not mutation.restored and (fence := max(fences, default=ZERO)) > version:
-        return ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)
+    if creates_key and not mutation.restored:
+        if (fence := max(fences, default=ZERO)) > version:
+            return ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)
+        if horizon > version:  # a tombstone or a fence that would have stopped it may be gone
+            return ApplyResult(ApplyStatus.SUPERSEDED, horizon, BELOW_HORIZON)
     return ApplyResult(ApplyStatus.APPLIED, version)
 
 

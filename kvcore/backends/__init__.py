@@ -39,7 +39,17 @@ from kvcore.backends.changelog import (
 )
 from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, Kind, LazyImport, require
 from kvcore.backends.key_range import KeyRange
-from kvcore.backends.queue import Channel, DeadLetter, DeadLetters, Delivery, Message, Probes, Queue, QueueStats
+from kvcore.backends.queue import (
+    Channel,
+    DeadLetter,
+    DeadLetters,
+    Delivery,
+    Message,
+    Probes,
+    Queue,
+    QueueStats,
+    oldest_write_ms,
+)
 from kvcore.backends.reports import Reports, SavedReport
 from kvcore.backends.status import PoolStats, ServerState, Status
 from kvcore.backends.store import (
@@ -104,5 +114,6 @@ __all__ = (
     "Store",
     "Transaction",
     "build_change_record",
+    "oldest_write_ms",
     "require",
 )

@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 
 import msgspec
 
-from kvcore.model import Mutation, Version
+from kvcore.model import ZERO, Mutation, Version
 
 ChangeRecord = Mapping[str, Version]
 """The keys that one transaction has changed, at least one, with their new versions."""
@@ -26,10 +26,17 @@ class RecordId(NamedTuple):
 
 
 class ChangeRecordHeader(msgspec.Struct, frozen=True, gc=False):
-    """When a record was written, in Unix microseconds, and about how large it is."""
+    """What the core needs to merge and trim records.
+
+    Attributes:
+        at_us: When the record was written, in Unix microseconds by the clock of `Store.now_ms`.
+        size_bytes: About how large it is.
+        total_changes: The number of keys in this record and all earlier ones of its partition, trimmed or not.
+    """
 
     at_us: int
     size_bytes: int
+    total_changes: int
 
 
 class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,10 +47,12 @@ class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
             cursors then expire, and the cache is cleared.
         numbers: The number of the last record in each partition, or 0. A store has a fixed number of partitions, from 1
             to 64.
+        horizon: The horizon of the store: see `Store.purge`.
     """
 
     epoch: int
     numbers: tuple[int, ...]
+    horizon: Version = ZERO
 
 
 class ChangeLog(Protocol):

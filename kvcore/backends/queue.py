@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import ClassVar, Literal, Protocol
 
 import msgspec
 
 from kvcore.backends.capabilities import Capability
-from kvcore.model import ApplyResult, Mutation
+from kvcore.model import ApplyResult, Mutation, version_ms
 
 Channel = Literal["writes", "refreshes"]
 
@@ -43,12 +43,23 @@ class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """By channel: waiting messages, messages that consumers have received, and consumers. None: not known.
 
     A queue may count the mutations of one `publish` as one message.
+
+    `oldest_unacked_ms` is at most the `oldest_write_ms` of the writes that consumers hold. None: they hold none, or the
+    queue never knows. 0: a consumer has not told. It keeps the store's horizon from passing the writes of a worker that
+    is stuck.
     """
 
     waiting: dict[Channel, int]
     unacked: dict[Channel, int] | None = None
     consumers: dict[Channel, int]
     dead_letters: int | None = None
+    oldest_unacked_ms: int | None = None
+
+
+def oldest_write_ms(mutations: Iterable[Mutation]) -> int | None:
+    """Return the time of the oldest mutation in Unix milliseconds. Probes and restored entries do not count."""
+    oldest = min((write.version for write in mutations if not (write.restored or write.is_probe)), default=None)
+    return None if oldest is None else version_ms(oldest)
 
 
 class Queue(Protocol):

@@ -11,7 +11,7 @@ import msgspec
 
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.key_range import KeyRange
-from kvcore.backends.transactions import Commit, Snapshot, Transaction
+from kvcore.backends.transactions import Commit, Snapshot, Transaction, read_versions
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
 MAX_KEY_BYTES: Final = 65_536
@@ -54,7 +54,7 @@ class Store(Protocol):
     """Durably keeps the newest entry of each key, including tombstones.
 
     Inherit from this class, and implement `get`, `transact`, `purge` and `ping`. `versions` and `apply` are built on
-    these. Override them if the server has a faster way.
+    these. Override them if the server has a faster way. If there is a server, override `now_ms` too.
 
     A store without the capability SHARED refuses a second `open` of the same data, with `SettingsError` or
     `UnavailableError`.
@@ -96,6 +96,11 @@ class Store(Protocol):
         An entry that has expired becomes a tombstone with the same version. Tombstones and fences are removed if they
         are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has expired.
 
+        The store keeps its *horizon*: the highest `version_stamp` of the tombstones and fences that it has ever
+        removed, or `ZERO`. No write below it can create a key, so a late write cannot undo a forgotten delete. A call
+        that finds a row gone must see the horizon that covers it. So the store may raise it first, and remove the rows
+        in a later call. The horizon is durable, and never falls.
+
         Saved results are removed once they have expired, whatever `before` is. A store with a server asks the server
         for the time, both here and in the commit. Otherwise one node with a wrong clock could let retries count twice.
 
@@ -119,12 +124,14 @@ class Store(Protocol):
         """
         return _DEFAULT_LIMITS
 
-    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        """Return the versions of all keys. None: the store has no entry for the key."""
-        versions: list[Version | None] = []
-        while len(versions) < len(keys):
-            versions += [entry.version if entry else None for entry in await self.get(keys[len(versions) :])]
-        return versions
+    async def now_ms(self) -> int:
+        """Return the time of the server in Unix milliseconds. It limits what counts as old enough to purge."""
+        return time.time_ns() // 1_000_000
+
+    async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
+        """Return the versions of all keys. A key without an entry gets the horizon, since it may have been purged."""
+        snapshot = await read_versions(self.transact, keys)
+        return [entry.version if (entry := snapshot.entries.get(key)) else snapshot.horizon for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
@@ -145,7 +152,8 @@ class Store(Protocol):
             now_ms, writes = time.time_ns() // 1_000_000, []
             for key, mutation in valid.items():
                 current = snapshot.entries.get(key)
-                result = results[key] = evaluate_mutation(mutation, current, now_ms, [snapshot.fences.get(key, ZERO)])
+                fences = [snapshot.fences.get(key, ZERO)]
+                result = results[key] = evaluate_mutation(mutation, current, now_ms, fences, snapshot.horizon)
                 if result.status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
                     writes.append(mutation)
             return Commit(writes)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 import msgspec
 
 from kvcore.errors import ResponseTooLargeError
-from kvcore.model import Entry, Mutation, Version
+from kvcore.model import ZERO, Entry, Mutation, Version
 
 
 class Transaction(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,11 +44,13 @@ class Snapshot(msgspec.Struct, frozen=True):
             have expired, until `Store.purge` removes them.
         fences: The highest fence of each key: see `Fences`. A store may leave it out if the transaction is read-only,
             or if the key has a higher version, or a value that never expires.
+        horizon: The horizon: see `Store.purge`.
     """
 
     entries: Mapping[str, Entry]
     results: Mapping[bytes, bytes] = {}
     fences: Mapping[str, Version] = {}
+    horizon: Version = ZERO
 
 
 class SavedResult(msgspec.Struct, frozen=True, gc=False):
@@ -75,3 +77,17 @@ class Commit(msgspec.Struct, frozen=True):
 
     writes: Sequence[Mutation] = ()
     results: Mapping[bytes, SavedResult] = {}
+
+
+async def read_versions(
+    transact: Callable[[Transaction, Callable[[Snapshot], Commit]], Awaitable[None]], keys: Iterable[str]
+) -> Snapshot:
+    """Return the horizon and the entries of keys at one moment, without their values. `transact` is that of a store."""
+    snapshots: list[Snapshot] = []
+
+    def decide(snapshot: Snapshot) -> Commit:
+        snapshots.append(snapshot)
+        return Commit()
+
+    await transact(Transaction(keys=sorted(set(keys)), value_keys=frozenset(), max_bytes=0, read_only=True), decide)
+    return snapshots[-1]

@@ -61,8 +61,8 @@ def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
 def purge(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
     """Remove expired values and old tombstones from the store.
 
-    Nodes also do this every second. A deleted or expired key leaves a tombstone, which is kept for
-    store.tombstone_retention_s. The token needs the scope admin.
+    Nodes also do this every second. A deleted or expired key leaves a tombstone, which is kept for up to
+    store.retention_s. The token needs the scope admin.
     """
     with open_client(url, token_file) as client, progress_bar("values and tombstones removed") as update_progress:
         removed = client.admin.purge(update_progress)

@@ -300,10 +300,7 @@ class CacheSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     """The cache. With the backend "none", every read goes to the store."""
 
     deadline_s: Annotated[Seconds, Meta(description="Deadline of a call to the backend.")] = 0.1
-    ttl_s: Annotated[
-        Seconds,
-        Meta(description="TTL of an entry in the cache, but at most half of `store.tombstone_retention_s`."),
-    ] = 3600.0
+    ttl_s: Annotated[Seconds, Meta(description="TTL of an entry in the cache.")] = 3600.0
     max_staleness_s: Annotated[
         Seconds,
         Meta(
@@ -338,19 +335,20 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
             description="Update the schema at the start, as `kvctl store migrate` does. Off in the profile production."
         ),
     ] = True
-    tombstone_retention_s: Annotated[
+    retention_s: Annotated[
         Seconds,
         Meta(
-            description="How long the store remembers deletes. It must be longer than any message waits in the queue."
-        ),
-    ] = 7 * 86_400.0
-    change_retention_s: Annotated[
-        Seconds,
-        Meta(
-            description="How long the change log keeps a change, but at most half of `store.tombstone_retention_s`. A watcher that is"
-            " further behind gets 410."
+            description="How long the store keeps tombstones, fences and the change log. A watcher that is further behind"
+            " gets 410."
         ),
     ] = 86_400.0
+    retention_changes: Annotated[
+        Count,
+        Meta(
+            description="The store keeps these for at most so many changes of keys. It keeps at least 10 minutes, unless"
+            " `store.retention_s` is less."
+        ),
+    ] = 1_000_000
 
 
 class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

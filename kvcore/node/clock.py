@@ -13,11 +13,10 @@ import secrets
 import time
 from collections.abc import Callable, Iterable
 
-from kvcore.config.settings import Settings
 from kvcore.errors import ClockSkewError
 from kvcore.model import Version, version_at, version_base, version_stamp
 
-__all__ = ("HybridClock", "purge_horizon")
+__all__ = ("HybridClock",)
 
 logger = logging.getLogger(__name__)
 
@@ -30,13 +29,6 @@ _get_stamp = operator.itemgetter(slice(-24, None))  # `version_stamp` for the ho
 def now_ms() -> int:
     """Return the wall clock in Unix milliseconds."""
     return time.time_ns() // 1_000_000
-
-
-def purge_horizon(settings: Settings, now_ms: int) -> Version:
-    """Return a version above all that any node has purged, and below all that can still be queued."""
-    retention_s = settings.store.tombstone_retention_s
-    margin_s = min(2 * settings.clock.max_ahead_s, retention_s / 2)
-    return version_at(now_ms - int((retention_s - margin_s) * 1000))
 
 
 class HybridClock:

@@ -18,7 +18,7 @@ from kvcore.auth.authentication import check_exposure, open_authenticator
 from kvcore.backends import Cache, Capability, Kind, Limits, Queue, Store
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, TierSettings
-from kvcore.errors import SettingsError, UnavailableError
+from kvcore.errors import SettingsError
 from kvcore.model import Mutation
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
@@ -33,6 +33,7 @@ from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
 from kvcore.node.memory import MemoryBudget
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.retention import Retention
 from kvcore.node.service import KeyValueService
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.shared_call import SharedCall
@@ -163,12 +164,14 @@ class Node(Instance):
         clock: HybridClock,
         service: KeyValueService,
         administration: Administration,
+        retention: Retention,
         feed: Feed | None,
     ) -> None:
         super().__init__(resolved, clock.tag, components)
         self.clock = clock
         self.service = service
         self.administration = administration
+        self.retention = retention
         self.feed = feed
         self.cluster = ClusterView(self.reporter, self.tiers)
         self.metrics.clock_ahead.set_function(lambda: clock.ahead_ms() / 1000)
@@ -179,9 +182,9 @@ class Node(Instance):
 
     @property
     def detail(self) -> str:
-        """A warning if the clock was set back, or an empty string."""
+        """A warning if the clock was set back or the queue holds up the purge, or an empty string."""
         if not self.clock.is_set_back():
-            return ""
+            return self.retention.problem
         ahead_s = self.clock.ahead_ms() / 1000
         return f"the clock of this machine was set back by {ahead_s:.0f} s, so writes are refused: restart this node"
 
@@ -236,7 +239,6 @@ async def open_node(
         if Capability.CHANGES in store.backend.capabilities:
             feed = Feed(settings, store, metrics, clock.now_ms)
             await stack.enter_async_context(run_task("change feed", feed.poll))
-            await stack.enter_async_context(run_task("change log", feed.trim))
         on_applied = _build_on_applied(resolved, plugins, feed)
         service = KeyValueService(
             settings,
@@ -254,13 +256,22 @@ async def open_node(
             )
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
-        administration = Administration(settings, clock=clock, tiers=tiers, metrics=metrics)
+        administration = Administration(tiers, metrics)
         if administration.cache_statistics and Capability.READ_COUNTS in tiers["cache"].backend.capabilities:
             stack.push_async_callback(administration.cache_statistics.send)
             await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
-        purge = partial(_purge_periodically, administration, tuning.purge_interval_s)
-        await stack.enter_async_context(run_task("purge", purge))
-        node = Node(resolved, components, clock=clock, service=service, administration=administration, feed=feed)
+        retention = Retention(settings, tiers=tiers, metrics=metrics, tuning=tuning, now_ms=clock.now_ms)
+        await stack.enter_async_context(run_task("change log", retention.run_trims))
+        await stack.enter_async_context(run_task("purge", retention.run_purges))
+        node = Node(
+            resolved,
+            components,
+            clock=clock,
+            service=service,
+            administration=administration,
+            retention=retention,
+            feed=feed,
+        )
         await _start_reporting(stack, node)
         stack.push_async_callback(node.cluster.aclose)
         yield node
@@ -376,19 +387,3 @@ def _build_on_applied(
                 logger.exception("a plugin failed in kvcore_applied")
 
     return on_applied
-
-
-async def _purge_periodically(administration: Administration, interval_s: float) -> None:
-    """Purge the store at every interval, in small batches."""
-    loop, is_failing = asyncio.get_running_loop(), False
-    while True:
-        started_at, more = loop.time(), False
-        try:
-            more, is_failing = (await administration.purge()).more, False
-        except UnavailableError as error:
-            if not is_failing:
-                logger.warning("could not purge the store: %s", error)
-            is_failing = True
-        await asyncio.sleep(
-            max(0.01, loop.time() - started_at) if more else interval_s
-        )  # leave half of the time to requests

@@ -114,7 +114,6 @@ class KeyValueService:
         )
         backlog = Backlog(
             settings,
-            clock=clock,
             cache=cache,
             read_path=self._read_path,
             direct_writer=direct_writer,

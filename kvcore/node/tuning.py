@@ -39,6 +39,10 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
         worker_batch: The maximum number of writes that a worker takes from the queue at once.
         ttl_jitter: The random share that is added to TTLs in the cache, so that entries do not all expire at once.
         purge_interval_s: The time between two purges of the store.
+        trim_interval_s: The time between two decisions on what is old enough to purge.
+        min_retention_s: `store.retention_changes` keeps at least this much.
+        max_hold_s: A queue that is down or behind keeps at most this much.
+        redelivery_s: The time in which a queue takes back the messages of a consumer that is gone.
     """
 
     cache: TierTuning = TierTuning(failures=1)
@@ -47,6 +51,10 @@ class Tuning(msgspec.Struct, frozen=True, kw_only=True):
     worker_batch: int = 1000
     ttl_jitter: float = 0.1
     purge_interval_s: float = 1.0
+    trim_interval_s: float = 10.0
+    min_retention_s: float = 600.0
+    max_hold_s: float = 7 * 86_400.0
+    redelivery_s: float = 120.0
 
 
 TUNING: Final = Tuning()

@@ -18,7 +18,7 @@ from kvcore.backends import Channel, Delivery, Queue, Store
 from kvcore.backoff import exponential_delays
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
-from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
+from kvcore.model import BELOW_HORIZON, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
@@ -35,6 +35,10 @@ logger = logging.getLogger(__name__)
 _STATS_INTERVAL_S: Final = 5.0
 _FIRST_DELAY_S: Final = 0.1
 _MAX_DELAY_S: Final = 1.6
+_BELOW_HORIZON_REASON: Final = (
+    "the write is older than the store's horizon: it was queued for too long, or its node's clock is behind."
+    " If the key was deleted since, a replay brings it back"
+)
 
 T = TypeVar("T")
 DeliveryHandler = Callable[[Delivery], Awaitable[None]]
@@ -198,6 +202,7 @@ class Worker:
         apply = partial(apply_all, self._apply, mutations)
         try:
             results = await self._retry_until_available(apply, "writing to the store", "apply")
+            results = list(map(_reject_if_below_horizon, results))
         finally:
             self._metrics.set_oldest_unacked(None)
         self._metrics.observe_lag(versions, self._now_ms())
@@ -251,3 +256,10 @@ class Worker:
                 await delivery.settle(results)
         except TimeoutError:
             raise UnavailableError(f"the queue did not acknowledge a delivery within {deadline_s:g} s") from None
+
+
+def _reject_if_below_horizon(result: ApplyResult) -> ApplyResult:
+    """Make a write a dead letter if the store cannot tell whether its key was deleted since."""
+    if result.reason == BELOW_HORIZON:
+        return ApplyResult(ApplyStatus.REJECTED, result.version, _BELOW_HORIZON_REASON)
+    return result

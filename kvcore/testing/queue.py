@@ -23,7 +23,7 @@ from kvcore.backends import (
     require,
 )
 from kvcore.errors import UnavailableError
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, successor, version_at
 from kvcore.testing.backend import BackendConformance
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, version
 from kvcore.testing.waiting import cancel_midway, eventually
@@ -275,6 +275,22 @@ class QueueConformance(BackendConformance):
         await self._assert_empty(queue)
 
     # --- statistics ---
+
+    async def test_tells_the_oldest_write_that_consumers_hold(self, queue: Queue, prefix: str) -> None:
+        """A queue that counts unacked messages also tells their age. An entry that is restored is old on purpose."""
+        restored = Mutation(f"{prefix}restored", Entry(version_at(1000)), restored=True)
+        await queue.publish("writes", [Mutation(prefix, Entry(version_at(2000))), restored])
+        async with queue.consume("writes", 2) as deliveries:
+            delivery = await self._next(deliveries)
+
+            async def is_told(oldest_ms: int | None) -> bool:
+                stats = await queue.stats()
+                return stats.oldest_unacked_ms == oldest_ms or (stats.unacked, stats.oldest_unacked_ms) == (None, None)
+
+            await eventually(lambda: is_told(2000), timeout_s=self.timeout_s, what="the time of the unacked write")
+            await delivery.settle(_results(delivery))
+        await self._drain(queue, 2 - len(delivery.messages))
+        await eventually(lambda: is_told(None), timeout_s=self.timeout_s, what="the end of the unacked write")
 
     async def test_counts_messages_and_consumers(self, queue: Queue, prefix: str) -> None:
         """The statistics eventually count the waiting messages, unacked messages and consumers of each channel."""

@@ -148,7 +148,7 @@ _TYPES: Final = (
         "cursor-expired",
         410,
         "Cursor expired",
-        "The changes after this cursor were removed (`store.change_retention_s`), or the store was restored or replaced."
+        "The changes after this cursor were removed (`store.retention_s`), or the store was restored or replaced."
         " Start again with `after=beginning`.",
         CursorExpiredError,
     ),

@@ -235,7 +235,7 @@ def test_cursors_expire_after_a_restore_and_after_the_retention(tmp_path: Path) 
             [sys.executable, "-m", "kvcore.cli", "sqlite", command, f"{path}.copy", "--path", path], check=True
         )
     with (
-        running_node({"store.sqlite.path": path, "store.change_retention_s": "0.2"}) as node,
+        running_node({"store.sqlite.path": path, "store.retention_s": "0.2"}) as node,
         make_client(node) as client,
     ):
         assert client.get("/changes", headers=STREAM | {"Last-Event-ID": cursor}).status_code == 410

@@ -97,7 +97,7 @@ def test_the_cache_is_cleared_only_after_confirmation(queue_node: PoisonNode) ->
 @pytest.mark.slow
 def test_old_deletes_are_purged(tmp_path: Path) -> None:
     """The command and the node, which also purges by itself, remove all of them, and nothing that exists."""
-    settings = {"store.sqlite.path": str(tmp_path / "kv.db"), "store.tombstone_retention_s": "0.001"}
+    settings = {"store.sqlite.path": str(tmp_path / "kv.db"), "store.retention_s": "0.1"}
     with running_node(settings) as node, Client(node.url) as client:
         client.batch(Delete(f"old/{number}") for number in range(1200))
         client.put("young", 1)

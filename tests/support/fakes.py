@@ -43,11 +43,12 @@ from kvcore.backends import (
     Store,
     Transaction,
     build_change_record,
+    oldest_write_ms,
     slots,
 )
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.errors import OverloadedError, RejectedError, UnavailableError
-from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation
 
 __all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
 
@@ -231,6 +232,7 @@ class FakeQueue(Queue, Probes):
         self.rejected: list[tuple[Mutation, str]] = []
         self.max_messages = max_messages
         self._arrived = asyncio.Event()
+        self._held: list[list[FakeDelivery]] = []
 
     @property
     def is_empty(self) -> bool:
@@ -259,6 +261,8 @@ class FakeQueue(Queue, Probes):
     @asynccontextmanager
     async def consume(self, channel: Channel, limit: int) -> AsyncIterator[AsyncIterator[FakeDelivery]]:
         unacked: list[FakeDelivery] = []
+        if channel == "writes":
+            self._held.append(unacked)
 
         async def deliveries() -> AsyncGenerator[FakeDelivery, None]:
             while True:
@@ -282,6 +286,7 @@ class FakeQueue(Queue, Probes):
                     self._put(
                         channel, 0, [Message(message.mutation, redelivered=True) for message in delivery.messages]
                     )
+            unacked.clear()
 
     def _take(self, channel: Channel, limit: int, unacked: list[FakeDelivery]) -> FakeDelivery:
         delivery = FakeDelivery(self, self.waiting[channel][:limit])
@@ -292,7 +297,13 @@ class FakeQueue(Queue, Probes):
 
     async def stats(self) -> QueueStats:
         waiting: dict[Channel, int] = {channel: len(messages) for channel, messages in self.waiting.items()}
-        return QueueStats(waiting=waiting, unacked=dict(self.unacked), consumers={})
+        oldest_ms = oldest_write_ms(
+            message.mutation for held in self._held for item in held for message in item.messages
+        )
+        stats = QueueStats(waiting=waiting, unacked=dict(self.unacked), consumers={}, oldest_unacked_ms=oldest_ms)
+        if self.faults.always == "before":
+            raise UnavailableError("the server is down", outcome="not-applied")
+        return stats
 
     async def ping(self) -> str:
         return await self.faults.call("ping", lambda: "a fake")
@@ -310,6 +321,7 @@ class FakeStore(Store, Listing, Fences):
         self.faults = Faults()
         self.entries: dict[str, Entry] = {}
         self.fences: dict[Version, str] = {}
+        self.horizon = ZERO
         self.rejected_values: set[bytes] = set()
         """Values that this store rejects."""
         self.crashing_values: set[bytes] = set()
@@ -332,11 +344,9 @@ class FakeStore(Store, Listing, Fences):
         served_keys = keys[: self.max_get_results] if self.skipped_keys.isdisjoint(keys) else []
         return await self.faults.call("get", lambda: [self.entries.get(key) for key in served_keys])
 
-    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        stored = [self.entries.get(key) for key in keys]
-        return await self.faults.call(
-            "versions", lambda: [None if entry is None else entry.version for entry in stored]
-        )
+    async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
+        stored = [self.entries.get(key, Entry(self.horizon)) for key in keys]
+        return await self.faults.call("versions", lambda: [entry.version for entry in stored])
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         assert len({mutation.key for mutation in mutations}) == len(mutations), "a key appears once in a call"
@@ -366,6 +376,7 @@ class FakeStore(Store, Listing, Fences):
                 for key in transaction.keys
                 if key.startswith(prefix)
             },
+            self.horizon,
         )
 
     def _commit(self, transaction: Transaction, commit: Commit) -> None:
@@ -393,7 +404,7 @@ class FakeStore(Store, Listing, Fences):
             return ApplyResult(ApplyStatus.REJECTED, reason="poison")
         stored = self.entries.get(mutation.key)
         fences = [version for version, prefix in self.fences.items() if mutation.key.startswith(prefix)]
-        result = evaluate_mutation(mutation, stored, loop_ms(), fences)
+        result = evaluate_mutation(mutation, stored, loop_ms(), fences, self.horizon)
         if result.status is ApplyStatus.APPLIED:
             if stored is None or stored.version != mutation.version:
                 self.history.append(mutation)
@@ -433,11 +444,12 @@ class ChangeLogStore(FakeStore, ChangeLog):
 
     async def log_watermarks(self) -> HighWatermarks:
         return await self.faults.call(
-            "log_watermarks", lambda: HighWatermarks(epoch=self.epoch, numbers=(len(self.history),))
+            "log_watermarks",
+            lambda: HighWatermarks(epoch=self.epoch, numbers=(len(self.history),), horizon=self.horizon),
         )
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
-        return [ChangeRecordHeader(number, 1) if number <= len(self.history) else None for _, number in ids]
+        return [ChangeRecordHeader(number, 1, number) if number <= len(self.history) else None for _, number in ids]
 
     async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
         return [build_change_record(self.history[number - 1 : number]) or None for _, number in ids]

@@ -99,14 +99,14 @@ class MaintenanceController(_AdminController):
         return wire.Cleared()
 
     @endpoint("POST", "/admin/purge", operation_id="purgeStore", access="admin")
-    async def purge_store(self, data: wire.Nothing, administration: Administration, grant: Grant) -> Data[wire.Purged]:
+    async def purge_store(self, data: wire.Nothing, node: Node, grant: Grant) -> Data[wire.Purged]:
         """Remove expired values and old tombstones from the store.
 
-        Nodes do this automatically. A deleted or expired key leaves a tombstone, which is kept for
-        `store.tombstone_retention_s`. Each request removes a limited number: continue while there are `more`.
+        Nodes do this automatically. A deleted or expired key leaves a tombstone, which is kept for up to
+        `store.retention_s`. Each request removes a limited number: continue while there are `more`.
         """
         with _audit_log(grant, "purge the store") as audit:
-            purged = await administration.purge()
+            purged = await node.retention.purge()
             audit.result = f"{purged.removed} removed"
         return Data(wire.Purged(purged.removed, purged.more))
 

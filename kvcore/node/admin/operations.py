@@ -1,4 +1,4 @@
-"""Operations for administrators: the state of the queue, dead letters, clearing the cache, purging the store.
+"""Operations for administrators: the state of the queue, dead letters, and clearing the cache.
 
 A slow operation does not open a circuit breaker.
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Any, Final
 
 from kvcore.backends import (
@@ -18,17 +17,12 @@ from kvcore.backends import (
     DeadLetter,
     DeadLetters,
     Kind,
-    PurgeResult,
     Queue,
     QueueStats,
-    Store,
     require,
 )
-from kvcore.config.settings import Settings
 from kvcore.errors import UnavailableError, UnsupportedError, read_only_call
-from kvcore.model import version_at
 from kvcore.node.admin.cache_stats import CacheStatistics
-from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
@@ -37,8 +31,6 @@ from kvcore.wire.admin import MAX_DEAD_LETTERS
 
 __all__ = ("Administration",)
 
-_MAX_PURGE_ROWS: Final = 1000
-"""The maximum number of rows that one purge removes."""
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
 """The deadline of operations whose duration depends on the amount of data."""
 _NO_CACHE_MESSAGE: Final = "this node has no cache (cache.backend): it reads straight from the store"
@@ -48,26 +40,16 @@ _PROBE_TIMEOUT_S: Final = 5.0
 class Administration:
     """Operations on the tiers of a running node."""
 
-    def __init__(
-        self, settings: Settings, *, clock: HybridClock, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics
-    ) -> None:
-        self._retention_ms = int(settings.store.tombstone_retention_s * 1000)
-        self._clock = clock
+    def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics) -> None:
         self._queue: Tier[Queue] | None = tiers.get("queue")
-        self._purged_counter = metrics.purged
         self._cache: Tier[Cache] | None = tiers.get("cache")
         self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
-        store: Tier[Store] = tiers["store"]
-        store = store.with_own_breaker("the purge")  # it runs every second, and says nothing about requests
-        self._purge = store.guarded_slow(
-            "purge", _SLOW_OPERATION_TIMEOUT_S, partial(store.backend.purge, limit=_MAX_PURGE_ROWS)
-        )
         # Concurrent requests share one probe, and one list of dead letters, which may be large.
         self._lag = SharedCall(self._probe)
         self._letters = SharedCall(self._list_dead_letters)
         self._letters_wanted = 0  # the highest limit of the callers that wait for the next list
 
-    # --- cache and store ----------------------------------------------------------------------------------------------
+    # --- cache --------------------------------------------------------------------------------------------------------
 
     async def cache_stats(self) -> CacheStats:
         """Return the statistics of the cache backend.
@@ -91,16 +73,6 @@ class Administration:
         if (cache := self._cache) is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
         await cache.guarded_slow("clear", _SLOW_OPERATION_TIMEOUT_S, cache.backend.clear)()
-
-    async def purge(self) -> PurgeResult:
-        """Remove some expired values, expired results, and tombstones older than `store.tombstone_retention_s`.
-
-        Raises:
-            UnavailableError: the store does not respond.
-        """
-        result = await self._purge(version_at(self._clock.now_ms() - self._retention_ms))
-        self._purged_counter.inc(result.removed)
-        return result
 
     # --- queue --------------------------------------------------------------------------------------------------------
 

@@ -20,7 +20,7 @@ from kvcore.backends.slots import Reservation
 from kvcore.config.settings import NO_CACHE
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor
-from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.cache.invalidator import Invalidator, refresh_version
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -272,6 +272,8 @@ class CacheCoordinator:
         if stored:
             requests += self._build_invalidations(stored.items())
         try:
+            if restored := _find_restored(mutations, results):
+                requests += await self._invalidate_purged(restored)
             await self._refresh(requests)
         except UnavailableError:
             self.invalidator.distrust_cache()
@@ -313,6 +315,8 @@ class CacheCoordinator:
         try:
             if rejected and self.shows_accepted_writes:  # their nodes may not have installed them yet
                 await self._raise_floor(successor(max(rejected), ZERO), self._timeout_s)
+            if restored := _find_restored(mutations, results):
+                requests += await self._invalidate_purged(restored)
             await self._refresh_for_worker(requests)
         except UnavailableError as error:
             logger.debug("could not refresh the cache: %s", error)
@@ -344,6 +348,11 @@ class CacheCoordinator:
     def _build_invalidations(self, stored: Iterable[tuple[str, Version]]) -> list[RefreshRequest]:
         return [RefreshRequest(key, version, None, self._ttl_policy.lease_ms) for key, version in stored]
 
+    async def _invalidate_purged(self, restored: Iterable[Mutation]) -> list[RefreshRequest]:
+        """Return the requests that drop cached tombstones which would hide restored entries."""
+        horizon = await self.invalidator.read_horizon()
+        return self._build_invalidations((write.key, refresh_version(write.version, horizon)) for write in restored)
+
     def _release(self, leases: Iterable[tuple[str, str]]) -> None:
         """Release leases, given as keys and ids. This happens in a task, since the holder may be cancelled or late."""
         ttl_ms = self._ttl_policy.lease_ms
@@ -373,6 +382,11 @@ async def _read_first(batcher: Batcher[str, Entry | None], keys: Sequence[str]) 
             if len(entries) < len(keys) and sum(sizes) > MAX_READ_BYTES:
                 break
     return entries
+
+
+def _find_restored(mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> list[Mutation]:
+    pairs = zip(mutations, results, strict=True)
+    return [mutation for mutation, result in pairs if mutation.restored and result.status is ApplyStatus.APPLIED]
 
 
 def build_refreshes(

@@ -18,12 +18,13 @@ from typing import Final
 from kvcore.backends import Cache, Capability, Checkpoint, HighWatermarks, RefreshRequest, Store, require
 from kvcore.config.settings import CacheSettings
 from kvcore.errors import CursorExpiredError, OverloadedError, RequestError, UnavailableError
+from kvcore.model import ZERO, Version, successor, version_stamp
 from kvcore.node.changes.log import ChangeLogReader, Position
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.poison import PROBE, isolated_refresh
 from kvcore.node.tiers.tier import Tier
 
-__all__ = ("Invalidator",)
+__all__ = ("Invalidator", "refresh_version")
 
 logger = logging.getLogger(__name__)
 
@@ -32,6 +33,14 @@ _CALL_TIMEOUT_S: Final = 1.0
 _CLEAR_TIMEOUT_S: Final = 60.0
 _MAX_CATCH_UP_S: Final = 10.0
 """If it takes longer to read the log, clearing the cache is cheaper."""
+
+
+def refresh_version(stored: Version, horizon: Version) -> Version:
+    """Return the version below which the cache must drop a key, after the store has written it.
+
+    An import can write a version below a tombstone that the store has purged, and that the cache still has.
+    """
+    return successor(horizon, ZERO) if version_stamp(stored) < horizon else stored
 
 
 class _OwnCheckpoint:
@@ -118,6 +127,10 @@ class Invalidator:
         """Prepare for a write that the store may apply without a response, so that nothing refreshes the cache."""
         if not self.follows_log:
             self.distrust_cache()
+
+    async def read_horizon(self) -> Version:
+        """Return the horizon of the store, or `ZERO` if it has no change log. May raise `UnavailableError`."""
+        return ZERO if self._log is None else (await self._log.watermarks()).horizon
 
     def lag_s(self) -> float:
         """Return the seconds since the cache was last confirmed, or 0 while it needs no confirmation."""
@@ -222,7 +235,10 @@ class Invalidator:
             return None
         if versions:
             stale_flags = await self._refresh(
-                [RefreshRequest(key, version, None, 1) for key, version in versions.items()]
+                [
+                    RefreshRequest(key, refresh_version(version, watermarks.horizon), None, 1)
+                    for key, version in versions.items()
+                ]
             )
             self._metrics.repairs.inc(sum(stale_flags))
         return position

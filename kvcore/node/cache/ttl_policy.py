@@ -21,20 +21,16 @@ class TtlPolicy:
     """TTLs of slots in the cache, in milliseconds, with jitter.
 
     A full cache may evict the entries with the shortest TTL first, and an accepted entry is the only readable copy of
-    its write. So it lives for a day, or twice as long as any other entry if that is more. But it must not outlive the
-    tombstone of a later delete, or it would look like a write that is still on its way. If the store's retention is
-    too short for both rules, the other entries get shorter TTLs.
+    its write. So it lives for a day, or twice as long as any other entry if that is more.
     """
 
     def __init__(
         self, settings: Settings, *, tuning: Tuning = TUNING, rng: Callable[[], float] = random.random
     ) -> None:
         cache = settings.cache
-        wanted_s = max(_PENDING_TTL_S, 2 * cache.ttl_s, 2 * cache.missing_ttl_s)
-        pending_s = min(wanted_s, settings.store.tombstone_retention_s)
-        self._pending_ms = int(1000 * pending_s) or 1
-        self._ttl_s = min(cache.ttl_s, pending_s / 2)
-        self._missing_ttl_s = min(cache.missing_ttl_s, pending_s / 2)
+        self._pending_ms = int(1000 * max(_PENDING_TTL_S, 2 * cache.ttl_s, 2 * cache.missing_ttl_s))
+        self._ttl_s = cache.ttl_s
+        self._missing_ttl_s = cache.missing_ttl_s
         self._jitter = tuning.ttl_jitter
         self._random = rng
         self.lease_ms = _LEASE_MS

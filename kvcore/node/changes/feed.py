@@ -10,7 +10,6 @@ the watcher comes from another node.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -20,17 +19,16 @@ from typing import Final
 import msgspec
 
 from kvcore.backends import HighWatermarks, Store
+from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError, UnavailableError, read_only_call
-from kvcore.model import Entry
+from kvcore.errors import KvcoreError, read_only_call
+from kvcore.model import Entry, Version
 from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier, check_result_count
 from kvcore.wire.changes import MAX_CHANGES
 
 __all__ = ("ChangeEvent", "Feed", "Page")
-
-logger = logging.getLogger(__name__)
 
 _POLL_INTERVAL_S: Final = 0.025
 """How often the poller looks for the writes of other processes. Without watchers, it does not."""
@@ -39,7 +37,6 @@ _MAX_READS_PER_ROUND: Final = 3
 """Reads in one round. Further watchers that are behind take turns, so they cannot take all connections to the store."""
 _MAX_PAGE_BYTES: Final = 2 << 20
 """Less than for a listing, because many watchers may get a page at the same moment."""
-_TRIM_INTERVAL_S: Final = 60.0
 
 
 class ChangeEvent(msgspec.Struct, frozen=True):
@@ -74,16 +71,15 @@ class _Watcher(msgspec.Struct, eq=False):
 
 
 class Feed:
-    """The changes of a store with the capability CHANGES. `poll` and `trim` must run in the background."""
+    """The changes of a store with the capability CHANGES. `poll` must run in the background."""
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         store = store.with_own_breaker("the change log")  # polls that work must not hide writes that fail
         self._log = ChangeLogReader(store)
         self._get = store.guarded_slow("get", DEADLINE_S, check_result_count(store.backend.get, may_end_early=True))
+        self._transact = store.guarded_slow("transact", DEADLINE_S, store.backend.transact)
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
-        # Without its tombstone, a key in the log could show an older version than before.
-        self._retention_s = min(settings.store.change_retention_s, settings.store.tombstone_retention_s / 2)
         self._metrics = metrics.changes
         self._watchers: dict[_Watcher, None] = {}  # in the order of their turns
         self._wakeup = asyncio.Event()
@@ -145,15 +141,6 @@ class Feed:
                 return entries[:count]
         return entries
 
-    async def trim(self) -> None:
-        """Remove old records from the log, until cancelled."""
-        while True:
-            try:
-                self._metrics.records.set(await self._log.trim(int((time.time() - self._retention_s) * 1e6)))
-            except UnavailableError as error:
-                logger.warning("could not trim the change log: %s", error)
-            await asyncio.sleep(min(_TRIM_INTERVAL_S, self._retention_s / 2))  # a short retention needs frequent trims
-
     async def poll(self) -> None:
         """Serve watchers, until cancelled."""
         while True:
@@ -204,6 +191,7 @@ class Feed:
                 matches, last = _filter_by_prefix(await self._log.read(after, self._watermarks), prefixes, limit)
             keys = list(dict.fromkeys(log_entry.key for log_entry in matches))
             entries = dict(zip(keys, await self.entries(keys), strict=False))
+            purged = await self._read_purged([key for key, entry in entries.items() if entry is None])
         except KvcoreError as error:
             for watcher in watchers:
                 watcher.resolve(error)
@@ -216,11 +204,12 @@ class Feed:
             self._live_position = position
             self._metrics.delay.observe(max(0.0, time.time() - (matches or [last])[0].at_us / 1e6))
         newest = {log_entry.key: log_entry for log_entry in matches}
+        entries |= {key: Entry(max(horizon, newest[key].version)) for key, horizon in purged.items()}
         changes = [
-            # A key without an entry was deleted and purged.
-            ChangeEvent(log_entry.key, entries[log_entry.key] or Entry(log_entry.version), log_entry.position)
+            ChangeEvent(log_entry.key, entry, log_entry.position)
             for log_entry in matches
-            if log_entry is newest[log_entry.key]
+            # A key that was created again meanwhile has no entry here, and a later record.
+            if log_entry is newest[log_entry.key] and (entry := entries[log_entry.key])
         ]
         self._deliver(watchers, changes, position)
         for watcher in watchers:
@@ -228,6 +217,17 @@ class Feed:
                 self._watchers[watcher] = self._watchers.pop(watcher)  # to the end of the line
         if position != self._head:
             self._wakeup.set()
+
+    async def _read_purged(self, keys: Sequence[str]) -> dict[str, Version]:
+        """Return the horizon for each key that still has no row.
+
+        A watcher may have seen its tombstone before the purge. The version in an older record would go back from that.
+        """
+        if not keys:
+            return {}
+        with read_only_call():
+            snapshot = await read_versions(self._transact, keys)
+        return {key: snapshot.horizon for key in keys if key not in snapshot.entries}
 
     def _deliver(self, watchers: Sequence[_Watcher], changes: Sequence[ChangeEvent], position: Position) -> None:
         """Move watchers to a position. Wake those that have a match among the changes, or cannot wait any longer."""

@@ -7,15 +7,17 @@ import heapq
 import re
 import zlib
 from collections.abc import Iterator, Sequence
-from itertools import takewhile, zip_longest
+from itertools import chain, zip_longest
 from typing import Final, NamedTuple, cast
+
+from msgspec.structs import replace
 
 from kvcore.backends import MAX_READ_BYTES, ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId, Store
 from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import Version
 from kvcore.node.tiers.tier import Tier, check_result_count
 
-__all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position")
+__all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position", "TrimResult")
 
 DEADLINE_S: Final = 5.0
 """The deadline of the feed's calls to the store. It is generous, because a failed call disconnects watchers."""
@@ -23,6 +25,8 @@ DEADLINE_S: Final = 5.0
 _MAX_RECORDS: Final = 512
 _MAX_KEY_BYTES: Final = 32 << 10
 """One read takes about this many records, or bytes of keys."""
+_MAX_TRIM_ROUNDS: Final = 100
+_FUTURE_US: Final = 600_000_000
 _POSITION_PATTERN: Final = re.compile(r"([0-9a-f]{8})((?:\.[0-9a-f]{1,12}){0,64})(?:-([0-9a-f]{1,2})-([0-9a-f]{1,8}))?")
 _EXPIRED_MESSAGE: Final = "the cursor is too old, or the store was restored or replaced: start again from the beginning"
 
@@ -65,6 +69,14 @@ class LogEntry(NamedTuple):
     version: Version
     at_us: int
     position: Position
+
+
+class TrimResult(NamedTuple):
+    """How many records are left, the time up to which the log is trimmed (0: not at all), and if there is `more`."""
+
+    records: int
+    start_us: int
+    more: bool
 
 
 class ChangeLogReader:
@@ -156,7 +168,7 @@ class ChangeLogReader:
         partial_ids = [
             record_id for record_id in _record_ids(numbers) if after.partial and after.partial[0] == record_id.partition
         ]
-        ids = [*partial_ids, *_merge_by_time(unread, headers, watermarks)]
+        ids = [*partial_ids, *_merge_by_time(unread, headers, watermarks, _MAX_KEY_BYTES)]
         records = [record for record in await self._records(ids) if record is not None]
         if len(records) < len(ids):
             raise CursorExpiredError(_EXPIRED_MESSAGE)
@@ -166,43 +178,59 @@ class ChangeLogReader:
             [(record_id, headers[record_id].at_us, record) for record_id, record in zip(ids, records, strict=True)],
         )
 
-    async def trim(self, before_us: int) -> int:
-        """Remove the records that are older than a time, and return how many records are left.
+    async def trim(self, *, before_us: int, max_changes: int, keep_from_us: int, now_us: int) -> TrimResult:
+        """Remove the records that are older than `before_us`, and further ones while there are over `max_changes` keys.
 
-        The last old record of each partition stays, because the cursors that have read it are still good.
+        All from `keep_from_us` on stay. So does the last old record of each partition, because the cursors that have
+        read it are still good.
         """
-        remaining = 0
-        for partition, end in _record_ids((await self.watermarks()).numbers):
-            first = await self._find_first(partition, end)
-            while expired_ids := await self._removable_ids(partition, first, end, before_us):
-                await self._trim(expired_ids)
-                first += len(expired_ids)
-                await asyncio.sleep(0.01)  # leave time for requests
-            remaining += end - first + 1
-        return remaining
+        watermarks = await self.watermarks()
+        firsts, last_ids = await self._find_firsts(watermarks), _record_ids(watermarks.numbers)
+        start_us, rounds = 0, 0
+        while last_ids and (rounds := rounds + 1) <= _MAX_TRIM_ROUNDS:
+            first_ids, unread = _record_ids(firsts), _unread_ids(firsts, watermarks)
+            ids = list({*first_ids, *last_ids, *chain(*unread)})
+            headers = {id_: header for id_, header in zip(ids, await self._headers(ids), strict=True) if header}
+            if len(headers) < len(ids):  # another node is trimming
+                break
+            # A record from a clock that was ahead for a moment would stop the trim until its time has come.
+            headers |= {
+                id_: replace(header, at_us=0) for id_, header in headers.items() if header.at_us > now_us + _FUTURE_US
+            }
+            start_us = max((headers[id_].at_us for id_ in first_ids if id_.number > 1), default=0)
+            changes = sum(headers[id_].total_changes for id_ in last_ids)
+            changes -= sum(headers[id_].total_changes for id_ in first_ids)
+            old_ids = []
+            for id_ in _merge_by_time(unread, headers, watermarks, MAX_READ_BYTES):
+                if headers[id_].at_us >= (keep_from_us if changes > max_changes else min(before_us, keep_from_us)):
+                    break
+                old_ids.append(RecordId(id_.partition, id_.number - 1))
+                changes -= headers[id_].total_changes - headers[old_ids[-1]].total_changes
+                firsts[id_.partition] = id_.number
+            if not old_ids:
+                break
+            await self._trim(old_ids)
+            await asyncio.sleep(0.01)  # leave time for requests
+        records = sum(end - firsts[partition] + 1 for partition, end in last_ids)
+        return TrimResult(records, start_us, more=rounds > _MAX_TRIM_ROUNDS)
 
-    async def _find_first(self, partition: int, end: int) -> int:
-        """Find the first record of a partition by bisection.
+    async def _find_firsts(self, watermarks: HighWatermarks) -> list[int]:
+        """Find the number of the first record of each partition by bisection, or 0.
 
         A scan would have to pass all rows that the database has not vacuumed.
         """
-        low = 1
-        while low < end:
-            middle = (low + end) // 2
-            (header,) = await self._headers([RecordId(partition, middle)])
-            low, end = (middle + 1, end) if header is None else (low, middle)
-        return low
-
-    async def _removable_ids(self, partition: int, first: int, end: int, before_us: int) -> list[RecordId]:
-        ids = [RecordId(partition, number) for number in range(first, min(end, first + _MAX_RECORDS) + 1)]
-        count = size_bytes = 0
-        # A missing record was just removed by another node.
-        for header in takewhile(lambda header: header is None or header.at_us < before_us, await self._headers(ids)):
-            count += 1
-            size_bytes += header.size_bytes if header else 0
-            if count > 1 and size_bytes > MAX_READ_BYTES:
-                break
-        return ids[:count][:-1]
+        lows, highs = [1] * len(watermarks.numbers), list(watermarks.numbers)
+        while middles := [
+            RecordId(partition, (low + high) // 2)
+            for partition, (low, high) in enumerate(zip(lows, highs, strict=True))
+            if low < high
+        ]:
+            for (partition, middle), header in zip(middles, await self._headers(middles), strict=True):
+                if header is None:
+                    lows[partition] = middle + 1
+                else:
+                    highs[partition] = middle
+        return highs
 
 
 def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks) -> list[list[RecordId]]:
@@ -218,7 +246,10 @@ def _unread_ids(numbers: Sequence[int], watermarks: HighWatermarks) -> list[list
 
 
 def _merge_by_time(
-    partitions: list[list[RecordId]], headers: dict[RecordId, ChangeRecordHeader], watermarks: HighWatermarks
+    partitions: list[list[RecordId]],
+    headers: dict[RecordId, ChangeRecordHeader],
+    watermarks: HighWatermarks,
+    max_bytes: int,
 ) -> Iterator[RecordId]:
     """Merge partitions by time.
 
@@ -229,7 +260,7 @@ def _merge_by_time(
     for record_id in heapq.merge(*partitions, key=lambda record_id: headers[record_id].at_us):
         yield record_id
         size_bytes += headers[record_id].size_bytes
-        if record_id in cutoff_ids or size_bytes >= _MAX_KEY_BYTES:
+        if record_id in cutoff_ids or size_bytes >= max_bytes:
             return
 
 

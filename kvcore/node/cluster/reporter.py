@@ -181,6 +181,7 @@ class Reporter:
             # Just after the start, a few events would make a very high rate.
             metrics=msgspec.structs.replace(recent, duration_s=max(_INTERVAL_S, recent.duration_s)),
             cache_staleness_s=round(self._metrics.invalidation.lag.value, 3) if serves_cache else None,
+            has_queue="queue" in self._tiers,
         )
 
 

@@ -34,9 +34,9 @@ from kvcore.errors import (
     copy_error,
     read_only_call,
 )
-from kvcore.model import ZERO, Entry, Version, version_stamp
+from kvcore.model import ZERO, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
-from kvcore.node.clock import HybridClock, purge_horizon
+from kvcore.node.clock import HybridClock
 from kvcore.node.memory import RESERVATION, MemoryReservation, NoRoomError, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -96,7 +96,7 @@ class ReadPath:
         self._store_batcher: Batcher[str, Entry] = store.batcher(
             isolated(self._load), item_size=len, coalesce=True, observe=observer("store", "get")
         )
-        self._version_batcher: Batcher[str, Version | None] = store.batcher(
+        self._version_batcher: Batcher[str, Version] = store.batcher(
             isolated(store.guarded("versions", check_result_count(store.backend.versions))),
             item_size=len,
             coalesce=True,
@@ -391,15 +391,9 @@ class ReadPath:
         return set(missing)
 
     async def _missing_versions(self, min_versions: Mapping[str, Version]) -> dict[str, Version]:
-        horizon = purge_horizon(self._settings, self._clock.now_ms())
         with read_only_call():
             versions = await self.versions(list(min_versions))
-        # A key without a version may have been deleted or expired, and purged since.
-        return {
-            key: min_versions[key]
-            for key, version in versions.items()
-            if version < min_versions[key] and not (version == ZERO and version_stamp(min_versions[key]) < horizon)
-        }
+        return {key: min_versions[key] for key, version in versions.items() if version < min_versions[key]}
 
     async def _from_store(
         self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None = None
@@ -409,7 +403,7 @@ class ReadPath:
             yield dict(chunk)
 
     async def versions(self, keys: Sequence[str], deadline_at: float | None = None) -> dict[str, Version]:
-        """Return the versions that the store has.
+        """Return the versions that the store has, or its horizon for a key without a row.
 
         Raises:
             UnavailableError: the store does not respond.
@@ -418,7 +412,7 @@ class ReadPath:
         for key, version in zip(keys, await self._version_batcher.many(keys, deadline_at), strict=True):
             if isinstance(version, KvcoreError):
                 raise version
-            versions[key] = version or ZERO
+            versions[key] = version
         return versions
 
     async def _read_through(

@@ -22,7 +22,7 @@ from kvcore.errors import (
     UnavailableError,
     WrongTypeError,
 )
-from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor, version_stamp
+from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
 from kvcore.node.memory import MemoryReservation, response_bytes
 from kvcore.node.transactions.json_values import JsonWork
@@ -213,7 +213,6 @@ class Evaluation:
         cached: The versions that the cache had before the snapshot.
         clock: A fork of the node's clock.
         now_ms: The time before the store was asked. It decides expiry, so that a slow reply expires no key.
-        horizon: See `kvcore.node.clock.purge_horizon`.
         has_queue: A version that the store lacks may be that of a queued write.
         max_bytes: The max size of the values that one request reads and updates. A group ends when it reaches this
             size.
@@ -233,7 +232,6 @@ class Evaluation:
         *,
         clock: HybridClock,
         now_ms: int,
-        horizon: Version,
         has_queue: bool,
         validator: EntryValidator,
         max_bytes: int,
@@ -252,7 +250,6 @@ class Evaluation:
         self._clock = clock
         self._now_ms = now_ms
         self._has_queue = has_queue
-        self._horizon = horizon
         self._validator = validator
         self._max_bytes = max_bytes
         self._request_bytes = 0
@@ -351,8 +348,9 @@ class Evaluation:
         return Deferral(cached, expected) if cached or expected else None
 
     def _is_unstored(self, key: str, version: Version | None) -> bool:
-        """Return True if a version is newer than the stored one, and too young to have been stored and purged."""
-        return version is not None and version > self.version(key) and version_stamp(version) > self._horizon
+        """Return True if a version is newer than the stored one, and cannot have been stored and purged."""
+        entry = self._entries.get(key)
+        return version is not None and version > (self._snapshot.horizon if entry is None else entry.version)
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Run the operations of a request. Keep its writes only if all succeed."""
@@ -432,14 +430,15 @@ class Evaluation:
         the delete wins. A missing key may have been purged, so its base is above all that was purged or fenced off.
         """
         entry = self._entries.get(key, _NEVER_WRITTEN)
-        fence = self._snapshot.fences.get(key, ZERO)
+        is_live = entry.is_live(self._now_ms)
+        fence = max(self._snapshot.fences.get(key, ZERO), ZERO if is_live else self._snapshot.horizon)
         for version in (entry.version, fence, self._cached.get(key, ZERO)):
             if version != ZERO:
                 self._clock.observe(version)
         stamp = self._clock.stamp()
         if not was_read:
             return stamp
-        replaced = entry.version if entry.is_live(self._now_ms) else max(entry.version, self._horizon, fence)
+        replaced = entry.version if is_live else max(entry.version, fence)
         return successor(replaced, stamp)
 
     def _count_bytes(self, size_bytes: int) -> None:

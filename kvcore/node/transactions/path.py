@@ -34,7 +34,7 @@ from kvcore.errors import (
 )
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
-from kvcore.node.clock import HybridClock, purge_horizon
+from kvcore.node.clock import HybridClock
 from kvcore.node.memory import RESERVATION, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -364,7 +364,6 @@ class TransactionPath:
                 cached,
                 clock=clock,
                 now_ms=now_ms,
-                horizon=purge_horizon(self._settings, clock.now_ms()),
                 has_queue=self._backlog.has_queue,
                 validator=validator,
                 max_bytes=self._max_bytes,

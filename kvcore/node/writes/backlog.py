@@ -6,9 +6,8 @@ from collections.abc import Mapping
 
 from kvcore.config.settings import Settings
 from kvcore.errors import read_only_call, unwrap
-from kvcore.model import ZERO, Mutation, Version, version_stamp
+from kvcore.model import ZERO, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.clock import HybridClock, purge_horizon
 from kvcore.node.reads.path import ReadPath
 from kvcore.node.writes.direct import DirectWriter
 
@@ -27,7 +26,6 @@ class Backlog:
         self,
         settings: Settings,
         *,
-        clock: HybridClock,
         cache: CacheCoordinator,
         read_path: ReadPath,
         direct_writer: DirectWriter,
@@ -36,7 +34,6 @@ class Backlog:
         self.has_queue = has_queue
         self.may_be_cached = cache.shows_accepted_writes and (has_queue or cache.is_shared)
         self._settings = settings
-        self._clock = clock
         self._cache = cache
         self._read_path = read_path
         self._direct_writer = direct_writer
@@ -53,10 +50,7 @@ class Backlog:
         """
         with read_only_call():  # these writes belong to other requests
             stored = await self._read_path.versions(list(cached), deadline_at)
-            horizon = purge_horizon(self._settings, self._clock.now_ms())
-            keys = [
-                key for key, version in cached.items() if version > stored[key] and version_stamp(version) > horizon
-            ]
+            keys = [key for key, version in cached.items() if version > stored[key]]
             while keys:
                 found = await self._cache.peek_first(keys)
                 entries = [(key, unwrap(entry)) for key, entry in zip(keys, found, strict=False) if entry is not None]

@@ -15,7 +15,7 @@ import msgspec
 from kvcore.backoff import exponential_delays
 from kvcore.config.settings import Settings
 from kvcore.errors import ClockSkewError, KvcoreError, RejectedError, RequestError, UnavailableError
-from kvcore.model import FENCED, LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
+from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
@@ -181,9 +181,10 @@ class WritePath:
         # can tell. But the winner may be an earlier write from a node whose clock is ahead, and must then be replaced.
         # It is concurrent if this node stamped it, or if this attempt already had a version above the one that the
         # store had during the request. Without this rule, writes to a hot key would be sent again until they time out.
+        # A fence or the horizon is no winner: only they give a reason.
         is_concurrent = pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
         pending.superseded_by = result.version
-        return WriteResult(mutation.version, stored=True) if is_concurrent and result.reason != FENCED else None
+        return WriteResult(mutation.version, stored=True) if is_concurrent and not result.reason else None
 
 
 def _has_large_value(writes: list[_PendingWrite]) -> bool:

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvcore.backends import Queue
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
-from kvcore.model import FENCED, ApplyResult, Mutation, Version
+from kvcore.model import BELOW_HORIZON, FENCED, ApplyResult, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -78,8 +78,8 @@ class QueuedWriter:
     ) -> dict[Version, ApplyResult | KvcoreError]:
         """Make accepted writes visible to the next read: in the cache, or else in the store.
 
-        Return the results of those that must not get 202, by version: a fence has stopped them, or the store is
-        overloaded.
+        Return the results of those that must not get 202, by version: a fence or the horizon has stopped them, or
+        the store is overloaded.
         """
         installed = await self._cache.install_accepted(writes)
         # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the
@@ -100,7 +100,7 @@ class QueuedWriter:
         )
         not_visible: dict[Version, ApplyResult | KvcoreError] = {}
         for (write, is_cached), result in zip(remaining, results, strict=True):
-            if is_cached is False and isinstance(result, ApplyResult) and result.reason == FENCED:
+            if is_cached is False and isinstance(result, ApplyResult) and result.reason in (FENCED, BELOW_HORIZON):
                 not_visible[write.version] = result
             elif is_cached is not True and isinstance(result, OverloadedError):
                 not_visible[write.version] = result.after(may_have_applied=True)

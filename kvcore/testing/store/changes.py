@@ -66,6 +66,23 @@ class ChangeLogTests(StoreFixtures):
         await write(store, {key: Entry(version(n + 2), b"new" if n % 2 else None) for n, key in enumerate(keys)})
         assert await reader.read_new() == {key: version(n + 2) for n, key in enumerate(keys)}
 
+    async def test_counts_the_changes_of_each_partition(self, store: Store, prefix: str, write: Write) -> None:
+        """The count goes on after older records are trimmed. The core limits the log and the tombstones by it."""
+        if Capability.CHANGES not in store.capabilities:
+            return
+        log = require(store, Capability.CHANGES)
+
+        async def count() -> int:
+            ids = [RecordId(*end) for end in enumerate((await log.log_watermarks()).numbers) if end[1]]
+            await log.trim_log([RecordId(partition, number - 1) for partition, number in ids if number > 1])
+            return sum(header.total_changes for header in await log.log_headers(ids) if header)
+
+        await write(store, {prefix: Entry(version(1), b"x")})
+        for size in (3, 1, 20):
+            before = await count()
+            await write(store, {f"{prefix}{size}/{n}": Entry(version(1), b"x") for n in range(size)})
+            assert await count() == before + size
+
     async def test_does_not_log_what_changes_nothing(self, store: Store, prefix: str) -> None:
         """A repeated write and an older one are not changes."""
         await self.write_entries(store, {prefix: Entry(version(5), b"five")})
@@ -111,7 +128,7 @@ class ChangeLogTests(StoreFixtures):
                 ]
                 while not all(writer.done() for writer in writers):
                     keys = list(await reader.read_new())
-                    assert None not in await store.versions(keys)
+                    assert ZERO not in await store.versions(keys)
                     seen.update(keys)
                     await asyncio.sleep(0)  # let the writers run
             assert seen.union(await reader.read_new()) == written
@@ -157,7 +174,7 @@ class ChangeLogTests(StoreFixtures):
             await write(store, {prefix: Entry(version(1), b"x")})
         async with self.factory.open(settings) as store:
             reader.log = require(store, Capability.CHANGES)
-            if list(await store.versions([prefix])) == [None]:
+            if list(await store.versions([prefix])) == [ZERO]:
                 assert (await reader.log.log_watermarks()).epoch != reader.watermarks.epoch
             else:
                 assert await reader.read_new() == {prefix: version(1)}
@@ -174,7 +191,7 @@ class ChangeLogTests(StoreFixtures):
         if self.factory.migrate is not None:
             await self.factory.migrate(settings)
         async with self.factory.open(settings) as store:
-            assert list(await store.versions([prefix])) == [None], "not empty: override the fixture `replace_store`"
+            assert list(await store.versions([prefix])) == [ZERO], "not empty: override the fixture `replace_store`"
             assert (await require(store, Capability.CHANGES).log_watermarks()).epoch != reader.watermarks.epoch
 
     async def test_nodes_share_the_log_if_declared(self, settings: msgspec.Struct, prefix: str, write: Write) -> None:

@@ -10,7 +10,9 @@ import pytest
 
 from kvcore.backends import Capability, Fences, Store, require
 from kvcore.model import (
+    BELOW_HORIZON,
     FENCED,
+    ZERO,
     ApplyResult,
     ApplyStatus,
     Entry,
@@ -67,7 +69,7 @@ class FenceTests(StoreFixtures):
         for (current, mutation), result, stored in zip(cases, results, stored_versions, strict=True):
             assert result == evaluate_mutation(mutation, current, NOW_MS, versions), (current, mutation)
             after = mutation.entry if result.status is ApplyStatus.APPLIED else current
-            assert stored == (None if after is None else after.version), (current, mutation)
+            assert stored == (ZERO if after is None else after.version), (current, mutation)
 
     async def test_a_fence_covers_a_key_once_it_expires(self, store: Store, prefix: str) -> None:
         """A write that comes after the expiry would create the key. No purge is needed for that."""
@@ -112,7 +114,7 @@ class FenceTests(StoreFixtures):
                 assert list(await store.versions(keys[:1])) == seen
 
     async def test_a_purge_removes_fences_by_age(self, store: Store, prefix: str) -> None:
-        """A fence that is older than the bound is removed, and counts once even if it was added twice."""
+        """A fence that is older than the bound is removed, and counts once. The horizon then stops what it stopped."""
         if (fences := self.get_fences(store)) is None:
             return
         await purge_all(store, version_at(PAST_MS))
@@ -121,7 +123,7 @@ class FenceTests(StoreFixtures):
             await fences.fence(key, versions[key])
         assert (await purge_up_to(store, version_at(PAST_MS), 100)).removed == 1
         results = await store.apply([_old_write(key) for key in versions])
-        assert [result.status for result in results] == [ApplyStatus.APPLIED, ApplyStatus.SUPERSEDED]
+        assert [result.reason for result in results] == [BELOW_HORIZON, FENCED]
 
     async def test_fences_survive_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """A queued write may arrive after a restart."""

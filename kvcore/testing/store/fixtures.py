@@ -23,7 +23,7 @@ from kvcore.backends import (
     Transaction,
     require,
 )
-from kvcore.model import ApplyStatus, Entry, Mutation, Version
+from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, Version
 from kvcore.testing.backend import BackendConformance
 
 __all__ = (
@@ -51,6 +51,8 @@ class StoreFixtures(BackendConformance):
         """Yield the open store after it has connected, so that it knows the limits of its server."""
         async with self.factory.open(settings) as store:
             await store.ping()
+            horizon = (await read_snapshot(store, [], read_only=True)).horizon
+            assert horizon == ZERO, "this store has purged rows before: the fixture `settings` must give an empty store"
             yield store
 
     @pytest.fixture(params=["apply", "transact"])
@@ -140,7 +142,7 @@ def unique_version(ms: int) -> Version:
 
 
 async def purge_all(store: Store, before: Version) -> None:
-    """Purge everything that was deleted or expired before a version, including leftovers of earlier tests."""
+    """Purge everything that was deleted or expired before a version."""
     while (await store.purge(before, 1000)).more:
         pass
 

@@ -28,6 +28,7 @@ from kvcore.testing.store.changes import ChangeLogTests
 from kvcore.testing.store.expiry import ExpiryTests
 from kvcore.testing.store.fences import FenceTests
 from kvcore.testing.store.fixtures import Write, purge_all, purge_up_to
+from kvcore.testing.store.horizon import HorizonTests
 from kvcore.testing.store.listing import ListingTests
 from kvcore.testing.store.model import (
     FUTURE_MS,
@@ -55,10 +56,10 @@ WRITES: Final[dict[str, Entry]] = {
 }
 
 
-class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, ChangeLogTests):
+class StoreConformance(ExpiryTests, ListingTests, FenceTests, HorizonTests, TransactionTests, ChangeLogTests):
     """Tests for every store.
 
-    It may contain other keys; the suite purges expired values, tombstones, results and fences.
+    Each test needs an empty store, because a purge raises the horizon above the versions that the tests write.
     """
 
     # --- the newest version wins ---
@@ -126,7 +127,9 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, 
         assert list(results) == [*expected, ApplyResult(ApplyStatus.APPLIED, version(1))]
         assert reader is None or await reader.read_new() == {prefix: version(1)}
         assert list(await store.get(list(stored))) == list(stored.values())
-        assert list(await store.versions(list(stored))) == [entry and entry.version for entry in stored.values()]
+        assert list(await store.versions(list(stored))) == [
+            entry.version if entry else ZERO for entry in stored.values()
+        ]
 
     async def test_compares_versions_in_all_their_digits(self, store: Store, prefix: str, write: Write) -> None:
         """Versions that differ in the last of 96 bits are told apart."""
@@ -192,7 +195,7 @@ class StoreConformance(ExpiryTests, ListingTests, FenceTests, TransactionTests, 
             await write(store, {key: entry})
         keys = [*entries, f"{prefix}missing", f"{prefix}1"]
         assert await read_all(store.get, keys) == [entries.get(key) for key in keys]
-        assert list(await store.versions(keys)) == [*(e.version for e in entries.values()), None, version(2)]
+        assert list(await store.versions(keys)) == [*(e.version for e in entries.values()), ZERO, version(2)]
 
     async def test_keeps_keys_of_every_kind_apart(self, store: Store, prefix: str, write: Write) -> None:
         """Keys are equal only if all their bytes are, up to the longest."""

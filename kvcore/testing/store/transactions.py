@@ -128,7 +128,7 @@ class TransactionTests(StoreFixtures):
         reader = await self.open_reader(store)
         await transact(store, [prefix, *keys], lambda _: Commit([Mutation(prefix, _NEW)] * writes))
         assert list(await store.get(keys)) == [_OLD, None]
-        assert list(await store.versions(keys)) == [_OLD.version, None]
+        assert list(await store.versions(keys)) == [_OLD.version, ZERO]
         assert reader is None or list(await reader.read_new()) == [prefix] * writes
 
     # --- atomic commits ---
@@ -431,7 +431,7 @@ class TransactionTests(StoreFixtures):
                 await _pause(step)
                 await require(nodes[1], Capability.FENCES).fence(key, unique_version(20))
                 (seen,) = await nodes[1].versions([key])
-            assert seen is not None or key in task.result().fences
+            assert seen != ZERO or key in task.result().fences
 
     # --- restarts and outages ---
 

@@ -6,7 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from kvcore.backends import Message
+from kvcore.backends import Message, oldest_write_ms
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation
 
@@ -46,6 +46,12 @@ class ChannelQueue:
     def unacked(self) -> int:
         """The number of messages delivered but not yet acknowledged."""
         return sum(len(delivery.pending) for consumer in self.consumers for delivery in consumer.unacked)
+
+    @property
+    def oldest_unacked_ms(self) -> int | None:
+        """The time of the oldest write that was delivered but not yet acknowledged."""
+        deliveries = (delivery for consumer in self.consumers for delivery in consumer.unacked)
+        return oldest_write_ms(message.mutation for delivery in deliveries for message in delivery.messages)
 
     def put(self, pending: Sequence[PendingMessage]) -> None:
         """Put messages at the end."""

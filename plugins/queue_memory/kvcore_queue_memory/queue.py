@@ -69,6 +69,7 @@ class MemoryQueue(Queue, Probes, DeadLetters):
             unacked={channel: channel_queue.unacked for channel, channel_queue in self._channels.items()},
             consumers={channel: len(channel_queue.consumers) for channel, channel_queue in self._channels.items()},
             dead_letters=len(self._dead_letters),
+            oldest_unacked_ms=self._channels["writes"].oldest_unacked_ms,
         )
 
     async def ping(self) -> str:

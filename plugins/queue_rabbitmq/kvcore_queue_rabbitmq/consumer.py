@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -18,7 +19,7 @@ from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMess
 from aiormq.abc import AbstractChannel as DriverChannel
 from aiormq.abc import DeliveredMessage
 
-from kvcore.backends import Channel, Message
+from kvcore.backends import Channel, Message, oldest_write_ms
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
@@ -100,8 +101,11 @@ class RabbitConsumer:
         idle_s: float,
     ) -> None:
         self.channel = channel
-        self.unacked: deque[IncomingMessage] = deque()
-        """The messages that were received and not acknowledged, oldest first."""
+        self.unacked: dict[IncomingMessage, int] = {}
+        """The messages that were received and not acknowledged, oldest first.
+
+        Each has the time of its oldest write in Unix milliseconds. Until it is unpacked, that is when it was received.
+        """
         self._connection = connection
         self._queue = queue
         self._limit = limit
@@ -190,7 +194,7 @@ class RabbitConsumer:
 
     async def _on_message(self, raw_message: DeliveredMessage) -> None:
         message = IncomingMessage(raw_message)
-        self.unacked.append(message)
+        self.unacked[message] = time.time_ns() // 1_000_000
         self._received.append(message)
         self._changed.set()
 
@@ -207,6 +211,7 @@ class RabbitConsumer:
                 [(get_message_id(message), message.body, f"the message cannot be read: {error}")]
             )
         else:
+            self.unacked[message] = oldest_write_ms(parent.mutations) or self.unacked[message]
             self._ready.extend((parent, position) for position in range(len(parent.mutations)))
             if parent.mutations:
                 return
@@ -217,7 +222,7 @@ class RabbitConsumer:
         self.check()
         oldest = list(islice(self.unacked, len(messages)))
         for message in messages:
-            self.unacked.remove(message)
+            del self.unacked[message]
         with translate_errors("unknown"):
             if oldest and set(oldest) == set(messages):
                 await oldest[-1].ack(multiple=True)
@@ -226,8 +231,12 @@ class RabbitConsumer:
                     await message.ack()
 
 
-UnackedCounts = list[tuple[Channel, int]]
-"""The channel of each consumer, and the number of messages that it holds."""
+class UnackedCount(msgspec.Struct, frozen=True, array_like=True):
+    """The channel of a consumer, the number of messages that it holds, and the time of the oldest."""
+
+    channel: Channel
+    count: int
+    oldest_ms: int | None
 
 
 class UnackedCounter:
@@ -251,7 +260,7 @@ class UnackedCounter:
         self._consumers = consumers
         self._channel: AbstractChannel
         self._exchange: AbstractExchange | None = None
-        self._replies: dict[str, asyncio.Queue[UnackedCounts]] = {}
+        self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
 
     async def start(self) -> None:
         """Start to reply. If a node hangs, this takes long: RabbitMQ waits for it before it creates a binding."""
@@ -275,11 +284,11 @@ class UnackedCounter:
         except Exception:  # the queue works without these counts
             logger.exception("unexpected error: the messages that workers hold are not counted")
 
-    async def total(self, consumers: Mapping[Channel, int]) -> dict[Channel, int] | None:
-        """Return how many messages these consumers hold, or None if not all of them reply in time."""
+    async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
+        """Return `unacked` and `oldest_unacked_ms` of `QueueStats`. They are unknown unless all reply in time."""
         if self._exchange is None:
-            return None
-        counts: UnackedCounts = []
+            return None, None
+        counts: list[UnackedCount] = []
         correlation_id = secrets.token_hex(8)
         replies = self._replies[correlation_id] = asyncio.Queue()
         try:
@@ -288,13 +297,15 @@ class UnackedCounter:
                     request = OutgoingMessage(b"", correlation_id=correlation_id, reply_to=REPLY_TO)
                     await self._exchange.publish(request, "", mandatory=False)
                 # By channel: a node that has just begun to consume "refreshes" must not count as a worker.
-                while Counter(consumers) - Counter(channel for channel, _ in counts):
+                while Counter(consumers) - Counter(count.channel for count in counts):
                     counts += await replies.get()
         except TimeoutError:
-            return None
+            return None, 0
         finally:
             del self._replies[correlation_id]
-        return {channel: sum(count for name, count in counts if name == channel) for channel in consumers}
+        unacked = {name: sum(count.count for count in counts if count.channel == name) for name in consumers}
+        times = [count.oldest_ms for count in counts if count.channel == "writes" and count.oldest_ms is not None]
+        return unacked, min(times, default=None)
 
     async def warnings(self) -> Sequence[str]:
         """Return the warnings of the processes that respond in time."""
@@ -309,7 +320,10 @@ class UnackedCounter:
     async def _on_request(self, request: AbstractIncomingMessage) -> None:
         if request.correlation_id == _WARNINGS:
             reply = OutgoingMessage(msgspec.msgpack.encode(self._warnings()), type=_WARNINGS)
-        elif unacked := [(consumer.channel, len(consumer.unacked)) for consumer in self._consumers]:
+        elif unacked := [
+            UnackedCount(consumer.channel, len(consumer.unacked), min(consumer.unacked.values(), default=None))
+            for consumer in self._consumers
+        ]:
             reply = OutgoingMessage(msgspec.msgpack.encode(unacked), correlation_id=request.correlation_id)
         else:
             return
@@ -320,4 +334,4 @@ class UnackedCounter:
         if reply.type == _WARNINGS:
             self._reported_warnings |= msgspec.msgpack.decode(reply.body, type=set[str])
         elif replies := self._replies.get(reply.correlation_id or ""):
-            replies.put_nowait(msgspec.msgpack.decode(reply.body, type=UnackedCounts))
+            replies.put_nowait(msgspec.msgpack.decode(reply.body, type=list[UnackedCount]))

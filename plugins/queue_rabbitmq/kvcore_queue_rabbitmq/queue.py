@@ -210,8 +210,10 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
         waiting = {channel: messages for channel, (messages, _) in queues.items()}
         consumers = {channel: consumers for channel, (_, consumers) in queues.items()}
         dead, _ = await connection.inspect(self._settings.dead_letter_queue)
-        unacked = await unacked_counter.total(consumers)
-        return QueueStats(waiting=waiting, unacked=unacked, consumers=consumers, dead_letters=dead)
+        unacked, oldest_ms = await unacked_counter.total(consumers)
+        return QueueStats(
+            waiting=waiting, unacked=unacked, consumers=consumers, dead_letters=dead, oldest_unacked_ms=oldest_ms
+        )
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.session.dead_letters.letters(limit)

@@ -1,8 +1,9 @@
 """Applies mutations with one statement, however many there are, each as `kvcore.model.evaluate_mutation` decides.
 
-upsert.sql writes the mutations that are newer than their key and than all its fences. Both servers compare the versions
-with the row locked. The result of any other mutation follows from the stored entry, unless the mutation is newer. Then
-it has met a fence, or the key has changed in between. That is rare, and a transaction decides it.
+upsert.sql writes the mutations that are newer than their key, its fences and the horizon. Both servers compare the
+versions with the row locked. The result of any other mutation follows from the stored entry, unless the mutation is
+newer. Then it has met a fence or the horizon, or the key has changed in between. That is rare, and a transaction
+decides it.
 
 A statement whose reply was lost is sent again. If the first attempt was applied, the key has the version of the
 mutation, and the status is APPLIED. If the key has a newer version, nothing tells what the first attempt did: the

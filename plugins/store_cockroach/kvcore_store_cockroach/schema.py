@@ -38,6 +38,7 @@ _COLUMNS: Final = {
     "kvcore_results": {"digest", "expires_at_ms", "result"},
     "kvcore_changes": {"id", "at_us", "size_bytes", "keys"},
     "kvcore_fences": {"version", "prefix"},
+    "kvcore_store": {"id", "horizon"},
     "kvcore_reports": {"process_id", "at_ms", "report"},
     "kvcore_partitions": {"partition_id", "last_id"},
 }

@@ -37,7 +37,7 @@ from kvcore_store_cockroach.connection import INITIAL_LIMITS, Server
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.fence import fence
 from kvcore_store_cockroach.pool import Database
-from kvcore_store_cockroach.purge import purge
+from kvcore_store_cockroach.purge import Purger
 from kvcore_store_cockroach.scan import scan
 from kvcore_store_cockroach.servers import ask_servers
 from kvcore_store_cockroach.settings import PgwireSettings
@@ -74,6 +74,7 @@ class PgwireStore(Store, Status):
         self._settings = settings
         self._dangers: Sequence[str] = ()
         self._database = database
+        self._purger = Purger(database)
 
     @property
     def limits(self) -> Limits:
@@ -97,13 +98,6 @@ class PgwireStore(Store, Status):
     async def _rows(self, keys: Sequence[str], max_bytes: int) -> list[TupleRow]:
         return list(await self._database.run("get", {"keys": TextArray(keys), "max_bytes": Int8(max_bytes)}))
 
-    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        if not keys:
-            return []
-        rows = await self._database.run("get_metadata", {"keys": TextArray(keys)})
-        versions = {key: version for key, version, *_ in rows}
-        return [versions.get(key) for key in keys]
-
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         return await BatchWriter(self._database, super().apply).apply(mutations)
 
@@ -114,17 +108,20 @@ class PgwireStore(Store, Status):
         return await scan(self._database, key_range, limit)
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
-        return await purge(self._database, before, limit)
+        return await self._purger.purge(before, limit)
+
+    async def now_ms(self) -> int:
+        ((now_ms,),) = await self._database.run("now")
+        return int(now_ms)
 
     async def fence(self, prefix: str, version: Version) -> None:
         await fence(self._database, prefix, version)
 
     async def log_watermarks(self) -> HighWatermarks:
         rows = await self._database.run("log_watermarks")
-        timeline, table, _ = rows[0]
-        return HighWatermarks(
-            epoch=timeline << 32 | table, numbers=tuple(last_id % _IDS_PER_PARTITION for *_, last_id in rows)
-        )
+        timeline, table, horizon, _ = rows[0]
+        numbers = tuple(last_id % _IDS_PER_PARTITION for *_, last_id in rows)
+        return HighWatermarks(epoch=timeline << 32 | table, numbers=numbers, horizon=horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         return [ChangeRecordHeader(*row) if row else None for row in await self._by_id("log_headers", ids)]

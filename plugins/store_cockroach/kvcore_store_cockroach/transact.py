@@ -81,16 +81,18 @@ class TransactionRunner:
             await connection.release_locks()
 
     def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
-        entries, results, fences = {}, {}, {}
+        entries, results, fences, horizon = {}, {}, {}, ZERO
         for key, version, value, media_type, expires_at_ms, fence, total_bytes, digest, result in rows:
             self._transaction.check_size(total_bytes)
             if version:
                 entries[key] = Entry(version, value, media_type, expires_at_ms)
-            if fence:
+            if fence and key:
                 fences[key] = fence
+            elif fence:  # the horizon is a fence for all keys, and comes in a row of its own
+                horizon = fence
             if digest:
                 results[digest] = result
-        return Snapshot(entries, results, fences)
+        return Snapshot(entries, results, fences, horizon)
 
     async def _commit(self, connection: Connection, snapshot: Snapshot, commit: Commit) -> None:
         for mutation in commit.writes:

@@ -42,6 +42,7 @@ from kvcore.model import (
     evaluate_mutation,
     version_at,
     version_ms,
+    version_stamp,
 )
 from kvcore_store_memory.expiry_heap import ExpiryHeap
 from kvcore_store_memory.sorted_keys import SortedKeys
@@ -77,7 +78,8 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._live_keys = SortedKeys()
         """The keys that are not tombstones."""
         self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
-        self._high_watermark = self._log_bytes = 0
+        self._high_watermark = self._log_bytes = self._total_changes = 0
+        self._horizon = ZERO
         self._epoch = secrets.randbits(63)
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
@@ -92,7 +94,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
             if reason := self.limits.size_error(mutation):
                 result = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
             else:
-                result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation))
+                result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation), self._horizon)
             if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
                 writes.append(mutation)
             results.append(result)
@@ -131,20 +133,25 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._append({key: entry.version for key, entry in expired.items()})
         removed = len(expired)
         for key in self._tombstones.take(before_ms, limit - removed):
-            del self._entries[key]
+            self._horizon = max(self._horizon, version_stamp(self._entries.pop(key).version))
             removed += 1
         for digest in self._result_times.take(self._now_ms() + 1, limit - removed):
             del self._results[digest]
             removed += 1
         fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
-        del self._fences[:fences]
+        if fences:
+            self._horizon = max(self._horizon, self._fences[fences - 1][0])
+            del self._fences[:fences]
         return PurgeResult(removed + fences, more=removed + fences == limit)
+
+    async def now_ms(self) -> int:
+        return self._now_ms()
 
     async def ping(self) -> str:
         return "this process"
 
     async def log_watermarks(self) -> HighWatermarks:
-        return HighWatermarks(epoch=self._epoch, numbers=(self._high_watermark,))
+        return HighWatermarks(epoch=self._epoch, numbers=(self._high_watermark,), horizon=self._horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         return [self._log[number][0] if number in self._log else None for _, number in ids]
@@ -166,7 +173,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
             for fence, prefix in self._fences
             if key.startswith(prefix)
         }
-        return Snapshot(entries, results, fences)
+        return Snapshot(entries, results, fences, self._horizon)
 
     def _commit(self, commit: Commit) -> None:
         for mutation in commit.writes:
@@ -181,7 +188,8 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
             return
         while self._log_bytes > _MAX_LOG_BYTES:
             self._log_bytes -= _memory_bytes(*self._log.popitem(last=False)[1])
-        header = ChangeRecordHeader(self._now_ms() * 1000, sum(map(len, record)))
+        self._total_changes += len(record)
+        header = ChangeRecordHeader(self._now_ms() * 1000, sum(map(len, record)), self._total_changes)
         self._high_watermark += 1
         self._log[self._high_watermark] = header, record
         self._log_bytes += _memory_bytes(header, record)

@@ -21,11 +21,11 @@ _KEPT_BYTES: Final = 256 << 10
 def append(connection: apsw.Connection, record: ChangeRecord) -> None:
     """Add a record in the open transaction, unless it is empty."""
     if record:
-        connection.execute(statement("log"), (time.time_ns() // 1000, msgspec.json.encode(record)))
+        connection.execute(statement("log"), (time.time_ns() // 1000, len(record), msgspec.json.encode(record)))
 
 
 def read_header(connection: apsw.Connection, number: int) -> ChangeRecordHeader | None:
-    """Return the time and size of a record, if it exists."""
+    """Return the header of a record, if it exists."""
     row = connection.execute(statement("log_header"), (number,)).get
     return None if row is None else ChangeRecordHeader(*row)
 

@@ -104,7 +104,7 @@ def _check_and_copy(file: Path, new_path: Path) -> int:
             connection.execute("VACUUM INTO ?", (str(new_path),))
             with closing(apsw.Connection(str(new_path))) as copy:
                 # Watchers may have seen what the backup does not have.
-                copy.execute("UPDATE kvcore_change_epoch SET epoch = random()")
+                copy.execute("UPDATE kvcore_store SET epoch = random()")
     return keys
 
 

@@ -119,12 +119,6 @@ class SqliteStore(Store):
         with translate_errors(unavailable("not-applied")):
             return rows.read(self._reader, keys)
 
-    async def versions(self, keys: Sequence[str]) -> Sequence[Version | None]:
-        """Return the versions of the keys."""
-        with translate_errors(unavailable("not-applied")):
-            entries = rows.read_metadata(self._reader, keys)
-        return [entries[key].version if key in entries else None for key in keys]
-
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return up to `limit` existing keys. A call ends early after many long keys, or expired ones."""
         query = statement("scan_reverse" if key_range.reverse else "scan")
@@ -146,11 +140,11 @@ class SqliteStore(Store):
     async def log_watermarks(self) -> HighWatermarks:
         """Return the high watermark of the change log."""
         with translate_errors(unavailable("not-applied")):
-            epoch, number = self._reader.execute(statement("log_watermarks")).get
-        return HighWatermarks(epoch=epoch, numbers=(number,))
+            epoch, number, horizon = self._reader.execute(statement("log_watermarks")).get
+        return HighWatermarks(epoch=epoch, numbers=(number,), horizon=horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
-        """Return the times and sizes of records."""
+        """Return the headers of records."""
         with translate_errors(unavailable("not-applied")):
             return [changelog.read_header(self._reader, number) for _, number in ids]
 
@@ -274,14 +268,21 @@ class SqliteStore(Store):
     def _find_unwritable(self, mutations: Sequence[Mutation], now: int) -> dict[str, ApplyResult]:
         """Return the results, by key, of the mutations that must not reach the statement, which only compares versions.
 
-        These are too large, below a fence, or restored entries that a later write has replaced.
+        These are too large, below a fence or the horizon, or restored entries that a later write has replaced.
         """
         results: dict[str, ApplyResult] = {}
         fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
-        candidates = [mutation for mutation in mutations if mutation.key in fences or mutation.restored]
+        horizon = self._connection.execute(statement("horizon")).get
+        candidates = [
+            mutation
+            for mutation in mutations
+            if mutation.key in fences or mutation.restored or mutation.entry.version < horizon
+        ]
         stored = rows.read_metadata(self._connection, [mutation.key for mutation in candidates])
         for mutation in candidates:
-            result = evaluate_mutation(mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)])
+            result = evaluate_mutation(
+                mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)], horizon
+            )
             if result.status is ApplyStatus.SUPERSEDED:
                 results[mutation.key] = result
         for mutation in mutations:

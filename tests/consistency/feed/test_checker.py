@@ -31,7 +31,8 @@ NUMBER_BY_SEQUENCE = """
 DROP TABLE kvcore_changes;
 CREATE TABLE numbered (id BIGSERIAL PRIMARY KEY, keys TEXT[], versions TEXT[]);
 CREATE VIEW kvcore_changes AS
-    SELECT id, 1::int8 << 52 AS at_us, 1::int8 AS size_bytes, coalesce(keys, '{}') AS keys, coalesce(versions, '{}') AS versions
+    SELECT id, 1::int8 << 52 AS at_us, 1::int8 AS size_bytes, id AS total_changes,
+        coalesce(keys, '{}') AS keys, coalesce(versions, '{}') AS versions
     FROM generate_series(1, (SELECT max(id) FROM numbered)) AS id LEFT JOIN numbered USING (id);
 CREATE FUNCTION pg_relation_filenode(text) RETURNS int RETURN 1; -- the epoch: a view has no file node
 CREATE OR REPLACE FUNCTION kvcore_log_changes() RETURNS trigger LANGUAGE plpgsql AS $$

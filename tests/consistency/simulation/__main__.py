@@ -7,9 +7,11 @@ import gc
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 
 from tests.consistency.checker import Read
-from tests.consistency.simulation.simulation import MAX_STALENESS_S, simulate
+from tests.consistency.simulation.retention import simulate_retention
+from tests.consistency.simulation.simulation import MAX_STALENESS_S, Run, simulate
 
 
 def _print(*parts: object) -> None:
@@ -17,8 +19,8 @@ def _print(*parts: object) -> None:
     sys.stdout.flush()
 
 
-def _replay(seed: int) -> bool:
-    run = simulate(seed)
+def _replay(scenario: Callable[[int], Run], seed: int) -> bool:
+    run = scenario(seed)
     events = [*run.events, *((operation.end, operation) for operation in run.history)]
     for timestamp, *parts in sorted(events, key=lambda event: event[0]):
         _print(f"{timestamp:.4f}", *parts)
@@ -26,13 +28,13 @@ def _replay(seed: int) -> bool:
     return not run.violations
 
 
-def _search(seeds: range) -> bool:
+def _search(scenario: Callable[[int], Run], seeds: range) -> bool:
     failed, staleness_s, started_at = 0, 0.0, time.process_time()
     counts: Counter[str] = Counter()
     gc.freeze()  # collections need not visit the imported modules
     for seed in seeds:
         try:
-            run = simulate(seed)
+            run = scenario(seed)
         except Exception as error:  # any failure needs its seed; raised again
             error.add_note(f"seed {seed}")
             raise
@@ -45,7 +47,8 @@ def _search(seeds: range) -> bool:
             failed += 1
             _print(f"seed {seed} {run.faults}:", run.violations[0])
     _print("\n".join(f"{count:10,}  {name}" for name, count in sorted(counts.items())))
-    _print(f"longest staleness: {staleness_s:.2f} s of {MAX_STALENESS_S:g} s allowed")
+    if staleness_s:
+        _print(f"longest staleness: {staleness_s:.2f} s of {MAX_STALENESS_S:g} s allowed")
     _print(f"{failed} of {len(seeds)} seeds failed, in {time.process_time() - started_at:.0f} s of CPU time")
     return not failed
 
@@ -56,9 +59,11 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1000, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first of these seeds")
     parser.add_argument("--seed", type=int, help="replay one seed")
+    parser.add_argument("--retention", action="store_true", help="simulate expiry and the purge instead")
     arguments = parser.parse_args()
+    scenario = simulate_retention if arguments.retention else simulate
     seeds = range(arguments.first, arguments.first + arguments.seeds)
-    return 0 if (_search(seeds) if arguments.seed is None else _replay(arguments.seed)) else 1
+    return 0 if (_search(scenario, seeds) if arguments.seed is None else _replay(scenario, arguments.seed)) else 1
 
 
 if __name__ == "__main__":

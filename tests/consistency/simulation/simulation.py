@@ -10,7 +10,7 @@ Beside the history, a run checks that an idempotency key serves one request, tha
 version, that no lease outlives its attempt while the cache is reachable, and that only a fault makes a transaction fail
 with 503.
 
-Not simulated: HTTP, expiry except of locks, purged tombstones, and a store or queue that loses confirmed data.
+`retention` simulates expiry and the purge. Not simulated: HTTP, and a store or queue that loses confirmed data.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ import itertools
 import logging
 import random
 from collections import Counter
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from typing import Any, get_args
+from typing import Any, TypeVar, get_args
 from unittest.mock import patch
 
 from msgspec import structs
@@ -61,14 +61,14 @@ from tests.consistency.transactions import Outcome, TransactionClient, record_tr
 from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
 
-__all__ = ("MAX_STALENESS_S", "Run", "simulate")
+__all__ = ("EPOCH_MS", "MAX_STALENESS_S", "Run", "SimulatedCluster", "resolve_settings", "run_scenario", "simulate")
 
 MAX_STALENESS_S = 1.0
 _QUIET_S = 1.6
 _TIMEOUT_S = 60.0
 _MAX_LEASE_AGE_S = 1.5
 """Longer than an attempt whose calls all time out, and shorter than the TTL of a lease."""
-_EPOCH_MS = 1_800_000_000_000
+EPOCH_MS = 1_800_000_000_000
 
 _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
 """With only these, the checker runs in its strict mode."""
@@ -76,6 +76,8 @@ _FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss"
 _PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
 _OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "reuse", "prefix", "cached", "no-cache")
+
+C = TypeVar("C", bound="SimulatedCluster")
 
 _LINKS: ContextVar[dict[Kind, Link]] = ContextVar("links")
 
@@ -114,7 +116,8 @@ _PLUGINS = load_plugins((), extra=[("simulation", _Plugin())])
 
 
 @cache
-def _settings() -> ResolvedSettings:
+def resolve_settings(*others: tuple[str, str]) -> ResolvedSettings:
+    """Return the settings of a simulated process, given further names and values."""
     flags = {f"{kind}.backend": "link" for kind in KINDS} | {
         "cache.max_staleness_s": str(MAX_STALENESS_S),
         "store.deadline_s": "0.3",
@@ -122,7 +125,7 @@ def _settings() -> ResolvedSettings:
         "worker.deadline_s": "0.5",
         "worker.shutdown_s": "0.001",
     }
-    return resolve(_PLUGINS, environment={}, flags=flags)
+    return resolve(_PLUGINS, environment={}, flags=flags | dict(others))
 
 
 @dataclass
@@ -166,7 +169,7 @@ class _Process:
         self.task.cancel()
 
 
-class _Cluster:
+class SimulatedCluster:
     """The backends, the processes, and the faults that hit them."""
 
     def __init__(self, rng: random.Random, run: Run, group: asyncio.TaskGroup) -> None:
@@ -174,13 +177,13 @@ class _Cluster:
         self.now = asyncio.get_running_loop().time
         self.keys = ["a/1", "a/2", "b/1", "b/2"][: rng.randint(1, 4)]
         self.skew_ms = rng.choice((5, 50, 300)) if "skew" in run.faults else 0
-        self.settings = _settings()
+        self.settings = resolve_settings()
         self.tuning = Tuning(worker_batch=rng.choice((1, 3, 1000)), ttl_jitter=0)
         self.cache = MemoryCache(
             MemoryCacheSettings(max_keys=0 if "full cache" in run.faults else 99), clock_s=self.now
         )
         self.queue = MemoryQueue(MemoryQueueSettings())
-        self.store = MemoryStore(now_ms=self._now_ms)
+        self.store = MemoryStore(now_ms=self.build_clock("store"))
         self.network = Network(rng, {}, self._on_call)
         self.processes: dict[str, _Process] = {}
         self._stored: dict[str, bytes | None] = {}
@@ -191,8 +194,10 @@ class _Cluster:
         """When each node last got an outdated accepted write for each key: see `_track_outdated`."""
         self._can_release = {"delay", "reset", "node crash"}.isdisjoint(run.faults)
 
-    def _now_ms(self, ahead_ms: int = 0) -> int:
-        return _EPOCH_MS + int(self.now() * 1000) + ahead_ms
+    def build_clock(self, name: str) -> Callable[[], int]:
+        """Return the wall clock of a node, or of the store."""
+        ahead_ms = 0 if name == "store" else self.rng.choice((0, self.skew_ms // 2, self.skew_ms))
+        return lambda: EPOCH_MS + int(self.now() * 1000) + ahead_ms
 
     def _on_call(self, link: str, method: str, arguments: Sequence[Any], result: Any) -> None:
         now = self.now()
@@ -256,7 +261,7 @@ class _Cluster:
                 process.ready.set()
                 await instance.worker.run()
         else:
-            now_ms = partial(self._now_ms, self.rng.choice((0, self.skew_ms // 2, self.skew_ms)))
+            now_ms = self.build_clock(process.name)
             clock = HybridClock(max_ahead_ms=60_000, now_ms=now_ms, tag=self.rng.randbytes(4).hex())
             async with open_node(self.settings, _PLUGINS, clock=clock, tuning=self.tuning) as node:
                 process.service = node.service
@@ -308,7 +313,7 @@ class _Cluster:
 class _Clients:
     """Sends requests to random nodes, and records them. A node that crashes meanwhile does not respond."""
 
-    def __init__(self, cluster: _Cluster) -> None:
+    def __init__(self, cluster: SimulatedCluster) -> None:
         self.cluster, self.rng, self.now, self.history = cluster, cluster.rng, cluster.now, cluster.run.history
         self.counts, self.violations = cluster.run.counts, cluster.run.violations
         self.numbers = itertools.count()
@@ -533,7 +538,7 @@ def _to_outcome(response: object) -> Outcome:
     return Outcome(response.outcome)
 
 
-async def _run_scenario(cluster: _Cluster) -> None:
+async def _check_histories(cluster: SimulatedCluster) -> None:
     rng, run, clients = cluster.rng, cluster.run, _Clients(cluster)
     for name in ["node1", "node2", "worker1", *rng.choice(([], ["node3"], ["worker2"]))]:
         await cluster.start(name).ready.wait()
@@ -577,11 +582,11 @@ async def _run_scenario(cluster: _Cluster) -> None:
     run.longest_staleness_s = checked.longest_staleness_s
 
 
-async def _main(rng: random.Random, run: Run) -> None:
+async def _main(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> None:
     async with asyncio.TaskGroup() as group:
-        cluster = _Cluster(rng, run, group)
+        cluster = cluster_type(rng, run, group)
         try:
-            await asyncio.wait_for(_run_scenario(cluster), _TIMEOUT_S)
+            await asyncio.wait_for(scenario(cluster), _TIMEOUT_S)
         except TimeoutError:
             run.violations.append("the cluster did not recover")
         for process in cluster.processes.values():
@@ -618,13 +623,18 @@ def simulate(
     if not operations and seed % 2 == 0:
         run.operations = [*run.operations, *["transaction"] * rng.randint(1, 4)]
         run.workload = workload or rng.choice(list(WORKLOADS))
+    return run_scenario(rng, run, SimulatedCluster, _check_histories)
+
+
+def run_scenario(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> Run:
+    """Run a scenario on a new cluster in virtual time, and return `run` with its results."""
     loop, breaker = VirtualTimeLoop(), CircuitBreaker
     with (
         _capture_errors(run.violations),
         patch.object(tier, "CircuitBreaker", lambda name, **options: breaker(name, **options | {"clock": loop.time})),
-        patch("time.time", lambda: _EPOCH_MS / 1000 + loop.time()),
+        patch("time.time", lambda: EPOCH_MS / 1000 + loop.time()),
         patch("secrets.randbits", rng.getrandbits),
         asyncio.Runner(loop_factory=lambda: loop) as runner,
     ):
-        runner.run(_main(rng, run))
+        runner.run(_main(rng, run, cluster_type, scenario))
     return run

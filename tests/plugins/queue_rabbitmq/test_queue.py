@@ -134,8 +134,12 @@ async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) ->
     """A reply from a consumer of "refreshes" says nothing about the writes that a silent worker holds."""
     async with queue.consume("refreshes", 1):
         unacked_counter = queue.session.unacked_counter
-        await eventually(lambda: unacked_counter.total({"writes": 0, "refreshes": 1}), what="the number")
-        assert await unacked_counter.total({"writes": 1, "refreshes": 0}) is None
+
+        async def count(consumers: dict[Channel, int]) -> object:
+            return (await unacked_counter.total(consumers))[0]
+
+        await eventually(lambda: count({"writes": 0, "refreshes": 1}), what="the number")
+        assert await count({"writes": 1, "refreshes": 0}) is None
 
 
 async def test_messages_are_settled_in_any_order(queue: RabbitQueue) -> None:

@@ -85,7 +85,7 @@ async def test_finds_missing_migrations_and_privileges(
         assert "GRANT" in (await problem(reader)).remedy
         await execute(
             "GRANT SELECT ON TABLE kvcore_entries, kvcore_results, kvcore_changes, kvcore_fences, kvcore_reports, "
-            "kvcore_migrations TO kvcore_test_reader"
+            "kvcore_store, kvcore_migrations TO kvcore_test_reader"
         )
         finding = await problem(reader)
         assert "GRANT" in finding.remedy

@@ -10,10 +10,10 @@ import pytest
 from psycopg.types.numeric import Int8
 
 from kvcore.backends import Commit, PurgeResult
-from kvcore.model import ZERO, Entry, Mutation, version_at
+from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import read_snapshot, to_save, transact
-from kvcore.testing.waiting import now_ms
+from kvcore.testing.waiting import eventually, now_ms
 from kvcore_store_cockroach import CockroachSettings, purge
 from kvcore_store_cockroach.apply import build_entry_parameters
 from kvcore_store_cockroach.connection import connect
@@ -67,6 +67,26 @@ async def test_a_purge_skips_locked_rows(test_db: CockroachSettings, store: Pgwi
     async with await connect(test_db, test_db.hosts[0]) as writer, writer.transaction(), asyncio.timeout(10):
         await writer.execute("SELECT FROM kvcore_entries WHERE key <> 'free' FOR UPDATE")
         assert await store.purge(version_at(10), 10) == PurgeResult(1, False)
+
+
+@postgresql_only
+async def test_a_tombstone_stays_until_older_writes_have_ended(test_db: CockroachSettings, store: PgwireStore) -> None:
+    """A write has read the horizon, and waits for another row. It must still find the tombstone afterwards."""
+
+    async def is_blocked() -> bool:
+        return bool(await (await blocker.execute("SELECT FROM pg_locks WHERE NOT granted")).fetchall())
+
+    await store.apply([put("a"), put("deleted", 5, value=None)])
+    async with await connect(test_db, test_db.hosts[0]) as blocker, asyncio.timeout(30):
+        await blocker.execute("BEGIN; SELECT FROM kvcore_entries WHERE key = 'a' FOR UPDATE")
+        write = asyncio.create_task(store.apply([put("a", 2), put("deleted", 2)]))
+        await eventually(is_blocked)
+        for _ in range(3):
+            await store.purge(version_at(10), 10)
+        await blocker.execute("COMMIT")
+        assert [result.status for result in await write] == [ApplyStatus.APPLIED, ApplyStatus.SUPERSEDED]
+    assert await store.purge(version_at(10), 10) == PurgeResult(1, False)
+    assert await store.get(["deleted"]) == [None]
 
 
 @postgresql_only

@@ -99,6 +99,7 @@ async def test_the_cost_of_folders_does_not_depend_on_their_keys(
             await connection.execute(
                 "ALTER TABLE kvcore_entries DISABLE TRIGGER USER; DELETE FROM kvcore_entries"
             )  # no change log
+            await connection.execute("SET statement_timeout = 0")  # a million rows take long on a busy machine
             await connection.execute(
                 """
                 INSERT INTO kvcore_entries (key, version, media_type, value)

@@ -30,6 +30,7 @@ OWN_TABLES = (
     "kvcore_results",
     "kvcore_changes",
     "kvcore_fences",
+    "kvcore_store",
     "kvcore_reports",
     "kvcore_migrations",
 )

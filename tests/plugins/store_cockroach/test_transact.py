@@ -15,6 +15,7 @@ import pytest
 from deploy.servers import Database, PgBouncer
 from kvcore.backends import Commit, RecordId, Snapshot
 from kvcore.errors import UnavailableError
+from kvcore.model import ZERO
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save
@@ -206,7 +207,7 @@ async def test_only_one_transaction_saves_a_result(
     await task
     saved = [result for (result,) in await query(test_db, "SELECT result FROM kvcore_results")]
     assert (seen, saved, await remote.versions(["b"])) == (
-        ([None, b"first"], [b"first"], [None]) if end == "COMMIT" else ([None], [b"second"] * 2, [version(1)])
+        ([None, b"first"], [b"first"], [ZERO]) if end == "COMMIT" else ([None], [b"second"] * 2, [version(1)])
     )
 
 

@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import Commit, KeyRange, RecordId
+from kvcore.model import ZERO
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save
 from kvcore_store_cockroach import CockroachSettings, sql
@@ -63,13 +64,15 @@ async def use_everything(settings: CockroachSettings) -> None:
         for call in calls(store):
             await call()
         await store.transact(locking("key"), lambda _: Commit([put("key", 2)], to_save({bytes(16): b"result"})))
-        assert await store.versions(["key", "locked", "missing"]) == [version(2), version(1), None]
+        await store.apply([put("key")])  # superseded
+        assert await store.versions(["key", "locked", "missing"]) == [version(2), version(1), ZERO]
         assert sum((await store.log_watermarks()).numbers) == 3
         for key_range in (KeyRange(), KeyRange().with_prefix("k")):
             await store.scan(key_range, 1)
             await store.scan(replace(key_range, reverse=True), 1)
         for log_call in (store.log_headers, store.log_records, store.trim_log):
             await log_call([RecordId(0, 1)])
+        await store.purge(version(2**90), 10)  # the fence
         await store.save_report("process", b"report")
         await store.reports()
         await store.purge_reports(0)

@@ -42,7 +42,7 @@ class PartitionedStore(MemoryStore):
             partition = self.random.choice((0, 0, 0, 1, 2))
             self.watermarks[partition] += 1
             self.records[RecordId(partition, self.watermarks[partition])] = (
-                ChangeRecordHeader(next(self.times), 10),
+                ChangeRecordHeader(next(self.times), 10, self.watermarks[partition]),
                 record,
             )
 
@@ -262,9 +262,25 @@ async def test_a_cursor_expires_only_if_it_would_miss_a_change(harness: FeedHarn
         await harness.write(f"{n}")
     current, bound_us = await harness.current_cursor(), next(harness.store.times)
     await harness.write("young")
-    assert await ChangeLogReader(harness.node.tiers["store"]).trim(bound_us) == len(harness.store.records) == 4
+    log = ChangeLogReader(harness.node.tiers["store"])
+    trimmed = await log.trim(before_us=bound_us, max_changes=10_000, keep_from_us=2 * bound_us, now_us=bound_us)
+    assert trimmed.records == len(harness.store.records) == 4
     assert [(await harness.page(after=cursor))["type"] for cursor in cursors] == ["/problems/cursor-expired"] * 2
     assert await harness.keys(current) == ["young"]
+
+
+async def test_the_log_keeps_the_newest_changes_of_all_partitions(harness: FeedHarness) -> None:
+    """A limit on their number removes the oldest first, but none that is too young."""
+    times_us = []
+    for n in range(1200):
+        await harness.write(f"{n}")
+        times_us.append(next(harness.store.times))
+    log = ChangeLogReader(harness.node.tiers["store"])
+    for keep_from_us, kept in ((times_us[199], 1000), (times_us[-1], 100)):
+        trimmed = await log.trim(before_us=0, max_changes=100, keep_from_us=keep_from_us, now_us=times_us[-1])
+        assert trimmed == (kept + 3, times_us[-kept - 1] - 1, False)  # each partition also keeps its last old record
+        keys = {key for _, record in harness.store.records.values() for key in record}
+        assert keys >= set(map(str, range(1200 - kept, 1200)))
 
 
 async def test_a_cursor_from_after_a_restored_backup_expires(harness: FeedHarness) -> None:
@@ -283,16 +299,16 @@ async def test_a_cursor_from_after_a_restored_backup_expires(harness: FeedHarnes
 
 
 async def test_deletions_are_reported_after_a_purge(harness: FeedHarness) -> None:
-    """The log has the version of a key that the store no longer has."""
+    """They have the version of the horizon then, which is not below any that a watcher has seen."""
     start = await harness.current_cursor()
     await harness.store.apply(
         [Mutation("deleted", Entry(version(1))), Mutation("expired", Entry(version(2), b"1", expires_at_ms=1))]
     )
-    for _ in range(2):
+    for deleted_version in (version(1), version(2)):
         changes = [
             (item["key"], item["version"], item["deleted"]) for item in (await harness.page(after=start))["data"]
         ]
-        assert changes == [("deleted", version(1), True), ("expired", version(2), True)]
+        assert changes == [("deleted", deleted_version, True), ("expired", version(2), True)]
         await harness.store.purge(version_at(now_ms()), 10)
 
 

@@ -8,17 +8,16 @@ from typing import Any
 
 import pytest
 
-from kvcore.backends import Capability, DeadLetter, PurgeResult, QueueStats
+from kvcore.backends import Capability, DeadLetter, QueueStats
 from kvcore.errors import UnavailableError, UnsupportedError
-from kvcore.model import Entry, Mutation, Version, version_at
+from kvcore.model import Entry, Mutation, Version
 from kvcore.node.admin.operations import Administration
-from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import Tier
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 from tests.support.fake_cluster import FakeCluster
-from tests.support.fakes import FakeQueue, FakeStore, loop_ms
+from tests.support.fakes import FakeQueue
 
 
 class InspectableAdministration(Administration):
@@ -33,20 +32,7 @@ class InspectableAdministration(Administration):
             if backend is not None
         }
         self.metrics = Metrics()
-        hybrid_clock = HybridClock(max_ahead_ms=60_000, now_ms=loop_ms)
-        super().__init__(cluster.settings, clock=hybrid_clock, tiers=self.tiers, metrics=self.metrics)
-
-
-class PurgingStore(FakeStore):
-    """Has a number of tombstones."""
-
-    tombstones = 2500
-
-    async def purge(self, before: Version, limit: int) -> PurgeResult:
-        assert before == version_at(loop_ms() - 7 * 86_400_000)
-        removed = min(self.tombstones, limit)
-        self.tombstones -= removed
-        return PurgeResult(removed, more=self.tombstones > 0)
+        super().__init__(self.tiers, self.metrics)
 
 
 class DeadLetterQueue(FakeQueue):
@@ -90,14 +76,6 @@ async def test_a_cleared_cache_is_empty() -> None:
     assert exc_info.value.outcome == "unknown"
     assert asyncio.get_running_loop().time() - started_at > 100 * tier.settings.deadline_s  # of virtual time
     assert tier.breaker.state is BreakerState.CLOSED
-
-
-async def test_a_purge_removes_limited_batches() -> None:
-    """Each call says whether more is left; tombstones within the retention time are kept."""
-    admin = InspectableAdministration(FakeCluster(), store=PurgingStore())
-    results = [await admin.purge() for _ in range(3)]
-    assert results == [PurgeResult(1000, more=True), PurgeResult(1000, more=True), PurgeResult(500, more=False)]
-    assert admin.metrics.registry.get_sample_value("kvcore_purged_total") == 2500
 
 
 @pytest.mark.parametrize("is_used", [False, True])

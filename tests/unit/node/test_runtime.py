@@ -101,12 +101,12 @@ async def test_a_background_task_that_crashes_is_restarted_and_shows_in_health(
 ) -> None:
     """The node is degraded after one crash, unhealthy if restarts do not help, and healthy when the task works."""
 
-    async def crash() -> None:
+    async def crash(before: object) -> None:
         raise bug
 
     resolved, plugins, plugin = make_config()
     async with open_node(resolved, plugins) as node:
-        monkeypatch.setattr(node.administration, "purge", crash)
+        monkeypatch.setattr(node.retention, "_purge", crash)
         await asyncio.sleep(1.5)  # of virtual time, as below
         health = await node.health()
         assert (health.status, "purge" in health.detail) == ("degraded", True)

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import itertools
 
-import pytest
-
-from kvcore.config.settings import CacheSettings, StoreSettings
+from kvcore.config.settings import CacheSettings
 from kvcore.model import ZERO, Entry
 from kvcore.node.cache.ttl_policy import TtlPolicy
 from tests.support.fake_cluster import make_settings
@@ -20,11 +18,9 @@ def test_the_defaults_are_an_hour_and_a_day() -> None:
     assert (policy.entry_ms(Entry(ZERO)), policy.entry_ms(None), policy.pending_ms()) == (30_000, 3_600_000, 86_400_000)
 
 
-@pytest.mark.parametrize("retention_s", [1, 7 * DAY_S, 365 * DAY_S])
-def test_accepted_entries_outlive_all_others_but_no_tombstone(retention_s: int) -> None:
+def test_accepted_entries_outlive_all_others() -> None:
     """This holds with the highest jitter, whatever the TTLs are."""
-    store = StoreSettings(backend="fake", tombstone_retention_s=retention_s)
     for ttl_s, missing_ttl_s in itertools.product([1, DAY_S, 30 * DAY_S], repeat=2):
         cache = CacheSettings(backend="fake", ttl_s=ttl_s, missing_ttl_s=missing_ttl_s)
-        policy = TtlPolicy(make_settings(cache=cache, store=store), rng=lambda: 1.0)
-        assert max(policy.entry_ms(None), policy.entry_ms(Entry(ZERO))) < policy.pending_ms() <= 1000 * retention_s
+        policy = TtlPolicy(make_settings(cache=cache), rng=lambda: 1.0)
+        assert max(policy.entry_ms(None), policy.entry_ms(Entry(ZERO))) < policy.pending_ms()

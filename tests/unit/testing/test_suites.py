@@ -353,6 +353,30 @@ class _PurgesAllTombstones(MemoryStore):
         return await super().purge(Version("f" * 24), limit)
 
 
+@breaks("test_the_horizon_covers_what_was_purged", "test_no_key_is_created_below_the_horizon")
+class _HasNoHorizon(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        result = await super().purge(before, limit)
+        self._horizon = ZERO
+        return result
+
+
+@breaks("test_the_horizon_never_falls")
+class _KeepsOnlyTheLastHorizon(MemoryStore):
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        previous, self._horizon = self._horizon, ZERO
+        result = await super().purge(before, limit)
+        self._horizon = self._horizon if result.removed else previous
+        return result
+
+
+@breaks("test_counts_the_changes_of_each_partition")
+class _CountsRecordsInsteadOfKeys(MemoryStore):
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
+        headers = zip(ids, await super().log_headers(ids), strict=True)
+        return [header and replace(header, total_changes=id_.number) for id_, header in headers]
+
+
 @breaks("test_returns_any_bytes_unchanged")
 class _LosesEmptyValues(_ChangesEntries):
     def change(self, entry: Entry, stored: Entry | None) -> Entry:
@@ -677,7 +701,7 @@ class _NumbersRecordsWithASequence(MemoryStore):
         number = self._sequence
         for _ in mutations:
             await asyncio.sleep(0)  # a large batch commits later
-        self._log[number] = ChangeRecordHeader(0, 0), build_change_record(mutations)
+        self._log[number] = ChangeRecordHeader(0, 0, number), build_change_record(mutations)
         self._high_watermark = max(self._log)
         return await _apply_without_logging(self, mutations)
 

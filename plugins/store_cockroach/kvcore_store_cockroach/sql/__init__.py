@@ -34,6 +34,7 @@ _FRAGMENTS: Final = {
         "PostgreSQL": (_FOLDER / "postgresql/dangers.sql").read_text("utf-8"),
         "CockroachDB": "ARRAY[]::text[]",
     },
+    "horizon": dict.fromkeys(("PostgreSQL", "CockroachDB"), "(SELECT horizon FROM kvcore_store WHERE id = 0)"),
     # CockroachDB is serializable, so a purge needs no locks.
     "skip_locked": {"PostgreSQL": "FOR UPDATE SKIP LOCKED", "CockroachDB": ""},
     # PostgreSQL locks a conflicting row even if it does not update it. CockroachDB does not promise that.

@@ -21,6 +21,8 @@ FROM (
         ('kvcore_changes', 'SELECT'),
         ('kvcore_changes', 'INSERT'),
         ('kvcore_changes', 'DELETE'),
+        ('kvcore_store', 'SELECT'),
+        ('kvcore_store', 'UPDATE'),
         ('kvcore_migrations', 'SELECT'),
         ('kvcore_migrations', 'UPDATE')
 ) AS requested (tab, privilege)

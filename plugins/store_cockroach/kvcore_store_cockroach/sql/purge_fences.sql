@@ -1,4 +1,4 @@
--- Removes the oldest fences. Returns a row for each.
+-- Removes those of the oldest fences that `horizon` covers. Returns a row for each.
 DELETE FROM kvcore_fences
 WHERE version {in} ({array}(
     SELECT version
@@ -8,4 +8,5 @@ WHERE version {in} ({array}(
     LIMIT %(limit)b::int8
     {skip_locked}
 ))
+AND version <= least(%(horizon)b::text, {horizon})
 RETURNING true;

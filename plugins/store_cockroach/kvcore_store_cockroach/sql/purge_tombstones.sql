@@ -1,11 +1,12 @@
--- Removes the oldest tombstones. Returns a row for each.
+-- Removes those of the oldest tombstones that `horizon` covers. Returns a row for each.
 DELETE FROM kvcore_entries
 WHERE key {in} ({array}(
     SELECT key
     FROM kvcore_entries
-    WHERE deleted_at_ms < %(before_ms)b::int8
+    WHERE deleted_at_ms < %(before_ms)b::int8 AND right(version, 24) < %(before)b::text
     ORDER BY deleted_at_ms
     LIMIT %(limit)b::int8
     {skip_locked}
 ))
+AND right(version, 24) <= least(%(horizon)b::text, {horizon})
 RETURNING true;

@@ -1,4 +1,4 @@
--- Reads entries with their highest fences, and saved results. Omits the values if they exceed `max_bytes`.
+-- Reads entries with their highest fences, saved results, and the horizon. Omits the values if they exceed `max_bytes`.
 SELECT
     key,
     version,
@@ -31,4 +31,8 @@ FROM (
 UNION ALL
 SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, NULL::text, 0::int8, digest, result
 FROM kvcore_results
-WHERE digest = ANY (%(digests)b::bytea[]);
+WHERE digest = ANY (%(digests)b::bytea[])
+UNION ALL
+SELECT NULL::text, NULL::text, NULL::bytea, NULL::text, NULL::int8, horizon, 0::int8, NULL::bytea, NULL::bytea
+FROM kvcore_store
+WHERE id = 0;

@@ -1,4 +1,4 @@
--- Writes keys, except those with a newer fence. Returns the keys that were written.
+-- Writes keys, except those below a fence or the horizon. Returns the keys that were written.
 WITH written AS (
     INSERT INTO kvcore_entries AS existing (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     SELECT *
@@ -11,6 +11,7 @@ WITH written AS (
         %(deletions)b::int8[]
     ) AS mutation (key, version, value, media_type, expires_at_ms, deleted_at_ms)
     WHERE mutation.version <> '000000000000000000000000' -- a probe only shows that the server takes this statement
+    AND (%(restored)b::bool OR mutation.version >= {horizon})
     AND NOT EXISTS (
         SELECT 1
         FROM kvcore_fences AS fence

@@ -1,3 +1,3 @@
-SELECT at, length(record)
+SELECT at, length(record), total_changes
 FROM kvcore_changes
 WHERE number = ?1;

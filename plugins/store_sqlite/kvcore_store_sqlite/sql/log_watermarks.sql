@@ -1,2 +1,2 @@
-SELECT epoch, (SELECT coalesce(max(number), 0) FROM kvcore_changes)
-FROM kvcore_change_epoch;
+SELECT epoch, (SELECT coalesce(max(number), 0) FROM kvcore_changes), horizon
+FROM kvcore_store;

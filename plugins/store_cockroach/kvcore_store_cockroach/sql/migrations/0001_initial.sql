@@ -41,6 +41,7 @@ CREATE TABLE {if_not_exists} kvcore_changes (
     id INT8 CONSTRAINT kvcore_changes_pkey PRIMARY KEY, -- partition * 2^48 + number
     at_us INT8 NOT NULL, -- Unix time in microseconds
     size_bytes INT8 NOT NULL, -- of the keys
+    total_changes INT8 NOT NULL, -- the number of keys in this row and all earlier ones of its partition
     keys TEXT[] NOT NULL,
     versions TEXT[] NOT NULL -- the new version of each key
 );
@@ -50,6 +51,16 @@ CREATE TABLE {if_not_exists} kvcore_fences (
     version {text} CONSTRAINT kvcore_fences_pkey PRIMARY KEY,
     prefix {text} NOT NULL
 );
+
+-- One row, with the id 0.
+CREATE TABLE {if_not_exists} kvcore_store (
+    id INT8 CONSTRAINT kvcore_store_pkey PRIMARY KEY,
+    horizon {text} NOT NULL -- at least the stamp of every tombstone and fence that was removed
+);
+
+INSERT INTO kvcore_store (id, horizon)
+VALUES (0, '000000000000000000000000')
+ON CONFLICT (id) DO NOTHING;
 
 -- The last report of each node and worker, for the cluster view.
 CREATE TABLE {if_not_exists} kvcore_reports (

@@ -7,7 +7,9 @@ ARRAY(
     SELECT DISTINCT CASE relpersistence WHEN 'u' THEN 'unlogged' ELSE 'row_security' END
     FROM pg_class
     WHERE oid = ANY (
-        ARRAY['kvcore_entries', 'kvcore_results', 'kvcore_changes', 'kvcore_fences', 'kvcore_migrations']::regclass[]
+        ARRAY[
+            'kvcore_entries', 'kvcore_results', 'kvcore_changes', 'kvcore_fences', 'kvcore_store', 'kvcore_migrations'
+        ]::regclass[]
     ) AND (relpersistence = 'u' OR row_security_active(oid))
     UNION ALL
     SELECT CASE WHEN count(*) < 3 THEN 'missing_trigger' ELSE 'disabled_trigger' END

@@ -3,6 +3,7 @@
 SELECT
     (extract(epoch FROM pg_postmaster_start_time()) * 1000)::int8,
     pg_relation_filenode('kvcore_changes')::int8,
+    {horizon},
     coalesce(
         (
             SELECT id FROM kvcore_changes

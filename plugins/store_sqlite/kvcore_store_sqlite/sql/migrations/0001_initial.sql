@@ -87,16 +87,19 @@ CREATE UNIQUE INDEX kvcore_results_by_digest ON kvcore_results (digest);
 CREATE INDEX kvcore_results_by_time ON kvcore_results (expires_at);
 
 -- The change log: one row for each transaction that changed keys. `at` is Unix time in microseconds. `record` is JSON:
--- the keys and their versions.
+-- the keys and their versions. `total_changes` counts the keys of this row and all earlier ones.
 CREATE TABLE kvcore_changes (
     number INTEGER PRIMARY KEY,
     at INTEGER NOT NULL,
+    total_changes INTEGER NOT NULL,
     record BLOB NOT NULL
 ) STRICT;
 
--- One random number. A restore replaces it, so that older cursors expire.
-CREATE TABLE kvcore_change_epoch (epoch INTEGER NOT NULL) STRICT;
-INSERT INTO kvcore_change_epoch VALUES (random());
+-- One row.
+-- epoch: a random number. A restore replaces it, so that older cursors expire.
+-- horizon: the highest stamp of all tombstones and fences that were removed.
+CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL) STRICT;
+INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000');
 
 -- Deleted prefixes. They stop older writes that were still queued.
 CREATE TABLE kvcore_fences (
@@ -106,3 +109,11 @@ CREATE TABLE kvcore_fences (
 
 CREATE UNIQUE INDEX kvcore_fences_by_version ON kvcore_fences (version);
 CREATE INDEX kvcore_fences_by_prefix ON kvcore_fences (prefix, version);
+
+-- The horizon covers every row that is removed.
+CREATE TRIGGER kvcore_entries_forgotten AFTER DELETE ON kvcore_entries
+BEGIN UPDATE kvcore_store SET horizon = substr(old.version, -24) WHERE horizon < substr(old.version, -24); END;
+CREATE TRIGGER kvcore_long_entries_forgotten AFTER DELETE ON kvcore_long_entries
+BEGIN UPDATE kvcore_store SET horizon = substr(old.version, -24) WHERE horizon < substr(old.version, -24); END;
+CREATE TRIGGER kvcore_fences_forgotten AFTER DELETE ON kvcore_fences
+BEGIN UPDATE kvcore_store SET horizon = old.version WHERE horizon < old.version; END;

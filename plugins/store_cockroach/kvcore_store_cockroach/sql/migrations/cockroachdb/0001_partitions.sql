@@ -1,7 +1,8 @@
 -- A writer locks the row of a partition until it commits, so the records of a partition commit in order.
 CREATE TABLE IF NOT EXISTS kvcore_partitions (
     partition_id INT8 CONSTRAINT kvcore_partitions_pkey PRIMARY KEY,
-    last_id INT8 NOT NULL
+    last_id INT8 NOT NULL,
+    total_changes INT8 NOT NULL DEFAULT 0
 );
 
 INSERT INTO kvcore_partitions (partition_id, last_id)

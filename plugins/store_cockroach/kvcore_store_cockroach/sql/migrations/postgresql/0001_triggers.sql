@@ -22,6 +22,8 @@ DECLARE
     new_keys text[];
     new_versions text[];
     new_bytes int8;
+    last_id int8;
+    last_total int8;
 BEGIN
     -- Skip the placeholders of lock_keys.sql, and purged tombstones: those were logged when they were written.
     SELECT array_agg(key), array_agg(version), sum(octet_length(key))
@@ -40,18 +42,17 @@ BEGIN
         END IF;
     END LOOP;
 
-    INSERT INTO kvcore_changes (id, at_us, size_bytes, keys, versions)
+    SELECT id, total_changes INTO last_id, last_total
+    FROM kvcore_changes
+    WHERE id > partition_id << 48 AND id < (partition_id + 1) << 48
+    ORDER BY id DESC LIMIT 1;
+
+    INSERT INTO kvcore_changes (id, at_us, size_bytes, total_changes, keys, versions)
     VALUES (
-        1 + coalesce(
-            (
-                SELECT id FROM kvcore_changes
-                WHERE id > partition_id << 48 AND id < (partition_id + 1) << 48
-                ORDER BY id DESC LIMIT 1
-            ),
-            partition_id << 48
-        ),
+        coalesce(last_id, partition_id << 48) + 1,
         date_part('epoch', clock_timestamp()) * 1000000,
         new_bytes,
+        coalesce(last_total, 0) + cardinality(new_keys),
         new_keys,
         new_versions
     );

@@ -1,0 +1,196 @@
+"""Decides how long the store keeps tombstones, fences and the change log, and removes the older ones.
+
+No guarantee depends on this decision. The store refuses a write that is older than what it has forgotten: see
+`kvcore.backends.Store.purge`. A purge that comes too early only makes dead letters, and expires cursors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvcore.backends import Capability, Kind, PurgeResult, Queue, QueueStats, Store, require
+from kvcore.config.settings import Settings
+from kvcore.errors import UnavailableError
+from kvcore.model import ZERO, version_at
+from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, TrimResult
+from kvcore.node.cluster.report import Report
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.tuning import Tuning
+
+__all__ = ("Retention",)
+
+logger = logging.getLogger(__name__)
+
+_MAX_PURGE_ROWS: Final = 1000
+_PURGE_TIMEOUT_S: Final = 30.0
+
+
+class _Look(NamedTuple):
+    """When the queue was asked, by the clock of the event loop, and the time of the oldest write that it had."""
+
+    at: float
+    oldest_ms: int
+
+
+class _QueueProgress:
+    """Finds a time before which every queued write has reached the store.
+
+    A queue delivers roughly in order, so its oldest write is with a worker, unless no worker runs. But one look is not
+    enough. A worker that is gone may still hold messages, and a write gets its version before it is published. Both end
+    within `redelivery_s`. So it takes two looks, at least that far apart. While writes are waiting, the workers must
+    have moved on between them: a message that was returned to the queue can be older than theirs.
+
+    Attributes:
+        stored_before_ms: That time, in Unix milliseconds. 0: not known.
+        held_s: How long ago that time was at the last look, or how long it has been unknown.
+    """
+
+    def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
+        self._stats = queue.without_breaker().guarded_slow("stats", DEADLINE_S, queue.backend.stats)
+        self._redelivery_s = redelivery_s
+        self._now_s = asyncio.get_running_loop().time
+        self._started_at = self._now_s()
+        self._first: _Look | None = None
+        self.stored_before_ms = 0
+        self.held_s = 0.0
+
+    async def update(self, now_ms: int) -> None:
+        """Look at the queue. `now_ms` was read before this call."""
+        started_at = self._now_s()
+        if self._first is not None and self._first.oldest_ms > now_ms:  # the clock was set back
+            self._first, self.stored_before_ms, self._started_at = None, 0, started_at
+        with suppress(UnavailableError):
+            self._add_look(await self._stats(), started_at, now_ms)
+        self.held_s = (
+            (now_ms - self.stored_before_ms) / 1000 if self.stored_before_ms else started_at - self._started_at
+        )
+
+    def _add_look(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
+        is_behind, unacked_ms, first = stats.waiting["writes"] > 0, stats.oldest_unacked_ms, self._first
+        if unacked_ms == 0 or (is_behind and unacked_ms is None):
+            return
+        oldest_ms = min(now_ms, unacked_ms or now_ms)
+        if first is not None:
+            if started_at - first.at < self._redelivery_s or (is_behind and oldest_ms <= first.oldest_ms):
+                return
+            self.stored_before_ms = min(first.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
+        self._first = _Look(self._now_s(), oldest_ms)
+
+
+class Retention:
+    """Purges the store and trims its log, while `run_purges` and `run_trims` run. `now_ms` is the clock of the node."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        tiers: Mapping[Kind, Tier[Any]],
+        metrics: Metrics,
+        tuning: Tuning,
+        now_ms: Callable[[], int],
+    ) -> None:
+        self._settings = settings.store
+        self._tuning = tuning
+        self._metrics = metrics
+        self._now_ms = now_ms
+        store: Tier[Store] = tiers["store"].with_own_breaker("the purge")  # it says nothing about requests
+        backend = store.backend
+        self._purge = store.guarded_slow("purge", _PURGE_TIMEOUT_S, partial(backend.purge, limit=_MAX_PURGE_ROWS))
+        self._store_now_ms = store.guarded_slow("now_ms", DEADLINE_S, backend.now_ms)
+        self._log = ChangeLogReader(store) if Capability.CHANGES in backend.capabilities else None
+        self._queue = _QueueProgress(tiers["queue"], tuning.redelivery_s) if "queue" in tiers else None
+        self._reports = None
+        if self._queue is None and Capability.REPORTS in backend.capabilities:
+            self._reports = store.guarded_slow("reports", DEADLINE_S, require(backend, Capability.REPORTS).reports)
+        self._before = ZERO
+
+    @property
+    def problem(self) -> str:
+        """Why the store keeps more than its settings say, or an empty string."""
+        held_s = self._queue.held_s if self._queue else 0
+        if held_s < self._tuning.min_retention_s:
+            return ""
+        return (
+            f"the queue has been down or behind for {held_s / 60:.0f} minutes, so the store keeps tombstones and its"
+            f" change log for up to {self._tuning.max_hold_s / 86_400:g} days: check the queue and the workers"
+        )
+
+    async def purge(self) -> PurgeResult:
+        """Remove some expired values, expired results, and old tombstones and fences.
+
+        Raises:
+            UnavailableError: the store does not respond.
+        """
+        result = await self._purge(self._before)
+        self._metrics.purged.inc(result.removed)
+        return result
+
+    async def run_purges(self) -> None:
+        """Purge the store, until cancelled."""
+        await _repeat(self.purge, self._tuning.purge_interval_s, "purge the store")
+
+    async def run_trims(self) -> None:
+        """Decide what is old and trim the log, until cancelled. As a task of its own, this never delays expiry."""
+        interval_s = min(self._tuning.trim_interval_s, self._settings.retention_s / 2)
+        await _repeat(self._trim, interval_s, "trim the change log")
+
+    async def _trim(self) -> TrimResult | None:
+        """Trim the log, and let the purge follow it."""
+        # One clock that is ahead, of a node or of the database, must not make everything look old.
+        store_now_ms = await self._store_now_ms()
+        now_ms = min(store_now_ms, self._now_ms())
+        retention_s, tuning = self._settings.retention_s, self._tuning
+        keep_from_ms = now_ms - int(1000 * min(retention_s, tuning.min_retention_s))
+        held_from_ms = max(await self._read_stored_before_ms(now_ms), now_ms - int(1000 * tuning.max_hold_s))
+        keep_from_ms = min(keep_from_ms, held_from_ms)
+        before_ms, trimmed = now_ms - int(1000 * retention_s), None
+        try:
+            if self._log is not None:
+                ahead_ms = store_now_ms - now_ms  # records have the time of the store
+                trimmed = await self._log.trim(
+                    before_us=1000 * (before_ms + ahead_ms),
+                    max_changes=self._settings.retention_changes,
+                    keep_from_us=1000 * (keep_from_ms + ahead_ms),
+                    now_us=1000 * store_now_ms,
+                )
+                self._metrics.changes.records.set(trimmed.records)
+                before_ms = max(before_ms, trimmed.start_us // 1000 - ahead_ms)
+        finally:
+            self._before = version_at(min(before_ms, keep_from_ms))
+        return trimmed
+
+    async def _read_stored_before_ms(self, now_ms: int) -> int:
+        """Return a time before which no write can still be queued. A node cannot tell that for the queue of others."""
+        if self._queue is not None:
+            await self._queue.update(now_ms)
+            return self._queue.stored_before_ms
+        for saved in await self._reports() if self._reports else ():
+            with suppress(msgspec.DecodeError):
+                if msgspec.json.decode(saved.data, type=Report).has_queue:
+                    return 0
+        return now_ms
+
+
+async def _repeat(
+    step: Callable[[], Awaitable[PurgeResult | TrimResult | None]], interval_s: float, description: str
+) -> None:
+    """Run a step at every interval, and sooner while it has more to do. Log only the first of a series of failures."""
+    loop, is_failing = asyncio.get_running_loop(), False
+    while True:
+        started_at, result = loop.time(), None
+        try:
+            result, is_failing = await step(), False
+        except UnavailableError as error:
+            if not is_failing:
+                logger.warning("could not %s: %s", description, error)
+            is_failing = True
+        # Leave half of the time to requests.
+        await asyncio.sleep(max(0.01, loop.time() - started_at) if result and result.more else interval_s)

@@ -1,0 +1,1 @@
+SELECT horizon FROM kvcore_store;
