@@ -54,7 +54,14 @@ from kvcore.http.writes import (
     check_raw_write_head,
 )
 from kvcore.model import VERSION_PATTERN, ZERO, Ack, Version
-from kvcore.node.memory import MemoryReservation, NoRoomError, acquire_room, get_reservation, response_bytes
+from kvcore.node.memory import (
+    SMALL_BYTES,
+    MemoryReservation,
+    NoRoomError,
+    acquire_room,
+    get_reservation,
+    response_bytes,
+)
 from kvcore.node.runtime import Node
 from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
@@ -540,12 +547,14 @@ class _RequestGroup:
                 try:
                     headers, size_bytes = request.headers.items(), estimate_parsed_bytes(request.body, fast_path.limits)
                     idempotency_key = runner.check_head(headers)
-                    if not parsed.take(size_bytes):
+                    if size_bytes > max(SMALL_BYTES, fast_path.memory.spare_bytes):
                         self._serve_alone(
                             request, partial(self._run_batch, runner, request, idempotency_key, size_bytes)
                         )
                         continue
                     operations, is_atomic = parse_batch(request.body, fast_path.limits, idempotency_key)
+                    if is_atomic or len(requests) == 1:
+                        parsed.add(size_bytes)
                     if is_atomic:
                         transactions[request] = runner.build_transaction(operations, idempotency_key)
                     elif len(requests) == 1:
@@ -557,7 +566,6 @@ class _RequestGroup:
                         self._serve_alone(
                             request, partial(runner.run_independently, operations, headers), held_bytes=size_bytes
                         )
-                        parsed.give_back(size_bytes)
                 except Exception as error:  # noqa: BLE001 - as above
                     self.fail(request, error)
             if transactions:

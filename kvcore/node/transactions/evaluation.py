@@ -49,6 +49,8 @@ __all__ = (
 )
 
 _UNLIMITED_BYTES: Final = 1 << 62
+_UNCOUNTED_BYTES: Final = 1024
+"""The room that each request and operation has anyway covers a result of this size."""
 
 _NEVER_WRITTEN: Final = Entry(ZERO)
 
@@ -106,7 +108,7 @@ class ResponseBudget:
         if isinstance(result, list):
             if size_bytes := sum(map(_size_bytes, result)):
                 self.remaining_bytes -= size_bytes
-                if self.reservation is not None:
+                if size_bytes > _UNCOUNTED_BYTES and self.reservation is not None:
                     self.reservation.add(response_bytes(size_bytes))
         elif isinstance(result, Deferral) and result.is_costly:
             self.is_costly = self._has_limit
@@ -326,11 +328,12 @@ class Evaluation:
         reservation = pending.budget.reservation
         if reservation is None or not (pending.value_keys and isinstance(result, list)):
             return None
-        size_bytes = response_bytes(sum(map(_size_bytes, result)))
+        if (value_bytes := sum(map(_size_bytes, result))) <= _UNCOUNTED_BYTES:
+            return None
+        size_bytes = response_bytes(value_bytes)
         own_bytes = self._returned_bytes.get(reservation, 0) + size_bytes
         if (
-            size_bytes
-            and own_bytes > reservation.own_spare_bytes
+            own_bytes > reservation.own_spare_bytes
             and self._all_returned_bytes + size_bytes > reservation.budget.spare_bytes
         ):
             return Deferral(needed_bytes=size_bytes)

@@ -93,6 +93,18 @@ async def test_a_request_that_finds_no_room_is_refused(name: str, fast_path: boo
         assert server.store.entries == before
 
 
+async def test_a_group_parses_only_the_batches_that_have_room() -> None:
+    """Many requests together have more room than one, but their operations must not all get it in turn."""
+    async with open_server() as server:
+        holder = await fill(server)
+        transports = server.send(*[REQUESTS["many operations"]] * 20)
+        await server.harness.run()
+        assert server.node.memory.reserved_bytes == holder.size_bytes
+        holder.close()
+        await server.wait_until_idle()
+        assert all(transport.count_responses(200) for transport in transports)
+
+
 @pytest.mark.parametrize("path", ["/docs/assets/swagger-ui-bundle.js", "/docs/assets/swagger-ui.css"])
 async def test_a_large_response_that_was_not_reserved_needs_room_too(path: str) -> None:
     """This holds for any route, and under another server."""
