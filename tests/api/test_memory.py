@@ -152,7 +152,7 @@ FLOODS = {
         "POST /admin/restore",
         {"entries": [{"key": f"put/{n}", "value": "x" * 999_000, "version": VERSION} for n in range(8)]},
     ),
-    "getConfig": small("GET /admin/config"),
+    "getConfig": Flood("GET /admin/config"),
     "getPlugins": small("GET /admin/plugins"),
     "getCluster": small("GET /admin/cluster"),
     "purgeStore": Flood("POST /admin/purge", {}),

@@ -15,7 +15,7 @@ from kvcore.errors import OverloadedError
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.responses import Response
 from kvcore.http.server.fast_path import FastPath
-from kvcore.http.server.system import limit_unsent_bytes, raise_file_limit
+from kvcore.http.server.system import limit_unsent_bytes, raise_file_limit, return_free_memory
 from kvcore.http.server.uvicorn_adapter import ServerState
 from kvcore.node.memory import MemoryBudget, MemoryReservation
 from kvcore.node.metrics.families import Limit, Metrics
@@ -249,9 +249,13 @@ class ConnectionManager(ServerState):
 
     async def enforce_timeouts(self) -> None:
         """Check every connection once a second. One timer for all costs less than one for each request."""
+        is_busy = False
         while True:
             await asyncio.sleep(1)  # limits of time are accurate to a second
             self.check(asyncio.get_running_loop().time())
+            was_busy, is_busy = is_busy, self.memory.used_bytes > self.memory.max_bytes // 4
+            if is_busy or was_busy:
+                return_free_memory()
 
     def check(self, now: float) -> None:
         """Check every connection.

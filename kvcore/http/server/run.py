@@ -21,7 +21,7 @@ from kvcore.http.app import build_app, build_worker_app
 from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
-from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready
+from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready, use_one_heap
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.logs import announce, set_node_name
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
@@ -59,6 +59,7 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
 
 def _run(coroutine: Coroutine[Any, Any, None]) -> None:
+    use_one_heap()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(coroutine)
 

@@ -1,8 +1,9 @@
-"""What the server needs of the operating system: a port, open files, and systemd notification."""
+"""What the server needs of the operating system: a port, open files, memory, and systemd notification."""
 
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import errno
 import logging
 import os
@@ -16,7 +17,15 @@ from typing import Final
 
 from kvcore.errors import SettingsError
 
-__all__ = ("bind_socket", "ignore_new_connections", "limit_unsent_bytes", "notify_ready", "raise_file_limit")
+__all__ = (
+    "bind_socket",
+    "ignore_new_connections",
+    "limit_unsent_bytes",
+    "notify_ready",
+    "raise_file_limit",
+    "return_free_memory",
+    "use_one_heap",
+)
 
 logger = logging.getLogger(__name__)
 
@@ -25,6 +34,8 @@ _RESERVED_FILES: Final = 1024
 _MAX_UNSENT_BYTES: Final = 64 << 10
 _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
 """A Python that was built with old headers, such as conda-forge's, lacks the name. The number is from linux/tcp.h."""
+_M_ARENA_MAX: Final = -8
+"""From malloc.h of glibc."""
 
 
 def bind_socket(section: str, host: str, port: int) -> socket.socket:
@@ -77,6 +88,21 @@ def raise_file_limit(max_connections: int) -> int:
             max_connections,
         )
     return allowed
+
+
+def use_one_heap() -> None:
+    """Make glibc allocate for all threads in one heap. Otherwise each heap keeps as much as it has ever needed."""
+    _call_libc("mallopt", _M_ARENA_MAX, 1)
+
+
+def return_free_memory() -> None:
+    """Make glibc return its free memory. Python could not use it for small objects, and would take more."""
+    _call_libc("malloc_trim", 0)
+
+
+def _call_libc(name: str, *arguments: int) -> None:
+    if sys.platform == "linux" and (function := getattr(ctypes.CDLL(None), name, None)) is not None:  # musl lacks them
+        function(*arguments)
 
 
 def limit_unsent_bytes(transport: asyncio.BaseTransport) -> None:
