@@ -17,10 +17,10 @@ import itertools
 import math
 import random
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import wraps
 from typing import Any
-from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -43,7 +43,6 @@ __all__ = ("simulate_retention",)
 _RETENTION_S = 1.0
 _MIN_RETENTION_S = 0.5
 _REDELIVERY_S = 0.2
-_MAX_HOLD_S = 1.5
 _DAYS_MS = 8 * 86_400_000
 _OFFSETS_MS = {"slow node": (-2000, -_DAYS_MS), "fast node": (2000, _DAYS_MS), "fast store": (2000, _DAYS_MS)}
 _RATES = {"backlog": 0.5, "duplicate": 0.3, "delay": 0.03, "reset": 0.05}
@@ -74,7 +73,7 @@ class _ObservedCluster(SimulatedCluster):
             purge_interval_s=0.25,
             trim_interval_s=0.25,
             min_retention_s=_MIN_RETENTION_S,
-            max_hold_s=_MAX_HOLD_S,
+            max_hold_s=rng.choice((1.2, 1.2, 10)),
             redelivery_s=_REDELIVERY_S,
         )
         self.highest: dict[str, Version] = defaultdict(lambda: ZERO)
@@ -87,6 +86,9 @@ class _ObservedCluster(SimulatedCluster):
         self._fences: list[tuple[str, Version]] = []
         self._rows: dict[str, Entry] = {}
         self._timely: set[Version] = set()
+        self._read_only_until = 0.0
+        for name in _CACHE_WRITES:
+            setattr(self.cache, name, self._refuse_while_read_only(getattr(self.cache, name)))
 
     def build_clock(self, name: str) -> Callable[[], int]:
         fault = {"node2": "slow node", "node3": "fast node", "store": "fast store"}.get(name, "")
@@ -127,7 +129,9 @@ class _ObservedCluster(SimulatedCluster):
             self.run.violations.append(f"the horizon has stopped a restored entry: {write}")
         elif write.version not in self.refused:
             self.run.counts["writes below the horizon"] += 1
-            is_held = self.true_ms() - version_ms(write.version) < 1000 * _MAX_HOLD_S and not self.shared_error_ms
+            is_held = (
+                self.true_ms() - version_ms(write.version) < 1000 * self.tuning.max_hold_s and not self.shared_error_ms
+            )
             # A worker does not send a write to the store if it has a newer one.
             if is_held and write.version in self._timely and write.version > self.decided[write.key]:
                 self.run.violations.append(f"the horizon has passed a queued write: {write}")
@@ -153,7 +157,10 @@ class _ObservedCluster(SimulatedCluster):
 
     async def inject(self, fault: str, after_s: float) -> None:
         if fault == "read-only cache":
-            return await self._freeze_cache(after_s)
+            await asyncio.sleep(after_s)
+            self.run.events.append((self.now(), fault))
+            self._read_only_until = self.now() + (duration_s := self.rng.uniform(1, 4))
+            return await asyncio.sleep(duration_s)
         if not fault.endswith(" workers"):
             with suppress(UnavailableError):  # a read-only cache cannot be cleared
                 await super().inject(fault, after_s)
@@ -164,22 +171,19 @@ class _ObservedCluster(SimulatedCluster):
         self.run.events.append((self.now(), fault, [link.name for link in links]))
         for link in links:
             link.outage = "refused"
-        await asyncio.sleep(self.rng.uniform(0.5, 2.5 * _MAX_HOLD_S))
+        await asyncio.sleep(self.rng.uniform(0.5, 4))
         for link in links:
             link.outage = None
         return None
 
-    async def _freeze_cache(self, after_s: float) -> None:
-        """Let the cache serve what it has, and refuse all changes, as Redis does when its disk is full."""
+    def _refuse_while_read_only(self, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        @wraps(method)
+        async def call(*arguments: object) -> Any:
+            if self.now() < self._read_only_until:
+                raise UnavailableError("the cache is read-only", outcome="not-applied")
+            return await method(*arguments)
 
-        async def refuse(*arguments: object) -> None:
-            raise UnavailableError("the cache is read-only", outcome="not-applied")
-
-        await asyncio.sleep(after_s)
-        self.run.events.append((self.now(), "read-only cache"))
-        methods: dict[str, Any] = dict.fromkeys(_CACHE_WRITES, refuse)
-        with patch.multiple(self.cache, **methods):
-            await asyncio.sleep(self.rng.uniform(1, 4))
+        return call
 
 
 class _Users:
@@ -263,6 +267,7 @@ class _Users:
         while not (version := await self.write(Write(_IMPORTED, b"old"))) or not await self.write(Write(_IMPORTED)):
             await asyncio.sleep(0.1)
         await self.wait_for_purge()
+        await asyncio.sleep(max(0, version_ms(version) - cluster.true_ms()) / 1000)  # no import takes a future version
         service = cluster.processes["node1"].service
         status: RestoreStatus | KvcoreError | None = None
         while status is None or isinstance(status, UnavailableError):
