@@ -148,8 +148,8 @@ _TYPES: Final = (
         "cursor-expired",
         410,
         "Cursor expired",
-        "The changes after this cursor were removed (`store.retention_s`), or the store was restored or replaced."
-        " Start again with `after=beginning`.",
+        "The changes after this cursor were removed (`store.retention_s`, `store.retention_changes`), or the store was restored"
+        " or replaced. Start again with `after=beginning`.",
         CursorExpiredError,
     ),
     ProblemType(
@@ -163,7 +163,11 @@ _TYPES: Final = (
     ),
     # If several types have the same error, the node uses the first.
     ProblemType(
-        "value-too-large", 413, "Value too large", "The value has more than `limit_bytes` bytes.", ValueTooLargeError
+        "value-too-large",
+        413,
+        "Value too large",
+        "The value has more than `limit_bytes` bytes. To store it, raise `limits.max_value_bytes`.",
+        ValueTooLargeError,
     ),
     ProblemType(
         "body-too-large",

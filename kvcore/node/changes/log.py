@@ -28,7 +28,10 @@ _MAX_KEY_BYTES: Final = 32 << 10
 _MAX_TRIM_ROUNDS: Final = 100
 _FUTURE_US: Final = 600_000_000
 _POSITION_PATTERN: Final = re.compile(r"([0-9a-f]{8})((?:\.[0-9a-f]{1,12}){0,64})(?:-([0-9a-f]{1,2})-([0-9a-f]{1,8}))?")
-_EXPIRED_MESSAGE: Final = "the cursor is too old, or the store was restored or replaced: start again from the beginning"
+_EXPIRED_MESSAGE: Final = (
+    "the cursor is too old (store.retention_s, store.retention_changes), or the store was restored or replaced: "
+    "start again with after=beginning"
+)
 
 
 class Position(NamedTuple):

@@ -87,7 +87,10 @@ def translate_errors(make_error: Callable[[str], KvcoreError]) -> Iterator[None]
 
 def disk_full() -> DiskFullError:
     """Return the error of a write that does not fit."""
-    return DiskFullError("the SQLite store cannot take new values: the disk is full. Delete keys, or free disk space")
+    return DiskFullError(
+        "the SQLite store cannot take new values: the disk is full. Delete keys, or free disk space. "
+        "Small values free their space only after store.retention_s"
+    )
 
 
 @contextmanager
