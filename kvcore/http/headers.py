@@ -99,7 +99,8 @@ def bypasses_cache(headers: RawHeaders) -> bool:
 
 
 def _is_no_cache(value: bytes) -> bool:
-    return b"no-cache" in {part.strip() for part in value.lower().split(b",")}
+    # Without a loop over the directives: a head has room for 250,000 of them.
+    return b",no-cache," in b",%s," % value.lower().translate(None, b" \t")
 
 
 # --- writes -----------------------------------------------------------------------------------------------------------
