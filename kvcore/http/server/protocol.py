@@ -31,6 +31,8 @@ _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
 """The maximum length of a path that is decoded here. Only paths of keys are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
+_LONG_READ_BYTES: Final = 200_000
+"""After a longer read, other connections get a turn. uvloop would read up to 32 full buffers of 256,000 bytes."""
 # The memory of a parsed head is far more than its bytes on the wire.
 _REQUEST_BYTES: Final = 3072
 _HEADER_BYTES: Final = 192
@@ -103,7 +105,14 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         """Read what has arrived."""
         if not self._ignores_input:
             self._parse(data)
-            self._enforce_buffer_limits(len(data))
+            self._enforce_buffer_limits(size := len(data))
+            if size > _LONG_READ_BYTES:
+                self.transport.pause_reading()
+                self.loop.call_soon(self._continue_reading)
+
+    def _continue_reading(self) -> None:
+        if not (self.flow.read_paused or self.transport.is_closing()):
+            self.transport.resume_reading()
 
     def _create_parser(self) -> HttpRequestParser:
         parser = HttpRequestParser(self)

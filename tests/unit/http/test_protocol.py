@@ -500,6 +500,35 @@ async def test_a_head_without_end_is_refused(payload: bytes) -> None:
     await harness.finish_requests()
 
 
+async def test_other_connections_get_a_turn_after_a_long_read() -> None:
+    """A full buffer of tiny chunks takes a tenth of a second to parse, and more of them may be waiting."""
+    harness = ProtocolHarness()
+    protocol, transport = harness.connect(CHUNKED)
+    protocol.data_received(b"1\r\nx\r\n" * 40_000)
+    was_reading = transport.reading_enabled
+    await asyncio.sleep(0)
+    assert (was_reading, transport.reading_enabled) == (False, True)
+    protocol.data_received(b"0\r\n\r\n")
+    await harness.finish_requests()
+    assert transport.count_responses(200) == 1
+
+
+async def test_reading_stays_paused_after_a_long_read_that_the_application_has_not_taken() -> None:
+    """Otherwise a body could grow without a reservation."""
+
+    async def app(scope: Any, receive: Any, send: Any) -> None:
+        await harness.may_respond.wait()
+        await harness.app(scope, receive, send)
+
+    harness: ProtocolHarness = ProtocolHarness(app=app, paused=True)
+    protocol, transport = harness.connect(PUT % 500_000 + bytes(250_000))
+    await harness.run()
+    assert not transport.reading_enabled
+    protocol.data_received(bytes(250_000))
+    await harness.finish_requests()
+    assert transport.count_responses(200) == 1
+
+
 async def test_a_refusal_is_sent_although_the_last_response_is_unread() -> None:
     """A client that reads slowly still learns that its next request was refused."""
     harness = ProtocolHarness()
