@@ -109,6 +109,7 @@ class MemoryBudget:
         self._references: Counter[int] = Counter()  # by the id of a shared object
         # A line for each caller and order of size. They take turns, so a flood delays only requests like its own.
         self._lines: dict[_LineKey, deque[_Waiter]] = {}
+        self._is_turn_of_newest = False
         self._timer: asyncio.TimerHandle | None = None
         metrics.http.buffered.set_function(lambda: self.used_bytes)
 
@@ -202,9 +203,12 @@ class MemoryBudget:
         """Give room to those whose turn it is."""
         while self._lines:
             key = next(iter(self._lines))
-            waiter = self._lines[key][0]
+            # A line without deadlines can take long to clear. So its newest and its oldest waiter take turns.
+            line = self._lines[key]
+            waiter = line[-1] if self._is_turn_of_newest and not line[0].has_deadline else line[0]
             if self.reserved_bytes + waiter.size_bytes > self.max_large_bytes:
                 return
+            self._is_turn_of_newest ^= not waiter.has_deadline
             self._grant(key, waiter)
 
     def _grant(self, key: _LineKey, waiter: _Waiter) -> None:

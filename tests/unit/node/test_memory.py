@@ -70,6 +70,19 @@ async def test_callers_take_turns() -> None:
     assert budget.used_bytes == 2 * 1_900_000
 
 
+async def test_a_new_watcher_does_not_wait_for_all_stuck_ones() -> None:
+    """Watchers never leave the line by themselves. The oldest ones still get their turns."""
+    budget = make_budget()
+    holder, watchers = hold(budget, 4 * MB), [MemoryReservation(budget) for _ in range(5)]
+    tasks = [asyncio.create_task(watcher.reserve(2 * MB, has_deadline=False)) for watcher in watchers]
+    await asyncio.sleep(0)
+    holder.close()
+    assert [bool(watcher.size_bytes) for watcher in watchers] == [True, False, False, False, True]
+    for watcher in watchers:
+        watcher.close()
+    await asyncio.gather(*tasks)
+
+
 async def test_a_flood_in_line_leaves_places_for_others() -> None:
     """Requests in line count as in progress, so the longest line loses its last one."""
     budget = MemoryBudget(LimitSettings(buffered_bytes=8 * MB, concurrent_requests=4), Metrics())
