@@ -6,6 +6,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import lru_cache
 from typing import Any, get_args
 
 from litestar import Controller
@@ -48,6 +49,11 @@ async def _check_headers(connection: ASGIConnection[Any, Any, Any, Any], _: Base
         check_json_headers(connection.scope["headers"], "a request to /admin")
 
 
+@lru_cache(maxsize=1)  # it blocks other requests for 10 ms
+def _describe_settings(plugins: PluginRegistry) -> dict[str, str]:
+    return {setting.path: setting.description for setting in describe(plugins)}
+
+
 class _AdminController(Controller):
     tags = ("administration",)
     guards = (_check_headers,)
@@ -63,7 +69,7 @@ class NodeController(_AdminController):
         Each has its description, its value and where the value comes from. The values of secrets are hidden.
         """
         sources = node.resolved.sources
-        descriptions = {setting.path: setting.description for setting in describe(plugins)}
+        descriptions = _describe_settings(plugins)
         settings = [
             wire.Setting(path, value, sources.get(path, "default"), descriptions.get(path, ""))
             for path, value in node.resolved.flatten().items()
