@@ -18,7 +18,7 @@ from kvcore.http.headers import RawHeaders
 from kvcore.http.problems import BodyTooLargeError
 from kvcore.validation.errors import InvalidRequestError, truncate_message
 from kvcore.validation.json_errors import describe_invalid_utf8
-from kvcore.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body
+from kvcore.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body, decode_unchecked
 from kvcore.wire.kv import PatchBody, PatchData, PutBody, PutData
 from kvcore.wire.problems import ProblemName
 
@@ -46,6 +46,8 @@ _MAX_BATCH_DEPTH: Final = MAX_DEPTH + 1
 _ENVELOPE_BYTES: Final = 4096
 _MAX_ESCAPE_BYTES: Final = 6
 """JSON needs up to six bytes for one byte of a key: \\u0001."""
+_MAX_UNCOUNTED_OBJECTS: Final = 20_000
+"""Building more operations than this would block other requests, so they are counted first."""
 _OPERATION_BYTES: Final = 2048
 """The memory of an operation in progress, and of its result, without the key and the value."""
 
@@ -270,22 +272,49 @@ def decode_many(body: bytes, decoder: msgspec.json.Decoder[Q], limits: LimitSett
     Raises:
         InvalidRequestError: the body is invalid, or has too many operations or entries.
     """
+    name = decoder.type.__struct_fields__[0]
+    if body.count(b"{") > _MAX_UNCOUNTED_OBJECTS:
+        _check_count(_count_items(body, name), name, limits)
     try:
         document = decode_body(body, decoder, _MAX_BATCH_DEPTH)
     except InvalidRequestError as error:
         raise _add_hint(error) from None
-    name = document.__struct_fields__[0]
-    if (count := len(getattr(document, name))) > limits.batch_operations:
-        raise InvalidRequestError(
-            f"the body has {count} {name}, and at most {limits.batch_operations} are allowed: send several requests",
-            problem="too-many-operations",
-        )
+    _check_count(len(getattr(document, name)), name, limits)
     if len(body) <= limits.max_value_bytes:
         check_content(body)
     else:  # in parts, so that the event loop never waits longer than for one value
         members: dict[str, Any] = _BATCH_PARTS_DECODER.decode(body)
         check_parts(body, members[name], limits.max_value_bytes, len(members))
     return document
+
+
+class _Lists(msgspec.Struct, gc=False):
+    operations: msgspec.Raw = msgspec.Raw(b"[]")
+    entries: msgspec.Raw = msgspec.Raw(b"[]")
+
+
+class _AnyObject(msgspec.Struct, gc=False):
+    pass
+
+
+_LISTS_DECODER: Final = msgspec.json.Decoder(_Lists)
+_OBJECTS_DECODER: Final = msgspec.json.Decoder(list[_AnyObject])
+
+
+def _count_items(body: bytes, name: str) -> int:
+    """Count the items of a list without building them."""
+    items = bytes(getattr(decode_unchecked(body, _LISTS_DECODER, _MAX_BATCH_DEPTH), name))
+    # The decoder would also build an earlier list with the same name. So objects outside of the last one count too.
+    others = body.count(b"{") - items.count(b"{") - 1
+    return len(decode_unchecked(items, _OBJECTS_DECODER, _MAX_BATCH_DEPTH)) + others
+
+
+def _check_count(count: int, name: str, limits: LimitSettings) -> None:
+    if count > limits.batch_operations:
+        raise InvalidRequestError(
+            f"the body has {count} {name}, and at most {limits.batch_operations} are allowed: send several requests",
+            problem="too-many-operations",
+        )
 
 
 def convert_many(name: str, items: Sequence[Any], convert: Callable[[Any], T], *, unique_keys: bool) -> list[T]:

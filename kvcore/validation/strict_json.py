@@ -28,6 +28,7 @@ __all__ = (
     "check_json",
     "check_parts",
     "decode_body",
+    "decode_unchecked",
     "invalid_json",
     "parse_json",
 )
@@ -108,17 +109,22 @@ def decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -
     is_large = len(body) > _MAX_WHOLE_BYTES
     if not is_large:
         check_depth(body, max_depth)
+    decoded = decode_unchecked(body, decoder, max_depth)
+    if is_large:  # only a valid document can be split
+        check_depth(body, max_depth)
+    return decoded
+
+
+def decode_unchecked(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
+    """Decode a body, and raise InvalidRequestError for the errors of the decoder. `max_depth` is for its message."""
     try:
-        decoded = decoder.decode(body)
+        return decoder.decode(body)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(f"in the body: {truncate_message(error)}") from None
     except RecursionError:
         raise invalid_json(f"it has more than {max_depth} levels of arrays and objects") from None
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise invalid_json(describe_json_error(body, error)) from None
-    if is_large:  # only a valid document can be split
-        check_depth(body, max_depth)
-    return decoded
 
 
 def check_depth(body: bytes, max_depth: int) -> None:

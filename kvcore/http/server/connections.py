@@ -185,7 +185,16 @@ class ConnectionManager(ServerState):
         self.memory = memory
         self._max_connections = raise_file_limit(settings.limits.connections)
         self._by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
+        self._costly_read_at = 0.0
         self.metrics.connections.set_function(lambda: len(self.connections))
+
+    def schedule_costly_read(self, work_s: float, now: float) -> float:
+        """Return how long a connection must pause after a read that took `work_s` to parse.
+
+        Such connections take turns, and together get a fifth of the time.
+        """
+        self._costly_read_at = max(self._costly_read_at, now) + 5 * work_s
+        return self._costly_read_at - now
 
     def mark_active(self, connection: LimitedConnection) -> None:
         """Mark a connection as the most recently active."""

@@ -31,6 +31,9 @@ _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
 """The maximum length of a path that is decoded here. Only paths of keys are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
+_SHORT_READ_BYTES: Final = 16 << 10
+_COSTLY_READ_S: Final = 0.005
+"""It takes thousands of tiny chunks or headers to need this much CPU time."""
 _LONG_READ_BYTES: Final = 200_000
 """After a longer read, other connections get a turn. uvloop would read up to 32 full buffers of 256,000 bytes."""
 # The memory of a parsed head is far more than its bytes on the wire.
@@ -104,11 +107,22 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
     def data_received(self, data: bytes) -> None:
         """Read what has arrived."""
         if not self._ignores_input:
-            self._parse(data)
-            self._enforce_buffer_limits(size := len(data))
-            if size > _LONG_READ_BYTES:
-                self.transport.pause_reading()
-                self.loop.call_soon(self._continue_reading)
+            if (size := len(data)) > _SHORT_READ_BYTES:
+                self._parse_and_give_way(data)
+            else:
+                self._parse(data)
+            self._enforce_buffer_limits(size)
+
+    def _parse_and_give_way(self, data: bytes) -> None:
+        """Parse a read. If that was much work, let other connections run before the next one."""
+        started_s = time.thread_time()
+        self._parse(data)
+        if (work_s := time.thread_time() - started_s) > _COSTLY_READ_S:
+            self.transport.pause_reading()
+            self.loop.call_later(self.manager.schedule_costly_read(work_s, self.loop.time()), self._continue_reading)
+        elif len(data) > _LONG_READ_BYTES:
+            self.transport.pause_reading()
+            self.loop.call_soon(self._continue_reading)
 
     def _continue_reading(self) -> None:
         if not (self.flow.read_paused or self.transport.is_closing()):
