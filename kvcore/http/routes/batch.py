@@ -213,9 +213,14 @@ class BatchRunner(msgspec.Struct, frozen=True):
 
 
 def _refuse_without_room(results: Collection[object]) -> Response | None:
-    """Return 503 for the whole batch if no operation has found room. Only that response has `Retry-After`."""
+    """Return 503 for the whole batch if no operation has found room. Only that response has `Retry-After`.
+
+    A repeated write can have been applied, and lack only the room for its result. It must keep its own outcome.
+    """
     first = next(iter(results), None)
-    is_refused = isinstance(first, NoRoomError) and all(isinstance(result, NoRoomError) for result in results)
+    is_refused = isinstance(first, NoRoomError) and all(
+        isinstance(result, NoRoomError) and result.outcome == "not-applied" for result in results
+    )
     return problem_response(cast("NoRoomError", first)) if is_refused else None
 
 

@@ -33,6 +33,7 @@ _MAX_DECODED_CHARS: Final = 3072
 _MAX_PIPELINED: Final = 100
 _SHORT_READ_BYTES: Final = 16 << 10
 _COSTLY_READ_S: Final = 0.005
+_COSTLY_READ_LINES: Final = 4000
 """It takes thousands of tiny chunks or headers to need this much CPU time."""
 _LONG_READ_BYTES: Final = 200_000
 """After a longer read, other connections get a turn. uvloop would read up to 32 full buffers of 256,000 bytes."""
@@ -117,16 +118,13 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         """Parse a read. If that was much work, let other connections run before the next one."""
         started_s = time.thread_time()
         self._parse(data)
-        if (work_s := time.thread_time() - started_s) > _COSTLY_READ_S:
-            self.transport.pause_reading()
-            self.loop.call_later(self.manager.schedule_costly_read(work_s, self.loop.time()), self._continue_reading)
+        # The lines tell hostile input from a garbage collection that has happened to run.
+        if (work_s := time.thread_time() - started_s) > _COSTLY_READ_S and data.count(b"\n") > _COSTLY_READ_LINES:
+            self.flow.hold()
+            self.loop.call_later(self.manager.schedule_costly_read(work_s, self.loop.time()), self.flow.release)
         elif len(data) > _LONG_READ_BYTES:
-            self.transport.pause_reading()
-            self.loop.call_soon(self._continue_reading)
-
-    def _continue_reading(self) -> None:
-        if not (self.flow.read_paused or self.transport.is_closing()):
-            self.transport.resume_reading()
+            self.flow.hold()
+            self.loop.call_soon(self.flow.release)
 
     def _create_parser(self) -> HttpRequestParser:
         parser = HttpRequestParser(self)
@@ -514,7 +512,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         if self._is_half_closed:
             return "close"
         if self._parse_state == "body" and len(self._pending) < 2:
-            return None if self.flow.read_paused else "body"
+            return None if self.flow.read_paused or self.flow.is_held else "body"
         if self._pending:
             return None
         return "head" if self._parse_state else "request"

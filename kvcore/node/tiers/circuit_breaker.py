@@ -6,12 +6,15 @@ import logging
 import time
 from collections.abc import Callable
 from enum import StrEnum
+from typing import Final
 
 from kvcore.errors import CircuitOpenError
 
 __all__ = ("BreakerState", "CircuitBreaker")
 
 logger = logging.getLogger(__name__)
+
+_MAX_LATE_TIMEOUTS: Final = 20
 
 
 class BreakerState(StrEnum):
@@ -42,7 +45,7 @@ class CircuitBreaker:
         self._max_failures = failures
         self._recovery_s = recovery_s
         self._clock = clock
-        self._failure_count = 0
+        self._failure_count = self._late_count = 0
         self._retry_at = 0.0
         self.state = BreakerState.CLOSED
 
@@ -61,7 +64,7 @@ class CircuitBreaker:
 
     def record_success(self) -> None:
         """Record a response."""
-        self._failure_count = 0
+        self._failure_count = self._late_count = 0
         if self.state is not BreakerState.CLOSED:
             self._set_state(BreakerState.CLOSED)
 
@@ -72,6 +75,15 @@ class CircuitBreaker:
             self._retry_at = self._clock() + self._recovery_s
             if self.state is not BreakerState.OPEN:
                 self._set_state(BreakerState.OPEN)
+
+    def record_late_timeout(self) -> None:
+        """Record a deadline that passed while this process was busy. The reply may have been there in time.
+
+        One pause ends all running calls like that. If many more end so without a response in between, the tier is down.
+        """
+        self._late_count += 1
+        if self._late_count > _MAX_LATE_TIMEOUTS or self.state is BreakerState.HALF_OPEN:
+            self.record_failure()
 
     def record_cancellation(self) -> None:
         """Record a call that says nothing about the tier, because it was cancelled."""

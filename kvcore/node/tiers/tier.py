@@ -140,10 +140,7 @@ class Tier(Generic[B]):
                 result = await timed_call(*args, **kwargs)
             except TimeoutError:
                 outcome = "timeout"
-                if slow_is_failure and time.perf_counter() - started_at < timeout_s + _MAX_LATE_S:
-                    self.breaker.record_failure()
-                else:
-                    self.breaker.record_cancellation()
+                self._record_timeout(time.perf_counter() - started_at - timeout_s, is_failure=slow_is_failure)
                 raise UnavailableError(f"{self.name} did not respond within {timeout_s:g} s") from None
             except responses as error:
                 outcome = _classify_response(error)
@@ -207,6 +204,14 @@ class Tier(Generic[B]):
         """
         deadline_s = max(deadline_s, self.settings.deadline_s)
         return self.guarded(operation, call, deadline_s=deadline_s, slow_is_failure=False)
+
+    def _record_timeout(self, late_s: float, *, is_failure: bool) -> None:
+        if not is_failure:
+            self.breaker.record_cancellation()
+        elif late_s < _MAX_LATE_S:
+            self.breaker.record_failure()
+        else:
+            self.breaker.record_late_timeout()
 
     def _acquire(self, *, bypass_breaker: bool) -> None:
         try:

@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from kvcore.node.memory import MemoryReservation
+from kvcore.http.routes import batch
+from kvcore.node.memory import MemoryReservation, NoRoomError
 from kvcore.node.service import Write
 from tests.unit.http.nodes import serve_node
 from tests.unit.http.protocol_harness import CLOSE
@@ -124,3 +125,10 @@ async def test_a_list_of_ids_is_too_short_to_fill_the_memory() -> None:
     async with serve_node() as (_, client):
         response = await client.post("/admin/dead-letters/discard", json={"ids": ["ab"] * 200_000})
         assert (response.status_code, response.json()["limit_bytes"]) == (413, 512 << 10)
+
+
+def test_a_batch_is_not_refused_as_a_whole_if_a_write_may_have_been_applied() -> None:
+    """The refusal would say `not-applied`."""
+    error = NoRoomError(1)
+    assert batch._refuse_without_room([error, error]) is not None
+    assert batch._refuse_without_room([error, error.after(may_have_applied=True)]) is None

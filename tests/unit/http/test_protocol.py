@@ -513,12 +513,13 @@ async def test_other_connections_get_a_turn_after_a_long_read() -> None:
     assert transport.count_responses(200) == 1
 
 
-async def test_connections_with_tiny_chunks_take_turns() -> None:
+@pytest.mark.parametrize("chunk", [b"1\r\nx\r\n", b"2\r\nxx\r\n"], ids=["buffered", "taken by the application"])
+async def test_connections_with_tiny_chunks_take_turns(chunk: bytes) -> None:
     """A full buffer of them takes about 50 ms to parse. So their next reads do not come at the same moment."""
     harness = ProtocolHarness()
     connections = [harness.connect(CHUNKED) for _ in range(3)]
     for protocol, _ in connections:
-        protocol.data_received(b"1\r\nx\r\n" * 40_000)
+        protocol.data_received(chunk * 36_000)
     counts = set()
     while (count := sum(transport.reading_enabled for _, transport in connections)) < 3:
         counts.add(count)

@@ -14,6 +14,7 @@ from kvcore.config.settings import CacheSettings, LimitSettings
 from kvcore.errors import UnavailableError, ValueTooLargeError
 from kvcore.model import LARGE_VALUE_BYTES, ApplyResult, Limits, Mutation
 from kvcore.node.service import ABSENT, Patch
+from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.node.tiers.tier import Tier
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore
@@ -117,3 +118,16 @@ async def test_a_deadline_that_passes_while_the_node_is_busy_opens_no_breaker() 
         with pytest.raises(UnavailableError):
             await tier.guarded("read", call)(busy_s)
         assert tier.breaker.state == state
+
+
+def test_a_tier_that_hangs_opens_its_breaker_although_the_node_is_busy() -> None:
+    """No call gets a response. With one in between, the breaker stays closed."""
+    breaker = CircuitBreaker("the cache", failures=1, recovery_s=1)
+    states = []
+    for has_responses in (True, False):
+        for _ in range(50):
+            breaker.record_late_timeout()
+            if has_responses:
+                breaker.record_success()
+        states.append(breaker.state.value)
+    assert states == ["closed", "open"]
