@@ -46,13 +46,13 @@ def take_free_space(path: Path) -> None:
             file.write(VALUE)
 
 
-async def fill_store(store: SqliteStore, prefix: str, value: bytes) -> list[str]:
-    """Write until the store refuses, and return the written keys."""
+async def fill_store(store: SqliteStore, prefix: str, value: bytes, number: int = 1) -> list[str]:
+    """Write with the version `number` until the store refuses, and return the written keys."""
     keys: list[str] = []
     with suppress(DiskFullError):
         while True:
-            batch = [f"{prefix}/{len(keys) + number:06}" for number in range(min(500, 200_000 // len(value)))]
-            await store.apply([Mutation(key, Entry(version(1), value)) for key in batch])
+            batch = [f"{prefix}/{len(keys) + n:06}" for n in range(min(500, 200_000 // len(value)))]
+            await store.apply([Mutation(key, Entry(version(number), value)) for key in batch])
             keys += batch
     return keys
 
@@ -85,7 +85,7 @@ async def test_purging_tombstones_makes_room_after_tiny_values(store: SqliteStor
         await store.apply([Mutation(key, Entry(version(2))) for key in keys[start : start + 1000]])
     while (await store.purge(version_at(1), 1000)).more:
         pass
-    assert len(await fill_store(store, "new", b"1")) > 2500
+    assert len(await fill_store(store, "new", b"1", 3)) > 2500  # above the horizon
 
 
 async def test_only_a_transaction_of_deletes_works_on_a_full_disk(store: SqliteStore, path: Path) -> None:
