@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 from psycopg.rows import TupleRow
+from psycopg.sql import SQL, Identifier
 
 from kvcore.backends import Commit, KeyRange, Transaction
 from kvcore.errors import UnavailableError
@@ -19,7 +20,7 @@ from kvcore_store_cockroach.store import PgwireStore
 from kvcore_store_cockroach.target import Target
 from tests.plugins.store_cockroach.external import URL, database_kind
 
-__all__ = ("assert_unavailable", "calls", "local_only", "locking", "postgresql_only", "put", "query")
+__all__ = ("assert_unavailable", "calls", "empty_the_store", "local_only", "locking", "postgresql_only", "put", "query")
 
 postgresql_only = pytest.mark.skipif(database_kind() != "postgresql", reason="this is about PostgreSQL")
 local_only = pytest.mark.skipif(bool(URL), reason="this needs control over the servers")
@@ -29,6 +30,16 @@ async def query(settings: PgwireSettings, text: str) -> list[TupleRow]:
     """Run statements on a new connection, and return the rows of the last one."""
     async with await connect(settings, Target.from_settings(settings).hosts[0]) as connection:
         return (await connection.run_script(text))[-1]
+
+
+async def empty_the_store(settings: PgwireSettings) -> None:
+    """Remove all entries and fences, and reset the horizon."""
+    async with await connect(settings, Target.from_settings(settings).hosts[0]) as connection:
+        script = SQL(
+            "DELETE FROM {0}.kvcore_entries WHERE key > ''; DELETE FROM {0}.kvcore_fences WHERE version > '';"
+            " UPDATE {0}.kvcore_store SET horizon = repeat('0', 24) WHERE id = 0"
+        )
+        await connection.execute(script.format(Identifier(connection.schema)))
 
 
 def put(key: str, number: int = 1, value: bytes | None = b"value") -> Mutation:

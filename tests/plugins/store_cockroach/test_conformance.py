@@ -11,13 +11,7 @@ import pytest
 from kvcore.backends import BackendFactory, Store
 from kvcore.testing import StoreConformance
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores
-from tests.plugins.store_cockroach.calls import query
-
-_EMPTY_THE_STORE = """
-DELETE FROM kvcore_entries WHERE key > '';
-DELETE FROM kvcore_fences WHERE version > '';
-UPDATE kvcore_store SET horizon = repeat('0', 24) WHERE id = 0 RETURNING true
-"""
+from tests.plugins.store_cockroach.calls import empty_the_store
 
 
 @pytest.mark.sampled
@@ -29,7 +23,7 @@ class TestPgwireStore(StoreConformance):
     @pytest.fixture
     async def settings(self, shared_db: CockroachSettings) -> msgspec.Struct:
         """Return the settings of an empty store. Creating a database for each test would take much longer."""
-        await query(shared_db, _EMPTY_THE_STORE)
+        await empty_the_store(shared_db)
         return shared_db
 
     @pytest.fixture

@@ -20,7 +20,7 @@ from kvcore_store_cockroach import PostgresSettings, kvcore_stores
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
 from kvcore_store_cockroach.store import open_store
-from tests.plugins.store_cockroach.calls import calls, local_only, locking, postgresql_only, put, query
+from tests.plugins.store_cockroach.calls import calls, empty_the_store, local_only, locking, postgresql_only, put, query
 from tests.support.fixtures import required
 
 pytestmark = [postgresql_only, local_only, pytest.mark.slow]
@@ -65,8 +65,9 @@ class TestPooledStore(StoreConformance):
     factory: ClassVar[BackendFactory[Store]] = list(kvcore_stores())[1]
 
     @pytest.fixture
-    def settings(self, pooled_db: PostgresSettings) -> msgspec.Struct:
-        """Return the settings of a migrated database."""
+    async def settings(self, pooled_db: PostgresSettings) -> msgspec.Struct:
+        """Return the settings of an empty store."""
+        await empty_the_store(pooled_db)
         return pooled_db
 
     @pytest.fixture

@@ -107,4 +107,5 @@ async def test_cached_plans_read_few_pages_of_large_tables(test_db: CockroachSet
             await connection.execute("DELETE FROM kvcore_results WHERE digest = 'a'")  # each round saves it
             await connection.execute(step.encode())
             pages = {name: await buffers(name) for name in STATEMENTS}
-            assert 0 < max(pages.values()) < 50, pages
+            assert {name: count for name, count in pages.items() if count >= 50} == {}
+            assert any(pages.values())
