@@ -109,12 +109,12 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         """Read what has arrived."""
         if not self._ignores_input:
             if (size := len(data)) > _SHORT_READ_BYTES:
-                self._parse_and_give_way(data)
+                self._parse_and_yield(data)
             else:
                 self._parse(data)
             self._enforce_buffer_limits(size)
 
-    def _parse_and_give_way(self, data: bytes) -> None:
+    def _parse_and_yield(self, data: bytes) -> None:
         """Parse a read. If that was much work, let other connections run before the next one."""
         started_s = time.thread_time()
         self._parse(data)
