@@ -37,7 +37,6 @@ RawHeaders = Iterable[tuple[bytes, bytes]]
 
 _ETAGS: Final = re.compile(r'\*|(?:[ \t,]*+(?:W/)?"[!#-~\x80-\xff]*")++[ \t,]*+')
 """A valid If-None-Match (RFC 9110, section 13.1.2), with the ETags of any service."""
-_MAX_ETAGS_CHARS: Final = 16 << 10
 _WRITE_ONLY_HEADERS: Final = frozenset((b"if-match", b"if-unmodified-since", b"idempotency-key"))
 READ_OPTION_HEADERS: Final = _WRITE_ONLY_HEADERS | {b"range"}
 """The fast path leaves a GET with one of these to the handlers."""
@@ -68,15 +67,9 @@ def parse_read_headers(headers: RawHeaders) -> ReadHeaders:
             etags = f"{etags},{value.decode('latin-1')}" if etags else value.decode("latin-1").strip()
         elif name in _WRITE_ONLY_HEADERS:
             raise InvalidRequestError(f"this read cannot have {name.decode().title()}")
-    if etags and not _are_etags(etags):
+    if etags and not _ETAGS.fullmatch(etags):
         raise InvalidRequestError("If-None-Match must have ETags of this service (versions in quotes), or *")
     return ReadHeaders(from_store, etags)
-
-
-def _are_etags(text: str) -> bool:
-    if len(text) > _MAX_ETAGS_CHARS:  # a head has room for 125,000 empty ones
-        raise InvalidRequestError(f"a list of ETags may have {_MAX_ETAGS_CHARS} characters")
-    return _ETAGS.fullmatch(text) is not None
 
 
 def split_if_match(headers: RawHeaders) -> tuple[str | None, RawHeaders]:
@@ -89,7 +82,7 @@ def split_if_match(headers: RawHeaders) -> tuple[str | None, RawHeaders]:
     if not values:
         return None, headers
     etags = b",".join(values).decode("latin-1")
-    if not _are_etags(etags):
+    if not _ETAGS.fullmatch(etags):
         raise InvalidRequestError("If-Match must have ETags of this service (versions in quotes), or *")
     # Browsers resume a download with both, and If-Match overrides the date (RFC 9110, section 13.1.4).
     return etags, [header for header in headers if header[0] not in (b"if-match", b"if-unmodified-since")]
@@ -97,7 +90,8 @@ def split_if_match(headers: RawHeaders) -> tuple[str | None, RawHeaders]:
 
 def matches_strongly(etags: str, version: Version) -> bool:
     """Return True if a valid If-Match is `*`, or has this version without `W/`."""
-    return etags == "*" or f'"{version}"' in re.findall(r'(?:W/)?"[^"]*"', etags)
+    # Without a loop over the ETags: a head has room for 125,000 of them.
+    return etags == "*" or etags.count(f'"{version}"') > etags.count(f'W/"{version}"')
 
 
 def bypasses_cache(headers: RawHeaders) -> bool:

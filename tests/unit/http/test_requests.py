@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from kvcore.access import UNRESTRICTED, Grant
 from kvcore.config.settings import LimitSettings
-from kvcore.http.headers import parse_read_headers, parse_write_headers
+from kvcore.http.headers import parse_write_headers
 from kvcore.http.requests import parse_put, parse_query
 from kvcore.http.routes.batch import parse_batch
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
@@ -204,9 +204,3 @@ def test_objects_inside_a_value_are_not_operations() -> None:
     """Nor are braces in strings."""
     body = b'{"operations":[{"op":"put","key":"{{","value":[%b]}]}' % b",".join([b"{}"] * 30_000)
     assert len(parse_batch(body, LimitSettings())[0]) == 1
-
-
-def test_a_very_long_list_of_etags_is_refused() -> None:
-    """Checking it would delay other requests."""
-    with pytest.raises(InvalidRequestError, match="list of ETags"):
-        parse_read_headers([(b"if-none-match", b'""' * 100_000)])
