@@ -278,7 +278,7 @@ class _Users:
             self.violations.append(f"an import has no effect: {status!r} {result!r}")
 
     async def wait_for_purge(self) -> None:
-        store, deadline_at = self.cluster.store, self.now() + 10
+        store, deadline_at = self.cluster.store, self.now() + 40  # a purge whose reply is lost takes 30 s
         while left := [key for key, entry in store._entries.items() if entry.value is None] + store._fences:
             if self.now() > deadline_at:
                 self.violations.append(f"the purge has left {left}")
