@@ -6,9 +6,10 @@ import asyncio
 import itertools
 from array import array
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Final
 
@@ -18,7 +19,7 @@ from tests.cluster.soak.operations import Operation, Operations, SessionMissingE
 from tests.cluster.soak.watchers import Watchers
 
 _BURST_S: Final = 0.5
-"""The client joins the calls of a burst into batches. With smaller ones, two cores are too few."""
+"""A burst has a batch for each kind of operation. With smaller ones, two cores are too few."""
 _MAX_BACKLOG_S: Final = 2
 """The operations of this time may be in progress. Further ones are skipped, and lower the achieved rate."""
 _MAX_CONNECTIONS: Final = 8
@@ -97,44 +98,47 @@ class Load:
                 # At a fixed time, a burst would always or never meet a periodic task, or the other topology's burst.
                 due_at = started_at + (number + self._random.random()) * _BURST_S
                 await asyncio.sleep(due_at - self._loop.time())
-                for operation in burst:
-                    if self._in_progress < self._rate_per_s * _MAX_BACKLOG_S + len(self._operations.extras):
-                        self._in_progress += 1
-                        tasks.create_task(self._send(operation, client, due_at))
+                for operation, count in burst.items():
+                    name, call = operation.__name__, partial(operation, client, count)
+                    if self._in_progress < self._rate_per_s * _MAX_BACKLOG_S:
+                        self._in_progress += count
+                        tasks.create_task(self._send(name, call, count, due_at))
                     else:
-                        self._record_failure(operation, "skipped")
+                        self._record_failure(name, "skipped", count)
+                for offset, (extra, period_s) in enumerate(self._operations.extras.items()):
+                    if (number - offset) % round(period_s / _BURST_S) == 0:
+                        tasks.create_task(self._try(extra.__name__, partial(extra, client), 1))
 
-    def _plan_bursts(self) -> Iterator[list[Operation]]:
+    def _plan_bursts(self) -> Iterator[Counter[Operation]]:
         deck = [operation for operation, percent in self._operations.mix.items() for _ in range(round(percent * 5))]
         self._random.shuffle(deck)
         mix, size = itertools.cycle(deck), self._rate_per_s * _BURST_S
         for number in range(round(self._seconds / _BURST_S)):
-            burst = list(itertools.islice(mix, int((number + 1) * size) - int(number * size)))
-            for offset, (extra, period_s) in enumerate(self._operations.extras.items()):
-                if (number - offset) % round(period_s / _BURST_S) == 0:
-                    burst.append(extra)
-            yield burst
+            yield Counter(itertools.islice(mix, int((number + 1) * size) - int(number * size)))
 
-    async def _send(self, operation: Operation, client: AsyncClient, due_at: float) -> None:
-        is_in_mix = operation in self._operations.mix
+    async def _send(self, name: str, call: Callable[[], Awaitable[None]], count: int, due_at: float) -> None:
+        """Run operations of the mix. They succeed or fail together, and take as long as the slowest."""
+        if await self._try(name, call, count):
+            self._interval.succeeded += count
+        self._in_progress -= count
+        self._interval.latencies_s[name].extend([self._loop.time() - due_at] * count)
+
+    async def _try(self, name: str, call: Callable[[], Awaitable[None]], count: int) -> bool:
         try:
-            await operation(client)
+            await call()
         except Exception as error:  # noqa: BLE001 - the report names it, and the run goes on
-            is_first = self._record_failure(operation, type(error).__name__)
+            is_first = self._record_failure(name, type(error).__name__, count)
             if is_first and not isinstance(error, _OVERLOAD_ERRORS):
-                self.problems.append(f"{operation.__name__} raised {error!r}")
-        else:
-            self.counts[operation.__name__] += 1
-            self._interval.succeeded += is_in_mix
-        self._in_progress -= 1
-        if is_in_mix:
-            self._interval.latencies_s[operation.__name__].append(self._loop.time() - due_at)
+                self.problems.append(f"{name} raised {error!r}")
+            return False
+        self.counts[name] += count
+        return True
 
-    def _record_failure(self, operation: Operation, cause: str) -> bool:
+    def _record_failure(self, name: str, cause: str, count: int) -> bool:
         """Return True for the first failure of its kind."""
-        self._interval.failed += 1
-        self.errors[operation.__name__, cause] += 1
-        return self.errors[operation.__name__, cause] == 1
+        self._interval.failed += count
+        self.errors[name, cause] += count
+        return self.errors[name, cause] == count
 
     async def _check(self, catch_up_s: float) -> None:
         deadline_at = self._loop.time() + catch_up_s

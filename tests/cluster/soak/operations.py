@@ -8,18 +8,20 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections import Counter, deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from random import Random
 from typing import Final
 
 import aiohttp
 
-from kvcore.client import AsyncClient, Check, Delete, Get, Increment, Merge, Put
+from kvcore.client import AsyncClient, Check, Delete, Expire, Get, Increment, Merge, Put
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, UnavailableError
 from tests.cluster.soak.watchers import MARKER_PREFIX, Watchers
 
-Operation = Callable[[AsyncClient], Awaitable[None]]
+Operation = Callable[[AsyncClient, int], Awaitable[None]]
+"""Runs a number of operations of one kind. A call of the client for each would take half a core."""
+Extra = Callable[[AsyncClient], Awaitable[None]]
 
 _SESSION_TTL_S: Final = 30
 _SESSION_STEP_S: Final = 2
@@ -43,7 +45,7 @@ class Operations:
     """The operations of one run.
 
     Attributes:
-        mix: The share of each operation in percent. Each is one call of the client, or one `with` block of a lock.
+        mix: The share of each operation in percent. Each is for one key, one page, or one `with` block of a lock.
             Together they change about 0.8 keys per operation, with the expiries.
         extras: Further operations, with the seconds between two of them. They do not count towards the rate.
         problems: What a correct service never causes.
@@ -53,15 +55,15 @@ class Operations:
         self, clients: Sequence[AsyncClient], urls: Sequence[str], watchers: Watchers, random: Random, rate_per_s: float
     ) -> None:
         self.mix: dict[Operation, float] = {
-            self.start_session: 14,
-            self.read_session: 27.4,
-            self.renew_or_end_session: 14,
+            self.start_sessions: 14,
+            self.read_sessions: 27.4,
+            self.renew_or_end_sessions: 14,
             self.increment: 14,
-            self.create_or_delete_item: 30,
+            self.create_or_delete_items: 30,
             self.list_items: 0.2,
-            self.lock: 0.4,
+            self.take_locks: 0.4,
         }
-        self.extras: dict[Operation, float] = {
+        self.extras: dict[Extra, float] = {
             self.abandon: 1,
             self.marker: 1,
             self.plain_http: 2,
@@ -80,7 +82,7 @@ class Operations:
         self._numbers = itertools.count()
         self._sessions: deque[tuple[float, str]] = deque()
         self._items: deque[str] = deque()
-        self._max_items = rate_per_s * self.mix[self.create_or_delete_item] / 100 / 2 * _ITEMS_S
+        self._max_items = rate_per_s * self.mix[self.create_or_delete_items] / 100 / 2 * _ITEMS_S
         self._unconfirmed_items: set[str] = set()
         self._raced_items: set[str] = set()
         self._counter_keys = itertools.cycle([f"counter/{number}" for number in range(_COUNTERS)])
@@ -118,63 +120,70 @@ class Operations:
 
     # --- the mix ------------------------------------------------------------------------------------------------------
 
-    async def start_session(self, client: AsyncClient) -> None:
-        key = f"session/{self._random.randbytes(16).hex()}"
-        session = {"user": self._random.randrange(10**6), "data": self._random.randbytes(100).hex()}
-        await client.put(key, session, ttl_s=_SESSION_TTL_S)
-        self._sessions.append((self._now(), key))
+    async def start_sessions(self, client: AsyncClient, count: int) -> None:
+        sessions = {
+            f"session/{self._random.randbytes(16).hex()}": {
+                "user": self._random.randrange(10**6),
+                "data": self._random.randbytes(100).hex(),
+            }
+            for _ in range(count)
+        }
+        await client.put_many(sessions, ttl_s=_SESSION_TTL_S)
+        self._sessions.extend(zip(itertools.repeat(self._now()), sessions))
 
-    async def read_session(self, client: AsyncClient) -> None:
-        """Read a session. One in twenty is unknown."""
-        if not self._sessions or self._random.random() < 0.05:
-            await client.get(f"session/{next(self._numbers)}")
-            return
-        _, key = self._sessions[-1 - self._random.randrange(len(self._sessions)) // 2]  # older ones may be ending
-        if await client.get(key) is None:
+    async def read_sessions(self, client: AsyncClient, count: int) -> None:
+        """Read sessions. One in twenty is unknown."""
+        newer = range(len(self._sessions) // 2, len(self._sessions))  # older ones may be ending
+        known = [self._sessions[n][1] for n in self._random.sample(newer, min(count - count // 20, len(newer)))]
+        unknown = [f"session/{next(self._numbers)}" for _ in range(count - len(known))]
+        if len(await client.get_many(known + unknown)) < len(known):
             raise SessionMissingError
 
-    async def renew_or_end_session(self, client: AsyncClient) -> None:
-        """Renew the oldest session, which then expires, or delete it."""
+    async def renew_or_end_sessions(self, client: AsyncClient, count: int) -> None:
+        """Renew the oldest sessions, which then expire, or delete them."""
         while self._sessions and self._now() - self._sessions[0][0] > _SESSION_TTL_S / 2:
             self._sessions.popleft()
-        if not self._sessions or self._now() - self._sessions[0][0] < _SESSION_STEP_S:
-            await self.read_session(client)
-            return
-        _, key = self._sessions.popleft()
-        if self._random.random() < _LOGOUT_SHARE:
-            await client.delete(key)
-            return
+        writes: list[Delete | Expire] = []
+        while len(writes) < count and self._sessions and self._now() - self._sessions[0][0] >= _SESSION_STEP_S:
+            _, key = self._sessions.popleft()
+            writes.append(Delete(key) if self._random.random() < _LOGOUT_SHARE else Expire(key, _SESSION_TTL_S))
         try:
-            await client.expire(key, _SESSION_TTL_S)
+            _raise_first_error(await client.batch(writes))
         except KeyNotFoundError as error:
             raise SessionMissingError from error
+        await self.read_sessions(client, count - len(writes))
 
-    async def increment(self, client: AsyncClient, key: str = "") -> None:
-        key = key or next(self._counter_keys)
-        self._sent_increments[key] += 1
-        await client.increment(key)
-        self._confirmed_increments[key] += 1
+    async def increment(self, client: AsyncClient, count: int, key: str = "") -> None:
+        keys = [key or next(self._counter_keys) for _ in range(count)]
+        self._sent_increments.update(keys)
+        results = await client.batch(map(Increment, keys))
+        self._confirmed_increments.update(
+            key for key, result in zip(keys, results, strict=True) if not isinstance(result, Exception)
+        )
+        _raise_first_error(results)
 
-    async def create_or_delete_item(self, client: AsyncClient) -> None:
+    async def create_or_delete_items(self, client: AsyncClient, count: int) -> None:
         """Use keys as a queue, so that a listing begins with all that were ever deleted."""
-        if len(self._items) > self._max_items:
-            key = self._items.popleft()
-            write = client.delete(key)
-        else:
-            key = f"item/{next(self._numbers):010}"
-            self._items.append(key)
-            write = client.put(key, self._random.randbytes(100))
-        if key in self._unconfirmed_items:  # its creation may still overtake this delete
-            self._raced_items.add(key)
-        self._unconfirmed_items.add(key)
-        await write
-        self._unconfirmed_items.discard(key)
+        writes: list[Put | Delete] = []
+        for _ in range(count):
+            if len(self._items) > self._max_items:
+                writes.append(Delete(self._items.popleft()))
+            else:
+                self._items.append(f"item/{next(self._numbers):010}")
+                writes.append(Put(self._items[-1], self._random.randbytes(100)))
+        keys = [write.key for write in writes]
+        self._raced_items.update(self._unconfirmed_items.intersection(keys))  # a creation may overtake its delete
+        self._unconfirmed_items.update(keys)
+        _raise_first_error(await client.batch(writes))
+        self._unconfirmed_items.difference_update(keys)
 
-    async def list_items(self, client: AsyncClient) -> None:
-        await client.page("item/", limit=20, values=True)
+    async def list_items(self, client: AsyncClient, count: int) -> None:
+        await _run_all(client.page("item/", limit=20, values=True) for _ in range(count))
 
-    async def lock(self, client: AsyncClient, name: str = "") -> None:
-        name = name or f"lock/{self._random.randrange(_LOCKS)}"
+    async def take_locks(self, client: AsyncClient, count: int) -> None:
+        await _run_all(self.lock(client, f"lock/{self._random.randrange(_LOCKS)}") for _ in range(count))
+
+    async def lock(self, client: AsyncClient, name: str) -> None:
         async with client.lock(name, ttl_s=10, timeout_s=20) as lock:
             self.record_fencing_token(name, lock.fencing_token)
 
@@ -214,9 +223,7 @@ class Operations:
     async def batch(self, client: AsyncClient) -> None:
         puts = [Put(self._new_key(), self._value(), ttl_s=_SHORT_TTL_S) for _ in range(10)]
         merge = Merge(self._new_key(), {"b": 2}, ttl_s=1)
-        for result in await client.batch([*puts, merge, Get("flag"), Delete(self._new_key())]):
-            if isinstance(result, Exception):
-                raise result
+        _raise_first_error(await client.batch([*puts, merge, Get("flag"), Delete(self._new_key())]))
 
     async def list_folders(self, client: AsyncClient) -> None:
         await client.page("", delimiter="/")
@@ -224,11 +231,9 @@ class Operations:
     async def compete(self, _: AsyncClient) -> None:
         """Let two callers want the same counter and the same lock, on different nodes if there are two."""
         first, last = self._clients[0], self._clients[-1]
-        calls = [self.increment(client, "counter/shared") for client in (first, last)]
+        calls = [self.increment(client, 1, "counter/shared") for client in (first, last)]
         calls += [self.lock(client, "lock/shared") for client in (first, last)]
-        for result in await asyncio.gather(*calls, return_exceptions=True):
-            if isinstance(result, Exception):
-                raise result
+        await _run_all(calls)
 
     async def large_value(self, client: AsyncClient) -> None:
         key = f"large/{self._random.randrange(_LARGE_KEYS)}"
@@ -245,3 +250,13 @@ class Operations:
 
     def _value(self) -> bytes:
         return self._random.randbytes(self._random.choice((10, 100, 1000, 5000)))
+
+
+async def _run_all(calls: Iterable[Awaitable[object]]) -> None:
+    _raise_first_error(await asyncio.gather(*calls, return_exceptions=True))
+
+
+def _raise_first_error(results: Iterable[object]) -> None:
+    for result in results:
+        if isinstance(result, Exception):
+            raise result

@@ -38,7 +38,7 @@ def test_a_short_run_has_right_results_and_finds_a_leak() -> None:
         report = asyncio.run(run())
         report.tables = target.list_tables()
     assert not report.faults, report.format()
-    assert {"increment", "lock", "compete", "marker", "stuck watchers", "delete_prefix"} <= set(report.counts)
+    assert {"increment", "take_locks", "compete", "marker", "stuck watchers", "delete_prefix"} <= set(report.counts)
     assert sum(interval.changes for interval in report.intervals) > 0
     assert "node files (descriptors) grows" in report.find_problems(), report.format()
 
@@ -50,8 +50,9 @@ async def test_wrong_results_are_found() -> None:
         async with AsyncClient(target.urls[0]) as client:
             watchers = Watchers(target.urls, Random(1), cycle_s=1)
             operations = Operations([client], target.urls, watchers, Random(1), rate_per_s=100)
-            for operation in (operations.increment, operations.create_or_delete_item, operations.marker) * 2:
-                await operation(client)
+            await operations.increment(client, 2)
+            await operations.create_or_delete_items(client, 2)
+            await operations.marker(client)
             await operations.lock(client, "lock")
             assert not await operations.compare_with_store() + operations.problems
 
