@@ -12,7 +12,7 @@ from redis import exceptions
 
 from kvcore.errors import FailureOutcome, UnavailableError
 
-__all__ = ("DRIVER_ERRORS", "describe", "explain", "is_cluster", "is_forbidden", "translate_errors")
+__all__ = ("DRIVER_ERRORS", "describe", "explain", "is_cluster", "is_forbidden", "is_timeout", "translate_errors")
 
 DRIVER_ERRORS: Final[tuple[type[Exception], ...]] = (
     exceptions.RedisError,
@@ -85,6 +85,11 @@ def is_forbidden(error: BaseException | None) -> bool:
     return isinstance(error, exceptions.NoPermissionError) or _reply_matches(
         error, "unknown .*command|user executing the script|ACL failure|not allowed"
     )
+
+
+def is_timeout(error: BaseException | None) -> bool:
+    """Return True if the server did not accept a connection or reply in time."""
+    return isinstance(error, TimeoutError | exceptions.TimeoutError)
 
 
 def _reply_matches(error: BaseException | None, pattern: str) -> bool:

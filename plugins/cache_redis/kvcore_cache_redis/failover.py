@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from kvcore.errors import UnavailableError
 from kvcore_cache_redis.connection import Connector, close
-from kvcore_cache_redis.errors import is_cluster, is_forbidden, translate_errors
+from kvcore_cache_redis.errors import is_cluster, is_forbidden, is_timeout, translate_errors
 from kvcore_cache_redis.master import CHECK_VALID_S, Master
 from kvcore_cache_redis.settings import Address, RedisSettings
 
@@ -72,7 +72,7 @@ class MasterMonitor:
         master, now_s = self._master, asyncio.get_running_loop().time()
         if master is None:
             reason = self._reason if self.is_unusable else f"there is no Redis master: {self._reason}"
-        elif now_s > master.checked_at + CHECK_VALID_S:
+        elif not master.is_checked(now_s):
             reason = f"{master} was not checked in the last {CHECK_VALID_S:g} s"
         elif now_s < master.usable_at:
             reason = f"{master} has just become the master, and other nodes may still use the one before"
@@ -130,11 +130,14 @@ class MasterMonitor:
     async def _check(self, master: Master) -> None:
         """Check the master, and ask the Sentinels for it at the same time.
 
+        After a timeout, the last check stays valid for its time. This process or the server may only have been busy.
+
         Raises:
             UnavailableError: It is not the master any more.
         """
         failure, addresses = await asyncio.gather(master.check(), self._find_master_addresses(), return_exceptions=True)
-        if failure is not None:
+        now_s = asyncio.get_running_loop().time()
+        if failure is not None and not (is_timeout(failure.__cause__) and master.is_checked(now_s)):
             raise failure
         if isinstance(addresses, UnavailableError):
             return  # the master stays if no Sentinel replies

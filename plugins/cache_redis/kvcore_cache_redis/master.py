@@ -133,6 +133,10 @@ class Master:
             self.usable_at = min(self.usable_at, loop.time())
         self.checked_at = requested_at
 
+    def is_checked(self, now_s: float) -> bool:
+        """Return True if the last successful check is still valid."""
+        return now_s <= self.checked_at + CHECK_VALID_S
+
     async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
         """Run a script on the slots of these keys, and return its reply as `execute` does."""
         return await self._evaluate(script, [self.prefix + key for key in keys], arguments)

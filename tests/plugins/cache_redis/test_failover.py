@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import Any
 
 import pytest
 
@@ -175,6 +177,27 @@ async def test_an_interruption_keeps_entries_and_checkpoint(
         private_server.resume()
         await wait_for_master(cache, private_server)
         assert (await cache.read(["key"]), await cache.checkpoint()) == ([OLD], "saved")
+
+
+async def test_one_slow_check_does_not_lose_the_master(
+    private_server: ServerProcess, make_settings: MakeSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that copies a large value can miss the time limit of a check, although the reply is there."""
+    async with open_redis(make_settings(private_server)) as cache:
+        master, checked_again = cache._monitor.master(), asyncio.Event()
+        read_generation, calls = master._current_generation, itertools.count()
+
+        async def hang_once(execute: Any) -> tuple[str, bool]:
+            if not next(calls):
+                await asyncio.Future()
+            checked_again.set()
+            return await read_generation(execute)
+
+        await master.check()
+        monkeypatch.setattr(master, "_current_generation", hang_once)
+        master.check_requested.set()
+        await asyncio.wait_for(checked_again.wait(), 10)
+        assert cache._monitor.master() is master
 
 
 async def test_a_node_that_was_suspended_does_not_trust_its_master(
