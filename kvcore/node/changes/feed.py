@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import time
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import islice, takewhile
+from operator import itemgetter
 from typing import Final
 
 import msgspec
@@ -240,15 +242,22 @@ class Feed:
                 watcher.resolve(Page(matches, position, more=position != self._head))
 
 
+# The next two functions search sorted lists. Trying each prefix on each key would let one client with many different
+# prefixes take seconds in every round.
+
+
 def _filter_by_prefix(
     log: Iterable[LogEntry], prefixes: set[str], limit: int
 ) -> tuple[list[LogEntry], LogEntry | None]:
     """Return up to `limit` keys that have one of the prefixes, and the last key that was read."""
-    lengths = set(map(len, prefixes))
+    shortest: list[str] = []  # none begins with another, so only the last one before a key can match it
+    for prefix in sorted(prefixes):
+        if not (shortest and prefix.startswith(shortest[-1])):
+            shortest.append(prefix)
     matches: list[LogEntry] = []
     log_entry = None
     for log_entry in log:
-        if any(log_entry.key[:length] in prefixes for length in lengths):
+        if (index := bisect_right(shortest, log_entry.key)) and log_entry.key.startswith(shortest[index - 1]):
             matches.append(log_entry)
             if len(matches) == limit:
                 break
@@ -256,10 +265,13 @@ def _filter_by_prefix(
 
 
 def _group_by_prefix(changes: Sequence[ChangeEvent], prefixes: set[str]) -> dict[str, list[ChangeEvent]]:
-    """Return the changes for each prefix that has any."""
-    lengths = set(map(len, prefixes))
+    """Return the changes for each prefix that has any, in their order."""
+    order = sorted(range(len(changes)), key=lambda index: changes[index].key)
+    keys = [changes[index].key for index in order]
     groups: dict[str, list[ChangeEvent]] = {}
-    for change in changes:
-        for prefix in prefixes.intersection(change.key[:length] for length in lengths):
-            groups.setdefault(prefix, []).append(change)
+    for prefix in prefixes:
+        start = bisect_left(keys, prefix)
+        if start < len(keys) and keys[start].startswith(prefix):
+            stop = bisect_right(keys, prefix, start, key=itemgetter(slice(len(prefix))))
+            groups[prefix] = [changes[index] for index in sorted(order[start:stop])]
     return groups

@@ -225,6 +225,19 @@ async def test_waiting_watchers_share_a_read_and_have_their_own_limit(harness: F
     assert harness.store.reads == 1
 
 
+async def test_watchers_with_nested_prefixes_get_their_keys_in_order(harness: FeedHarness) -> None:
+    """They share one read of the log."""
+    keys = ["b/2", "a", "ab/1", "b", "c", "aa", "b/1", "a\U0010ffff", "ab", "bb"]
+    prefixes = ["ab", "ab/", "aa", "b", "b/1", "b/", "a\U0010ffff", "bb"]
+    start = await harness.current_cursor()
+    pages = asyncio.gather(*(harness.page(after=start, prefix=prefix, wait=5) for prefix in prefixes))
+    await harness.wait_for_watchers(len(prefixes))
+    await harness.write(*keys)
+    logged = await harness.keys(start)
+    for prefix, page in zip(prefixes, await pages, strict=True):
+        assert [item["key"] for item in page["data"]] == [key for key in logged if key.startswith(prefix)]
+
+
 async def test_watchers_that_are_behind_do_not_delay_the_others(harness: FeedHarness) -> None:
     """Sixty watchers with different cursors search a long log for a rare prefix."""
     cursors = []
