@@ -33,7 +33,7 @@ _MAX_PURGE_ROWS: Final = 1000
 _PURGE_TIMEOUT_S: Final = 30.0
 
 
-class _Look(NamedTuple):
+class _Sample(NamedTuple):
     """When the queue was asked, by the clock of the event loop, and the time of the oldest write that it had."""
 
     at: float
@@ -43,14 +43,14 @@ class _Look(NamedTuple):
 class _QueueProgress:
     """Finds a time before which every queued write has reached the store.
 
-    A queue delivers roughly in order, so its oldest write is with a worker, unless no worker runs. But one look is not
-    enough. A worker that is gone may still hold messages, and a write gets its version before it is published. Both end
-    within `redelivery_s`. So it takes two looks, at least that far apart. While writes are waiting, the workers must
-    have moved on between them: a message that was returned to the queue can be older than theirs.
+    A queue delivers roughly in order, so its oldest write is with a worker, unless no worker runs. But one sample is
+    not enough. A worker that is gone may still hold messages, and a write gets its version before it is published. Both
+    end within `redelivery_s`. So it takes two samples, at least that far apart. While writes are waiting, the workers
+    must have moved on between them: a message that was returned to the queue can be older than theirs.
 
     Attributes:
         stored_before_ms: That time, in Unix milliseconds. 0: not known.
-        held_s: How long ago that time was at the last look, or how long it has been unknown.
+        held_s: How long ago that time was at the last sample, or how long it has been unknown.
     """
 
     def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
@@ -58,22 +58,22 @@ class _QueueProgress:
         self._redelivery_s = redelivery_s
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
-        self._first: _Look | None = None
+        self._first: _Sample | None = None
         self.stored_before_ms = 0
         self.held_s = 0.0
 
     async def update(self, now_ms: int) -> None:
-        """Look at the queue. `now_ms` was read before this call."""
+        """Sample the queue. `now_ms` was read before this call."""
         started_at = self._now_s()
         if self._first is not None and self._first.oldest_ms > now_ms:  # the clock was set back
             self._first, self.stored_before_ms, self._started_at = None, 0, started_at
         with suppress(UnavailableError):
-            self._add_look(await self._stats(), started_at, now_ms)
+            self._add_sample(await self._stats(), started_at, now_ms)
         self.held_s = (
             (now_ms - self.stored_before_ms) / 1000 if self.stored_before_ms else started_at - self._started_at
         )
 
-    def _add_look(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
+    def _add_sample(self, stats: QueueStats, started_at: float, now_ms: int) -> None:
         is_behind, unacked_ms, first = stats.waiting["writes"] > 0, stats.oldest_unacked_ms, self._first
         if unacked_ms == 0 or (is_behind and unacked_ms is None):
             return
@@ -82,7 +82,7 @@ class _QueueProgress:
             if started_at - first.at < self._redelivery_s or (is_behind and oldest_ms <= first.oldest_ms):
                 return
             self.stored_before_ms = min(first.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
-        self._first = _Look(self._now_s(), oldest_ms)
+        self._first = _Sample(self._now_s(), oldest_ms)
 
 
 class Retention:

@@ -26,7 +26,9 @@ _MAX_RECORDS: Final = 512
 _MAX_KEY_BYTES: Final = 32 << 10
 """One read takes about this many records, or bytes of keys."""
 _MAX_TRIM_ROUNDS: Final = 100
+"""After this many, a trim returns. So the purge follows a long trim, and does not wait for its end."""
 _FUTURE_US: Final = 600_000_000
+"""A record that is further in the future got its time from a wrong clock."""
 _POSITION_PATTERN: Final = re.compile(r"([0-9a-f]{8})((?:\.[0-9a-f]{1,12}){0,64})(?:-([0-9a-f]{1,2})-([0-9a-f]{1,8}))?")
 _EXPIRED_MESSAGE: Final = (
     "the cursor is too old (store.retention_s, store.retention_changes), or the store was restored or replaced: "
@@ -185,7 +187,7 @@ class ChangeLogReader:
         """Remove the records that are older than `before_us`, and further ones while there are over `max_changes` keys.
 
         All from `keep_from_us` on stay. So does the last old record of each partition, because the cursors that have
-        read it are still good.
+        read it are still good. All times are in Unix microseconds by the clock of the store, which is at `now_us`.
         """
         watermarks = await self.watermarks()
         firsts, last_ids = await self._find_firsts(watermarks), _record_ids(watermarks.numbers)
