@@ -40,6 +40,7 @@ _EVICTION_GRACE_S: Final = 1.0
 """For this time after a response, the client may be sending its next request."""
 _MIN_AGE_S: Final = 0.01
 """Added to how long bytes are buffered, so that their number decides among those that have just arrived."""
+_CANDIDATES_PER_EVICTION: Final = 32
 
 
 class LimitedConnection(ABC):
@@ -231,31 +232,34 @@ class ConnectionManager(ServerState):
         while memory.input_bytes > memory.max_input_bytes:
             if memory.input_bytes - connection.received_bytes <= memory.max_input_bytes // 2:
                 break
-            if (largest := self._find_largest(attrgetter("received_bytes"), now)) is None:
+            if not (largest := self._find_largest(attrgetter("received_bytes"), now)):
                 return False
-            if largest.has_pipelined():
-                memory.count_limit_hit()
-                largest.drop_pipelined()
-            else:
-                largest.evict_for_memory()
+            for holder in largest:
+                if holder.has_pipelined():
+                    memory.count_limit_hit()
+                    holder.drop_pipelined()
+                else:
+                    holder.evict_for_memory()
         while memory.used_bytes - connection.held_bytes > memory.max_bytes:
-            largest = self._find_largest(attrgetter("held_bytes"), now)
-            if largest is None:
+            if not (largest := self._find_largest(attrgetter("held_bytes"), now)):
                 break
-            largest.evict_for_memory()
+            for holder in largest:
+                holder.evict_for_memory()
         return True
 
-    def _find_largest(self, size_of: Callable[[LimitedConnection], int], now: float) -> LimitedConnection | None:
-        candidates = (
-            candidate
+    def _find_largest(self, size_of: Callable[[LimitedConnection], int], now: float) -> list[LimitedConnection]:
+        """Return the connection that has held the most for the longest. Among many, add a few that come close.
+
+        A search for each single one would take seconds in a flood of thousands.
+        """
+        costs = {
+            candidate: size_of(candidate) * (now - candidate.waiting_since + _MIN_AGE_S)
             for candidate in self._by_activity
             if size_of(candidate) and (candidate.has_pipelined() or candidate.is_evictable(now))
-        )
-        return max(
-            candidates,
-            key=lambda candidate: size_of(candidate) * (now - candidate.waiting_since + _MIN_AGE_S),
-            default=None,
-        )
+        }
+        ranked = sorted(costs, key=costs.__getitem__, reverse=True)
+        others = ranked[1 : 1 + len(ranked) // _CANDIDATES_PER_EVICTION]
+        return ranked[:1] + [other for other in others if 2 * costs[other] >= costs[ranked[0]]]
 
     async def enforce_timeouts(self) -> None:
         """Check every connection once a second. One timer for all costs less than one for each request."""

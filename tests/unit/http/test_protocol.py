@@ -10,6 +10,7 @@ import resource
 import tracemalloc
 from typing import Any
 from unittest.mock import patch
+from unittest.mock import Mock
 
 import pytest
 
@@ -256,6 +257,21 @@ async def test_the_client_with_the_most_unread_bytes_is_evicted() -> None:
     await harness.finish_requests()
     assert transport.count_responses(200) == 1
     assert harness.memory.used_bytes == 230_000
+
+
+async def test_a_flood_of_connections_does_not_need_a_search_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each search looks at all connections. A small upload survives, although several are evicted at once."""
+    harness = ProtocolHarness(memory=3 * 300 * 40_000, connections=1000)
+    search = Mock(wraps=harness.connections._find_largest)
+    monkeypatch.setattr(harness.connections, "_find_largest", search)
+    honest, transport = harness.connect(PUT % 2 + b"a")
+    for _ in range(600):
+        harness.connect(b"GET / HTTP/1.1\r\nX: " + b"x" * 40_000)
+        assert harness.memory.input_bytes <= harness.memory.max_input_bytes
+    assert 0 < search.call_count < 50
+    honest.data_received(b"b")
+    await harness.finish_requests()
+    assert transport.count_responses(200) == 1
 
 
 @pytest.mark.parametrize(("bytes_per_tick", "is_evicted"), [(0, True), (100, True), (1000, False)])
