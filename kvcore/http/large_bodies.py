@@ -9,7 +9,7 @@ from typing import Final, TypeVar, TypeVarTuple
 
 from kvcore.model import LARGE_VALUE_BYTES
 
-__all__ = ("LARGE_BODY_BYTES", "LARGE_RESPONSE_BYTES", "PIECE_BYTES", "BodyParser", "LargeResponseThrottle")
+__all__ = ("LARGE_BODY_BYTES", "LARGE_RESPONSE_BYTES", "PIECE_BYTES", "BodyParser", "Throttle")
 
 Result = TypeVar("Result")
 Args = TypeVarTuple("Args")
@@ -40,22 +40,33 @@ LARGE_RESPONSE_BYTES: Final = 64 * 1024
 PIECE_BYTES: Final = 32 << 10
 """A response that many clients share is sent in pieces of this size, so no connection has a copy of all of it."""
 _PIECES_PER_TURN: Final = 16
+_FEW_KEYS: Final = 32
+"""Serving this many keys takes about half a millisecond."""
 
 
-class LargeResponseThrottle:
-    """Lets large responses go one by one. A thousand at once would delay small requests for seconds."""
+class Throttle:
+    """Lets costly steps take turns in the event loop. A thousand at once would delay small requests for seconds."""
 
     def __init__(self) -> None:
-        self._lock = asyncio.Lock()
+        self._responses = asyncio.Semaphore(1)
+        self._keys = asyncio.Semaphore(1)
         self._pieces = asyncio.Semaphore(_PIECES_PER_TURN)
 
     async def wait_for_piece(self) -> None:
         """Wait until a piece of `PIECE_BYTES` may be sent."""
-        async with self._pieces:
-            await asyncio.sleep(0)  # let other requests run
+        await _take_turn(self._pieces)
 
-    async def wait(self, size: int) -> None:
-        """Wait until a response of `size` bytes may be sent."""
-        if size > LARGE_RESPONSE_BYTES:
-            async with self._lock:
-                await asyncio.sleep(0)  # let other requests run
+    async def wait_for_response(self, size_bytes: int) -> None:
+        """Wait until a response of this size may be sent."""
+        if size_bytes > LARGE_RESPONSE_BYTES:
+            await _take_turn(self._responses)
+
+    async def wait_for_keys(self, count: int) -> None:
+        """Wait until a request for this many keys may run. Backends in this process would never make it wait."""
+        if count > _FEW_KEYS:
+            await _take_turn(self._keys)
+
+
+async def _take_turn(turns: asyncio.Semaphore) -> None:
+    async with turns:
+        await asyncio.sleep(0)  # let other requests run

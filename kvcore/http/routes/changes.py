@@ -15,7 +15,7 @@ from kvcore.backends import ScanPage
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
-from kvcore.http.large_bodies import PIECE_BYTES, LargeResponseThrottle
+from kvcore.http.large_bodies import PIECE_BYTES, Throttle
 from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
@@ -75,7 +75,7 @@ class ChangesController(Controller):
         grant: Grant,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
-        throttle: LargeResponseThrottle,
+        throttle: Throttle,
     ) -> LongLivedResponse:
         """Watch the keys that begin with a prefix.
 
@@ -116,7 +116,7 @@ class _WatchResponse(LongLivedResponse):
         *,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
-        throttle: LargeResponseThrottle,
+        throttle: Throttle,
     ) -> None:
         self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
         self._scope, self._query = scope, query

@@ -16,6 +16,7 @@ from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError, OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
+from kvcore.http.large_bodies import Throttle
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, to_datetime
@@ -45,7 +46,14 @@ class KeysController(Controller):
 
     @endpoint("GET", "/keys", operation_id="listKeys", access="token", cache_control=NO_CACHE)
     async def list_keys(
-        self, request: AnyRequest, query: ListQuery, service: KeyValueService, grant: Grant, limits: LimitSettings
+        self,
+        *,
+        request: AnyRequest,
+        query: ListQuery,
+        service: KeyValueService,
+        grant: Grant,
+        limits: LimitSettings,
+        throttle: Throttle,
     ) -> KeyPage:
         """List the keys that begin with a prefix.
 
@@ -54,13 +62,14 @@ class KeysController(Controller):
         """
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant.check("read", query.prefix)
+        await throttle.wait_for_keys(query.limit)
         if delimiters := [text for text in (query.delimiter, query.other_delimiter) if text]:
             return await _list_folder(service, query, delimiters, limits)
         return await _list_range(service, query, limits)
 
     @endpoint("DELETE", "/keys", operation_id="deleteKeys", access="token", cache_control=NO_CACHE)
     async def delete_keys(
-        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant
+        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant, throttle: Throttle
     ) -> DeletedPage:
         """Delete the keys that begin with a prefix.
 
@@ -69,6 +78,7 @@ class KeysController(Controller):
         """
         parse_write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
         grant.check("write", query.prefix)
+        await throttle.wait_for_keys(query.limit)
         page = await service.delete_prefix(query.prefix, after=_parse_position(query), limit=query.limit, ack=query.ack)
         return DeletedPage(DeletedCount(len(page.items)), _build_cursor(query, page.after))
 

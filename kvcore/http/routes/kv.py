@@ -26,7 +26,7 @@ from kvcore.http.headers import (
     parse_write_headers,
     split_if_match,
 )
-from kvcore.http.large_bodies import BodyParser, LargeResponseThrottle
+from kvcore.http.large_bodies import BodyParser, Throttle
 from kvcore.http.middleware import ORIGINAL_METHOD
 from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
@@ -127,7 +127,7 @@ class JsonValueController(Controller):
         direct=True,
     )
     async def get_value(
-        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: LargeResponseThrottle
+        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: Throttle
     ) -> Response:
         """Read a JSON value.
 
@@ -229,7 +229,7 @@ class RawValueController(Controller):
         path: KeyPath,
         query: ReadQuery,
         service: KeyValueService,
-        throttle: LargeResponseThrottle,
+        throttle: Throttle,
     ) -> Response:
         """Read any value.
 
@@ -330,7 +330,7 @@ class RawValueController(Controller):
         direct=True,
     )
     async def get_raw_value_by_query(
-        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: LargeResponseThrottle
+        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: Throttle
     ) -> Response:
         """Read any value, with the key in the query.
 
@@ -359,7 +359,7 @@ class RawValueController(Controller):
 
 async def _read(
     service: KeyValueService,
-    throttle: LargeResponseThrottle,
+    throttle: Throttle,
     scope: HTTPScope,
     key: str,
     query: ReadQuery,
@@ -386,7 +386,7 @@ async def _read(
         return build_read_response(result, is_raw, now_s, not_modified=True)
     has_ranges = is_raw and ORIGINAL_METHOD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
     part = select_range(headers, entry.version, len(entry.value)) if has_ranges else None
-    await throttle.wait(len(entry.value if part is None else part))
+    await throttle.wait_for_response(len(entry.value if part is None else part))
     return build_read_response(result, is_raw, int(time.time()), part=part)
 
 

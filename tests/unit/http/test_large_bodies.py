@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import asyncio
 
-from kvcore.http.large_bodies import LargeResponseThrottle
+from kvcore.http.large_bodies import Throttle
 
 
 async def test_many_large_responses_leave_turns_for_others() -> None:
     """However many are ready together, one is made in a turn of the event loop; small ones do not wait."""
-    throttle = LargeResponseThrottle()
+    throttle = Throttle()
     sent_sizes: list[int] = []
 
     async def respond(size: int) -> None:
-        await throttle.wait(size)
+        await throttle.wait_for_response(size)
         sent_sizes.append(size)
 
     async with asyncio.TaskGroup() as group:

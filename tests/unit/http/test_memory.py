@@ -106,6 +106,26 @@ async def test_a_group_parses_only_the_batches_that_have_room() -> None:
         assert all(transport.count_responses(200) for transport in transports)
 
 
+@pytest.mark.parametrize("fast_path", [True, False])
+@pytest.mark.parametrize(
+    "request_", [REQUESTS["many operations"], encode("GET /keys"), encode("DELETE /keys?prefix=a")]
+)
+async def test_requests_for_many_keys_take_turns(request_: bytes, fast_path: bool) -> None:
+    """They never wait for a cache and a store in this process. So all would run before the next small request."""
+    async with open_server(fast_path=fast_path) as server:
+        server.send(request_)  # fills the cache
+        await server.wait_until_idle()
+        transports = server.send(*[request_] * 40)
+        while not any(transport.written for transport in transports):
+            await asyncio.sleep(0)
+        (small,) = server.send(encode("GET /kv/0"))
+        while not small.written:
+            await asyncio.sleep(0)
+        assert sum(transport.count_responses(200) for transport in transports) < 20
+        await server.wait_until_idle()
+        assert all(transport.count_responses(200) for transport in transports)
+
+
 @pytest.mark.parametrize("path", ["/docs/assets/swagger-ui-bundle.js", "/docs/assets/swagger-ui.css"])
 async def test_a_large_response_that_was_not_reserved_needs_room_too(path: str) -> None:
     """This holds for any route, and under another server."""
