@@ -35,7 +35,7 @@ class Interval:
         latencies_s: By operation of the mix, from when it was due until it succeeded or failed.
         succeeded: Operations of the mix.
         failed: Operations and extras that failed or were skipped.
-        changes: Changed keys in the feed.
+        changes: See `Operations`.
     """
 
     latencies_s: defaultdict[str, array[float]] = field(default_factory=lambda: defaultdict(lambda: array("f")))
@@ -70,7 +70,7 @@ class Load:
     def take_interval(self) -> Interval:
         """Return what has happened since the last call."""
         interval, self._interval = self._interval, Interval()
-        interval.changes, self._watchers.changes = self._watchers.changes, 0
+        interval.changes, self._operations.changes = self._operations.changes, 0
         return interval
 
     async def run(self, catch_up_s: float) -> None:

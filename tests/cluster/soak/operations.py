@@ -48,6 +48,7 @@ class Operations:
         mix: The share of each operation in percent. Each is for one key, one page, or one `with` block of a lock.
             Together they change about 0.8 keys per operation, with the expiries.
         extras: Further operations, with the seconds between two of them. They do not count towards the rate.
+        changes: Writes of the mix that succeeded. The store has more changes, because keys also expire.
         problems: What a correct service never causes.
     """
 
@@ -74,8 +75,9 @@ class Operations:
             self.list_folders: 5,
             self.compete: 5,
             self.large_value: 10,
-            self.delete_prefix: 60,
+            self.delete_prefix: 300,
         }
+        self.changes = 0
         self.problems: list[str] = []
         self._clients, self._urls, self._watchers, self._random = clients, urls, watchers, random
         self._now = asyncio.get_running_loop().time
@@ -129,6 +131,7 @@ class Operations:
             for _ in range(count)
         }
         await client.put_many(sessions, ttl_s=_SESSION_TTL_S)
+        self.changes += count
         self._sessions.extend(zip(itertools.repeat(self._now()), sessions))
 
     async def read_sessions(self, client: AsyncClient, count: int) -> None:
@@ -151,6 +154,7 @@ class Operations:
             _raise_first_error(await client.batch(writes))
         except KeyNotFoundError as error:
             raise SessionMissingError from error
+        self.changes += len(writes)
         await self.read_sessions(client, count - len(writes))
 
     async def increment(self, client: AsyncClient, count: int, key: str = "") -> None:
@@ -161,6 +165,7 @@ class Operations:
             key for key, result in zip(keys, results, strict=True) if not isinstance(result, Exception)
         )
         _raise_first_error(results)
+        self.changes += count
 
     async def create_or_delete_items(self, client: AsyncClient, count: int) -> None:
         """Use keys as a queue, so that a listing begins with all that were ever deleted."""
@@ -176,6 +181,7 @@ class Operations:
         self._unconfirmed_items.update(keys)
         _raise_first_error(await client.batch(writes))
         self._unconfirmed_items.difference_update(keys)
+        self.changes += count
 
     async def list_items(self, client: AsyncClient, count: int) -> None:
         await _run_all(client.page("item/", limit=20, values=True) for _ in range(count))

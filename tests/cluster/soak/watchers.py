@@ -18,8 +18,6 @@ from kvcore.client import AsyncClient
 
 MARKER_PREFIX: Final = "marker/"
 
-_PAGE_PAUSE_S: Final = 0.5
-"""A page for each commit would take much CPU time."""
 _STUCK_WATCHERS: Final = 8
 _STUCK_REQUEST: Final = (
     b"GET /changes?after=beginning&values=true HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
@@ -37,13 +35,11 @@ class Watchers:
     """Stuck watchers reconnect after about `cycle_s`, and the others more often.
 
     Attributes:
-        changes: The changes in the feed so far. The store has at least as many, because the feed skips replaced ones.
         markers: Keys with `MARKER_PREFIX` that were written. Each watcher that reads must see all of them.
         counts: Connections by kind.
     """
 
     def __init__(self, urls: Sequence[str], random: Random, cycle_s: float) -> None:
-        self.changes = 0
         self.markers: set[str] = set()
         self.counts: Counter[str] = Counter()
         self._urls, self._random, self._cycle_s = urls, random, cycle_s
@@ -93,11 +89,9 @@ class Watchers:
             self.counts["long polling watchers"] += 1
             with suppress(TimeoutError):
                 async with AsyncClient(self._random.choice(self._urls)) as client, asyncio.timeout(self._cycle_s / 2):
-                    async for page in client.watch_pages(after=cursor, values=True):
-                        self.changes += len(page.changes)
-                        self._seen["client"].update(c.key for c in page.changes if c.key.startswith(MARKER_PREFIX))
+                    async for page in client.watch_pages(MARKER_PREFIX, after=cursor, values=True):
+                        self._seen["client"].update(change.key for change in page.changes)
                         cursor = page.cursor
-                        await asyncio.sleep(0 if page.more else _PAGE_PAUSE_S)
 
     async def _watch_stream(self, cursor: str) -> None:
         async with aiohttp.ClientSession() as http:
