@@ -57,7 +57,10 @@ def main() -> int:
 
 async def _soak_all(targets: Sequence[Target], seconds: float, rate_per_s: float) -> list[Report | BaseException]:
     runs = (soak(target, seconds, rate_per_s, Random()) for target in targets)
-    return await asyncio.gather(*runs, return_exceptions=True)
+    reports = asyncio.gather(*runs, return_exceptions=True)
+    # An exception from a signal handler can get lost in a callback of the event loop.
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, reports.cancel)
+    return await reports
 
 
 if __name__ == "__main__":
