@@ -9,8 +9,7 @@ import asyncio
 import resource
 import tracemalloc
 from typing import Any
-from unittest.mock import patch
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
