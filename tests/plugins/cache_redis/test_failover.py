@@ -195,6 +195,7 @@ async def test_one_slow_check_does_not_lose_the_master(
 
         await master.check()
         monkeypatch.setattr(master, "_current_generation", hang_once)
+        monkeypatch.setattr(master, "_timeout_s", 0.3)  # the default
         master.check_requested.set()
         await asyncio.wait_for(checked_again.wait(), 10)
         assert cache._monitor.master() is master
