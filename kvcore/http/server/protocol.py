@@ -31,6 +31,8 @@ _MAX_LENGTH_DIGITS: Final = 20
 _MAX_DECODED_CHARS: Final = 3072
 """The maximum length of a path that is decoded here. Only paths of keys are longer, and handlers decode those."""
 _MAX_PIPELINED: Final = 100
+_FEW_PIPELINED: Final = 4
+"""The limit while room is short. Thousands of connections would take seconds to parse what is dropped anyway."""
 _SHORT_READ_BYTES: Final = 16 << 10
 _COSTLY_READ_S: Final = 0.005
 _COSTLY_READ_LINES: Final = 4000
@@ -186,9 +188,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             self._fail(problem("malformed-http", "this is not a proxy: it does not support CONNECT"))
         if parser.should_upgrade():
             return  # `_parse` repeats the head
-        if len(self._pending) >= _MAX_PIPELINED:
-            detail = f"more than {_MAX_PIPELINED} requests wait on this connection"
-            self._fail(problem("malformed-http", detail), "pipelined-requests")
+        if len(self._pending) >= _FEW_PIPELINED:
+            self._check_pipelined()
         keep_alive = parser.should_keep_alive() and not self.manager.is_draining
         fast_request = None
         if fast_path is not None and parser.get_http_version() == "1.1":
@@ -209,6 +210,12 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         self._parse_state = "body"
         self._header_count = self._header_bytes = 0
         self.waiting_since = self.loop.time()
+
+    def _check_pipelined(self) -> None:
+        """Stop the parser if too many requests wait. The connection ends after their responses."""
+        memory = self.manager.memory
+        if len(self._pending) >= _MAX_PIPELINED or memory.input_bytes > memory.max_input_bytes * 3 // 4:
+            self._fail(problem("malformed-http", "too many requests wait on this connection"), "pipelined-requests")
 
     def _begin_asgi(self, keep_alive: bool, head_bytes: int, *, is_sampled: bool | None = None) -> AsgiRequest:
         """Turn the head into a request for the application. `is_sampled`: see `FastRequest`."""

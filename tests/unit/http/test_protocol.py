@@ -258,6 +258,15 @@ async def test_the_client_with_the_most_unread_bytes_is_evicted() -> None:
     assert harness.memory.used_bytes == 230_000
 
 
+async def test_a_flood_of_pipelined_requests_is_not_parsed() -> None:
+    """Later connections get the responses to their first requests, and then end."""
+    harness = ProtocolHarness(memory=3 * 4_000_000, connections=100, paused=True)
+    transports = [harness.connect(GET * 100)[1] for _ in range(50)]
+    await harness.finish_requests()
+    assert [transport.count_responses(200) for transport in (transports[0], transports[-1])] == [100, 4]
+    assert CLOSE in transports[-1].written
+
+
 async def test_a_flood_of_connections_does_not_need_a_search_for_each(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each search looks at all connections. A small upload survives, although several are evicted at once."""
     harness = ProtocolHarness(memory=3 * 300 * 40_000, connections=1000)
