@@ -75,7 +75,7 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
         "limits": node.settings.limits,
         "metrics": node.metrics,
         "parser": BodyParser(),
-        "throttle": Throttle(),
+        "throttle": Throttle(node.settings.limits.read_deadline_s),
     }
     return _add_middleware(app, RouteTable(app, plugin_paths), node, dependencies, is_mounted=is_mounted)
 

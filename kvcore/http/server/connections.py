@@ -41,6 +41,7 @@ _EVICTION_GRACE_S: Final = 1.0
 _MIN_AGE_S: Final = 0.01
 """Added to how long bytes are buffered, so that their number decides among those that have just arrived."""
 _CANDIDATES_PER_EVICTION: Final = 32
+"""One search may end one more connection for this many that it ranks. A search for each would take too long."""
 
 
 class LimitedConnection(ABC):

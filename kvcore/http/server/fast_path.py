@@ -200,7 +200,7 @@ class FastPath:
         self.memory = node.memory
         # The log takes the trace of a patch or a batch from its task, which a group shares. A `Write` has its own.
         self._targets = _TARGETS if middleware.logs_requests else _TARGETS | _TRANSACTION_TARGETS
-        self.throttle = Throttle()
+        self.throttle = Throttle(self.limits.read_deadline_s)
         self._tracer = node.tracer
         self._loop = asyncio.get_running_loop()
         self._tasks = tasks

@@ -9,7 +9,7 @@ from kvcore.http.large_bodies import Throttle
 
 async def test_many_large_responses_leave_turns_for_others() -> None:
     """However many are ready together, one is made in a turn of the event loop; small ones do not wait."""
-    throttle = Throttle()
+    throttle = Throttle(deadline_s=2)
     sent_sizes: list[int] = []
 
     async def respond(size: int) -> None:

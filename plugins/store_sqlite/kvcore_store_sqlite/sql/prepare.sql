@@ -6,7 +6,7 @@ PRAGMA fullfsync = ON;
 PRAGMA checkpoint_fullfsync = ON;
 -- Defer disk writes until the commit. Rows are written on the event loop, which must not block.
 PRAGMA cache_spill = OFF;
--- A checkpoint delays all writes. At 16 MiB instead of 4, fewer than 1 % of single writes meet one. At 64 MiB, a
+-- A checkpoint delays all writes. At 16 MiB instead of 4, fewer writes meet one. At 64 MiB, a
 -- checkpoint of random keys took up to half a second, and the writes behind it missed `store.deadline_s`.
 PRAGMA wal_autocheckpoint = 4000;
 -- A long read, such as a backup, makes the WAL grow. Reclaim the space afterwards.
