@@ -34,10 +34,14 @@ _PURGE_TIMEOUT_S: Final = 30.0
 
 
 class _Sample(NamedTuple):
-    """When the queue was asked, by the clock of the event loop, and the time of the oldest write that it had."""
+    """When the queue was asked, by the clock of the event loop, and the time of the oldest write that it had.
+
+    `oldest_ms` is never in the future, but `unacked_ms` is if the clock of the writer is ahead.
+    """
 
     at: float
     oldest_ms: int
+    unacked_ms: int | None
 
 
 class _QueueProgress:
@@ -79,10 +83,11 @@ class _QueueProgress:
             return
         oldest_ms = min(now_ms, unacked_ms or now_ms)
         if first is not None:
-            if started_at - first.at < self._redelivery_s or (is_behind and oldest_ms <= first.oldest_ms):
+            is_stuck = is_behind and (oldest_ms <= first.oldest_ms or unacked_ms == first.unacked_ms)
+            if is_stuck or started_at - first.at < self._redelivery_s:
                 return
             self.stored_before_ms = min(first.oldest_ms, oldest_ms) - int(1000 * self._redelivery_s)
-        self._first = _Sample(self._now_s(), oldest_ms)
+        self._first = _Sample(self._now_s(), oldest_ms, unacked_ms)
 
 
 class Retention:

@@ -130,6 +130,20 @@ async def test_the_warning_comes_after_ten_minutes_and_ends_with_the_backlog() -
         assert not retention.problem
 
 
+async def test_a_stuck_write_from_the_future_does_not_look_like_progress() -> None:
+    """The clock of its node was ahead. An older write waits behind it."""
+    store, queue = MemoryStore(now_ms=loop_ms), FakeQueue()
+    for ahead_s in (DAY_S, 0):
+        await queue.publish("writes", [Mutation("queued", Entry(version_at(int(loop_ms() + 1000 * ahead_s)), b"1"))])
+    async with queue.consume("writes", 1) as deliveries:
+        await anext(deliveries)
+        async with running(store, queue, changes=1):
+            for key in "abc":
+                await delete(store, key)
+                await asyncio.sleep(MINUTE_S)
+            assert await is_kept_after(store, "a", HOUR_S)
+
+
 async def test_a_queue_that_is_always_a_little_behind_does_not_hold_the_purge() -> None:
     """Some writes are waiting whenever the node looks."""
     store, queue = MemoryStore(now_ms=loop_ms), FakeQueue()
