@@ -62,7 +62,12 @@ _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
 
 def describe_error(error: apsw.Error) -> str:
     """Return what an exception means and what to do, with the message of the driver."""
+    # SQLite rolls back after some errors. The rollback of a `with` block then fails too, and hides the first error.
+    if isinstance(error, apsw.SQLError) and isinstance(error.__context__, apsw.Error):
+        error = error.__context__
     meaning = next((text for classes, text in _REASONS if isinstance(error, classes)), "SQLite failed")
+    if getattr(error, "extendedresult", None) == apsw.SQLITE_IOERR_SHMMAP:
+        meaning = "the file system cannot map files into shared memory, as on many network mounts: use a local disk"
     return f"{meaning} ({type(error).__name__}: {error})"
 
 

@@ -232,6 +232,36 @@ def test_translates_every_exception_of_the_driver(kind: type[apsw.Error]) -> Non
     assert caught.value.outcome == "unknown"
 
 
+NO_SHARED_MEMORY = """
+#include <errno.h>
+#include <sys/mman.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+void *mmap64(void *address, size_t size, int protection, int flags, int file, off_t offset) {
+    if (file < 0 || !(flags & MAP_SHARED)) return (void *)syscall(SYS_mmap, address, size, protection, flags, file, offset);
+    errno = ENODEV;
+    return MAP_FAILED;
+}
+void *mmap(void *address, size_t size, int protection, int flags, int file, off_t offset) __attribute__((alias("mmap64")));
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux" or not shutil.which("cc"), reason="preloads a library in C")
+@pytest.mark.parametrize("exists", [False, True])
+def test_a_file_system_without_shared_memory_is_named(path: Path, tmp_path: Path, exists: bool) -> None:
+    """A preloaded library makes this file system act like a network mount."""
+    if exists:
+        DatabaseFile(path).close()
+    library = tmp_path / "library.so"
+    subprocess.run(["cc", "-shared", "-fPIC", "-xc", "-o", library, "-"], input=NO_SHARED_MEMORY.encode(), check=True)
+    command = [sys.executable, "-m", "kvcore.cli", "serve", "--port=0", f"--set=store.sqlite.path={path}"]
+    environment = os.environ | {"LD_PRELOAD": str(library)}
+    result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=60, check=False)
+    assert result.returncode == 1
+    assert "cannot map files into shared memory" in result.stderr
+
+
 def test_the_log_names_the_database_and_says_if_it_is_new(path: Path, caplog: pytest.LogCaptureFixture) -> None:
     """A node that starts in another folder begins with an empty database, which looks like a loss of data."""
     caplog.set_level("INFO")
