@@ -80,7 +80,7 @@ class AuthenticatorFactory(msgspec.Struct, frozen=True, kw_only=True):
         open: Takes the settings and a function, and returns an async context manager that yields the authenticator. It
             raises `SettingsError` if the settings cannot work. It calls the function for each change of a file of
             tokens or keys that cannot be read (`kvcore_auth_file_errors_total`), as
-            `kvcore.auth.reloading.ReloadedFile` does.
+            `kvcore.reloading.ReloadedFile` does.
     """
 
     name: str

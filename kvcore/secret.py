@@ -47,7 +47,8 @@ _secret_patterns: dict[str, re.Pattern[str]] = {}
 class Secret:
     """A string that is hidden in logs, tracebacks and listings. `reveal` returns it.
 
-    A setting of this type, such as `password`, can also come from a file that `password_file` names.
+    A setting of this type, such as `password`, can also come from a file that `password_file` names. Then
+    `reveal` follows the changes of that file, so call it for each new connection.
     """
 
     __slots__ = ("_text",)

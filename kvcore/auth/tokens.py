@@ -14,10 +14,10 @@ from typing import Any, Final
 import msgspec
 
 from kvcore.access import Grant
-from kvcore.auth.reloading import ReloadedFile
 from kvcore.config.settings import Token
 from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
+from kvcore.reloading import ReloadedFile
 from kvcore.secret import as_secret, format_without_value
 
 __all__ = ("TokenAuthenticator", "check_unique", "hash_token", "new_token", "parse_tokens")

@@ -17,9 +17,9 @@ import typer
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._keys import parse_ttl
 from kvcore.cli._output import ExitCode, print_message
-from kvcore.cli._watch import signal_handler
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import LockLostError, LockTimeoutError
+from kvcore.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.client import Lock
@@ -123,7 +123,7 @@ def _handle_signals(names: Sequence[str], handler: Callable[[int], None]) -> Ite
     with ExitStack() as stack:
         for name in names:
             if (signum := getattr(signal, name, None)) and signal.getsignal(signum) != signal.SIG_IGN:
-                stack.enter_context(signal_handler(signum, lambda received, _: handler(received)))
+                stack.enter_context(signal_handler(name, handler))
         yield
 
 

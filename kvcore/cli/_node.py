@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Annotated
@@ -11,6 +12,7 @@ import typer
 from kvcore.cli._output import ExitCode
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, SettingsError
+from kvcore.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
@@ -34,8 +36,8 @@ def serve(
 ) -> None:
     """Run a node, which serves the HTTP API.
 
-    SIGTERM and Ctrl-C stop it after the current requests. With --queue, it also runs a worker, except in the profile
-    production.
+    SIGTERM and Ctrl-C stop it after the current requests. SIGHUP reloads the files with secrets, tokens and
+    certificates. With --queue, it also runs a worker, except in the profile production.
 
     \b
     kvctl serve
@@ -51,11 +53,12 @@ def serve(
         "queue": queue,
         "worker.in_node": "true" if with_worker else None,
     }
-    resolved, plugins = load_settings(profile, config, overrides, options)
-    with _configure_logging(resolved):
-        from kvcore.http.server.run import run_node
+    with _handle_early_signals():
+        resolved, plugins = load_settings(profile, config, overrides, options)
+        with _configure_logging(resolved):
+            from kvcore.http.server.run import run_node
 
-        run_node(resolved, plugins)
+            run_node(resolved, plugins)
 
 
 def worker(
@@ -79,22 +82,27 @@ def worker(
     kvctl worker --profile production
     kvctl worker --config /etc/kvcore.toml --port 0 --set worker.deadline_s=60
     """
-    resolved, plugins = load_settings(
-        profile,
-        config,
-        overrides,
-        {"worker.host": host, "worker.port": port, "store": store, "cache": cache, "queue": queue},
-    )
-    _check_queue(resolved, plugins)
-    if resolved.sources.get("cache.backend", "").startswith("default with"):
-        raise SettingsError(
-            "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"
-            " or use --cache none if they have none"
-        )
-    with _configure_logging(resolved):
-        from kvcore.http.server.run import run_worker
+    options = {"worker.host": host, "worker.port": port, "store": store, "cache": cache, "queue": queue}
+    with _handle_early_signals():
+        resolved, plugins = load_settings(profile, config, overrides, options)
+        _check_queue(resolved, plugins)
+        if resolved.sources.get("cache.backend", "").startswith("default with"):
+            raise SettingsError(
+                "a worker removes rejected writes from the cache of the nodes. Name it with --cache URL or cache.backend,"
+                " or use --cache none if they have none"
+            )
+        with _configure_logging(resolved):
+            from kvcore.http.server.run import run_worker
 
-        run_worker(resolved, plugins)
+            run_worker(resolved, plugins)
+
+
+@contextmanager
+def _handle_early_signals() -> Iterator[None]:
+    """Handle signals until the event loop does. The first process of a container ignores those without a handler."""
+    # Nothing is open at that time. An exception could be taken for the crash of a plugin that is being imported.
+    with signal_handler("SIGTERM", lambda _: os._exit(0)), signal_handler("SIGHUP", lambda _: None):
+        yield
 
 
 def _check_queue(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:

@@ -9,7 +9,7 @@ import signal
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -21,11 +21,12 @@ from kvcore.cli._habits import hint_at_pattern
 from kvcore.cli._output import format_json_line, print_message, show
 from kvcore.environment import LOCAL_URL, decode_text
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
+from kvcore.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.client import Change, ChangePage, Client
 
-__all__ = ("signal_handler", "watch")
+__all__ = ("watch",)
 
 
 def watch(
@@ -72,7 +73,7 @@ def watch(
     position = _Position(cursor_file, after)
     if "*" in prefix:  # ? and brackets are common in real keys
         hint_at_pattern(prefix)
-    with signal_handler(signal.SIGTERM, _exit), open_client(url, token_file) as client:
+    with signal_handler("SIGTERM", _exit), open_client(url, token_file) as client:
         threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
         # Unlike a watch, this request gives up if the URL is wrong.
         now = client.changes(prefix).cursor
@@ -173,24 +174,10 @@ def _exit(*_: object) -> None:
 
 
 @contextmanager
-def signal_handler(signum: signal.Signals, handler: Callable[[int, object], None]) -> Iterator[None]:
-    """Handle a signal inside the context."""
-    previous_handler = signal.signal(signum, handler)
-    try:
-        yield
-    finally:
-        signal.signal(signum, previous_handler)
-
-
-@contextmanager
 def _defer_signals() -> Iterator[None]:
     """Delay Ctrl-C and SIGTERM, so that no command or temporary file is left behind."""
     received: list[int] = []
-
-    def delay(signum: int, _: object) -> None:
-        received.append(signum)
-
-    with signal_handler(signal.SIGINT, delay), signal_handler(signal.SIGTERM, delay):
+    with signal_handler("SIGINT", received.append), signal_handler("SIGTERM", received.append):
         yield
     for signum in received:
         signal.raise_signal(signum)

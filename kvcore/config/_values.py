@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import difflib
 import logging
-import os
 from collections.abc import Container, Iterable, Mapping
-from pathlib import Path
 from typing import Any, get_args
 
 import msgspec
 
 from kvcore.config._layers import SourcedValue, leaves
 from kvcore.config._schema import SettingPath, allows_type, get_secret_path
-from kvcore.environment import decode_text, get_variable_name
+from kvcore.config._secret_files import FileSecret
+from kvcore.environment import get_variable_name
 from kvcore.errors import SettingsError
 from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
 
@@ -59,7 +58,7 @@ def convert_values(
                 )
             path, content, source = (
                 secret,
-                _read_secret(".".join(input_path), content, source),
+                FileSecret(".".join(input_path), content, source),
                 f"{content}, by {source}",
             )
         register_secrets(content)
@@ -115,19 +114,6 @@ def _may_contain_secret(type_: Any) -> bool:
     if isinstance(type_, type) and issubclass(type_, msgspec.Struct | Secret):
         return True
     return any(map(_may_contain_secret, get_args(type_)))
-
-
-def _read_secret(path: str, file: str, source: str) -> Secret:
-    """Read a secret from a file, without the line end."""
-    try:
-        text = decode_text(Path(file).read_bytes())
-    except (OSError, ValueError) as error:
-        # Unless it names a folder that exists, the value may be the secret itself.
-        folder = file.rpartition("/")[0]
-        display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - this one never raises
-        reason = error.strerror if isinstance(error, OSError) else "it is not text"
-        raise SettingsError(f"{path}: the file{display} cannot be read: {reason} (from {source})") from None
-    return Secret(text.removesuffix("\n").removesuffix("\r"))
 
 
 def _suggest_setting(schema: dict[str, Any], path: SettingPath, name: str, table: dict[str, Any]) -> str:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
+import subprocess
+import sys
 import threading
+from contextlib import ExitStack
 from pathlib import Path
 
 import httpx
@@ -95,3 +99,40 @@ def test_a_node_that_stops_loses_no_request() -> None:
         assert "Traceback" not in "".join(node.lines)
     assert writers.lost == []
     assert parse_problem(responses[0]) == (503, "version-not-reached")
+
+
+def test_sighup_reloads_files_and_keeps_requests(tmp_path: Path) -> None:
+    """The log names the files that are in use now, and those that are not."""
+    password, url = tmp_path / "password", tmp_path / "url"
+    password.write_text("first-password")
+    url.write_text("redis://127.0.0.1:1")
+    settings = {"cache.backend": "redis", "cache.redis.url_file": str(url), "cache.redis.password_file": str(password)}
+    with running_node(settings) as node, socket.create_connection(("127.0.0.1", node.port)) as upload:
+        upload.sendall(b"PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n1")
+        password.write_text("second-password")
+        url.write_text("redis://127.0.0.1:2")
+        node.signal(signal.SIGHUP)
+        line = f"SIGHUP: reloaded {password}; could not use {url}"
+        wait_until(lambda: line in "".join(node.lines), timeout_s=60, what="the reload")
+        upload.sendall(b"2")
+        assert upload.recv(100).startswith(b"HTTP/1.1 200")
+
+
+@pytest.mark.parametrize("waits_for", ["its settings", "its store"])
+def test_sigterm_ends_a_node_that_is_starting(waits_for: str, tmp_path: Path) -> None:
+    """It exits with 0. SIGHUP does not end it."""
+    os.mkfifo(config := tmp_path / "kvcore.toml")
+    with socket.create_server(("127.0.0.1", 0)) as database:
+        url = f"postgres://127.0.0.1:{database.getsockname()[1]}/kvcore?connect_timeout=60"
+        command = [sys.executable, "-m", "kvcore.cli", "serve", "--port=0", f"--store={url}", f"--config={config}"]
+        with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process, ExitStack() as stack:
+            stack.callback(process.kill)
+            pipe = stack.enter_context(config.open("w"))  # returns when the node reads it
+            if waits_for == "its store":
+                pipe.close()
+                database.settimeout(60)
+                stack.enter_context(database.accept()[0])
+            process.send_signal(signal.SIGHUP)
+            process.terminate()
+            _, log = process.communicate(timeout=60)
+    assert (process.returncode, "Traceback" in log, "is ready" in log) == (0, False, False), log

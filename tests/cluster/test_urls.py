@@ -12,11 +12,12 @@ from tests.support.fake_node import kvctl
 
 
 @pytest.mark.parametrize("url", ["valkeys://word@h?", "redis://word@h?ssl=true&"])
-def test_urls_of_other_redis_clients(url: str) -> None:
+async def test_urls_of_other_redis_clients(url: str) -> None:
     """The password and the options for TLS reach the driver."""
     connector = Connector(RedisSettings(url=Secret(f"{url}ssl_check_hostname=false")))
     options = connector.client(Address("h", 1)).connection_pool.connection_kwargs
-    assert (options["username"], options["password"], options["tls"].check_hostname) == (None, "word", False)
+    assert await options["credential_provider"].get_credentials_async() == ("word",)
+    assert not options["tls"].content().check_hostname
 
 
 def test_settings_of_the_other_database_are_refused() -> None:

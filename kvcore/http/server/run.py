@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import signal
 import socket
 import time
 from collections.abc import Coroutine
@@ -26,6 +27,8 @@ from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.logs import announce, set_node_name
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
 from kvcore.plugins import PluginRegistry
+from kvcore.reloading import reload_all
+from kvcore.signals import signal_handler
 
 __all__ = ("run_node", "run_worker")
 
@@ -59,9 +62,40 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
 
 def _run(coroutine: Coroutine[Any, Any, None]) -> None:
+    """Run a process. SIGHUP reloads its files. SIGTERM cancels its start; later, the server handles that signal."""
     use_one_heap()
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        runner.run(coroutine)
+        loop = runner.get_loop()
+        task = loop.create_task(coroutine)
+
+        def cancel_start(_: int) -> None:
+            _ignore_sigterm()
+            loop.call_soon_threadsafe(task.cancel)
+
+        async def wait() -> None:
+            await task
+
+        with (
+            signal_handler("SIGHUP", lambda _: loop.call_soon_threadsafe(_reload_files)),
+            signal_handler("SIGTERM", cancel_start),
+        ):
+            try:
+                runner.run(wait())  # it turns a cancellation by Ctrl-C into KeyboardInterrupt
+            except asyncio.CancelledError:
+                announce(f"stopped during the start, process {os.getpid()}")
+
+
+def _ignore_sigterm() -> None:
+    """Keep a further SIGTERM from interrupting the closing of the backends."""
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+
+
+def _reload_files() -> None:
+    results = reload_all()
+    reloaded = ", ".join(path for path, is_loaded in results.items() if is_loaded)
+    refused = ", ".join(path for path, is_loaded in results.items() if not is_loaded)
+    problem = f"; could not use {refused}" if refused else ""
+    announce(f"SIGHUP: reloaded {reloaded or 'no file'}{problem}; other settings need a restart")
 
 
 async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
@@ -70,6 +104,7 @@ async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> No
         async with open_node(resolved, plugins) as node:
             set_node_name(node.tag)
             await NodeServer(node, plugins).serve([listener])
+            _ignore_sigterm()
     announce(f"kvcore has stopped, process {os.getpid()}")
 
 
@@ -82,6 +117,7 @@ async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> 
             try:
                 await WorkerServer(build_worker_app(instance), instance, task).serve([listener])
             finally:
+                _ignore_sigterm()
                 task.cancel()
                 await asyncio.wait([task])
             if not task.cancelled() and (error := task.exception()) is not None:

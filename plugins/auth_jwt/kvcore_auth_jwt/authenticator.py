@@ -14,8 +14,8 @@ import jwt
 import msgspec
 
 from kvcore.access import Grant, Scope
-from kvcore.auth.reloading import ReloadedFile
 from kvcore.errors import SettingsError
+from kvcore.reloading import ReloadedFile
 from kvcore_auth_jwt.keyset import KeySet, build_key_parser
 from kvcore_auth_jwt.settings import JwtSettings
 

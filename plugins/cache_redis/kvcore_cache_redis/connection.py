@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from redis.asyncio import ConnectionPool, Redis
 from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
+from redis.credentials import CredentialProvider
 
 from kvcore.errors import SettingsError
+from kvcore.reloading import ReloadedFiles
 from kvcore.secret import Secret
 from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address, RedisSettings
@@ -32,26 +36,19 @@ class Connector:
         url = settings.parsed_url
         if url is None and not settings.sentinels:
             raise SettingsError("set cache.redis.sentinels, or cache.redis.url for a single server")
-        username, password = settings.username, settings.password
-        if to_sentinels:
-            username, password = settings.sentinel_username, settings.sentinel_password
-        elif url is not None:
-            username, password = url.username or username, url.password or password
-            if password is None and url.username:  # redis-cli reads redis://text@host like this
-                username, password = settings.username, Secret(url.username)
         self._options: dict[str, Any] = {
+            "credential_provider": _Credentials(settings, to_sentinels=to_sentinels),
             "protocol": 2,  # needs no HELLO
             "driver_info": None,
             "decode_responses": True,
             "socket_timeout": None,
             "socket_connect_timeout": self.timeout_s,  # also limits how long closing takes
         }
-        if password is not None:
-            self._options |= {"username": username, "password": password.reveal()}
         if not to_sentinels:
             self._options["db"] = settings.database or (url.database if url else 0)
         if settings.tls or (url and url.tls):
-            self._options |= {"connection_class": _TlsConnection, "tls": _tls_context(settings)}
+            tls = ReloadedFiles(filter(None, _tls_files(settings)), partial(_tls_context, settings))
+            self._options |= {"connection_class": _TlsConnection, "tls": tls}
 
     def client(self, address: Address) -> Redis:
         """Return a client, which connects when it is used. Close it with `close`."""
@@ -62,22 +59,59 @@ class Connector:
         return Redis.from_pool(ConnectionPool(host=address.host, port=address.port, **self._options))
 
 
-class _TlsConnection(SSLConnection):
-    """A connection with a given TLS context. redis-py would read the certificates again for each connection."""
+class _Credentials(CredentialProvider):
+    """The user and the password that the settings have now. redis-py asks for them when it connects."""
 
-    def __init__(self, tls: ssl.SSLContext, **options: Any) -> None:
+    def __init__(self, settings: RedisSettings, *, to_sentinels: bool) -> None:
+        self._settings = settings
+        self._to_sentinels = to_sentinels
+
+    def _read(self) -> tuple[str | None, Secret | None]:
+        """Return the user and the password."""
+        settings = self._settings
+        if self._to_sentinels:
+            return settings.sentinel_username, settings.sentinel_password
+        if (url := settings.parsed_url) is None:
+            return settings.username, settings.password
+        password = url.password or settings.password
+        if password is None and url.username:  # redis-cli reads redis://text@host like this
+            return settings.username, Secret(url.username)
+        return url.username or settings.username, password
+
+    async def get_credentials_async(self) -> Any:
+        """Return the arguments of AUTH. Without any, redis-py does not send it."""
+        username, password = self._read()
+        if password is None:
+            return ()
+        return (username, password.reveal()) if username else tuple(filter(None, [password.reveal()]))
+
+
+class _TlsConnection(SSLConnection):
+    """A connection with a shared TLS context. redis-py would read the certificates again for each connection."""
+
+    def __init__(self, tls: ReloadedFiles[ssl.SSLContext], **options: Any) -> None:
         super().__init__(**options)
-        self.ssl_context.context = tls
+        self._tls = tls
+
+    def _connection_arguments(self) -> Mapping[str, Any]:
+        self.ssl_context.context = self._tls.content()
+        return super()._connection_arguments()
+
+
+def _tls_files(settings: RedisSettings) -> tuple[str | None, str | None, str | None]:
+    """Return the files of the authorities, the certificate and its key."""
+    ca_file, cert_file, key_file = settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file
+    if url := settings.parsed_url:
+        return url.ca_file or ca_file, url.cert_file or cert_file, url.key_file or key_file
+    return ca_file, cert_file, key_file
 
 
 def _tls_context(settings: RedisSettings) -> ssl.SSLContext:
-    ca_file, cert_file, key_file = settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file
-    if url := settings.parsed_url:
-        ca_file, cert_file, key_file = url.ca_file or ca_file, url.cert_file or cert_file, url.key_file or key_file
+    url, (ca_file, cert_file, key_file) = settings.parsed_url, _tls_files(settings)
     try:
         context = ssl.create_default_context(cafile=ca_file)
         if cert_file is not None:
-            context.load_cert_chain(cert_file, key_file)
+            context.load_cert_chain(cert_file, key_file, password="")  # never ask on the terminal
     except OSError as error:
         raise SettingsError(
             "a file in cache.redis.tls_ca_file, cache.redis.tls_cert_file or cache.redis.tls_key_file"

@@ -151,7 +151,7 @@ def tls_context(settings: RabbitSettings) -> ssl.SSLContext | None:
         context = ssl.create_default_context(cafile=settings.tls_ca_file or None)
         if settings.tls_cert_file or settings.tls_key_file:
             setting = "tls_cert_file"
-            context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None)
+            context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None, password="")  # never ask
     except OSError as error:
         raise SettingsError(f"queue.rabbitmq.{setting}: cannot use {getattr(settings, setting)}: {error}") from error
     return context

@@ -6,10 +6,10 @@ import asyncio
 import itertools
 import logging
 import random
-import ssl
 import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
+from functools import partial
 from typing import ClassVar, Final, NamedTuple, get_args
 
 from kvcore.backends import (
@@ -27,6 +27,7 @@ from kvcore.backends import (
 )
 from kvcore.errors import UnavailableError
 from kvcore.model import Mutation
+from kvcore.reloading import ReloadedFiles
 from kvcore_queue_rabbitmq import CAPABILITIES
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import RabbitConsumer, UnackedCounter
@@ -67,9 +68,11 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
-    def __init__(self, settings: RabbitSettings, tls: ssl.SSLContext | None, idle_s: float) -> None:
-        self._settings = settings
-        self._tls = tls
+    def __init__(self, settings: RabbitSettings, idle_s: float) -> None:
+        self._read_settings = settings.expanded  # the password in its URL may change
+        self._settings = settings = settings.expanded()
+        files = (settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file) if settings.tls else ()
+        self._tls = ReloadedFiles(filter(None, files), partial(tls_context, settings))
         self._idle_s = idle_s
         self._consumers: set[RabbitConsumer] = set()
         self._session: Session | None = None
@@ -109,11 +112,11 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
 
         Raises `UnavailableError` or `TimeoutError` then.
         """
-        settings, loop = self._settings, asyncio.get_running_loop()
+        settings, tls, loop = self._read_settings(), self._tls.content(), asyncio.get_running_loop()
         async with (
             asyncio.timeout(settings.connect_timeout_s) as deadline,
-            connect(settings, host, self._tls) as publisher_connection,
-            connect(settings, host, self._tls) as consumer_connection,
+            connect(settings, host, tls) as publisher_connection,
+            connect(settings, host, tls) as consumer_connection,
         ):
             deadline.reschedule(loop.time() + settings.connect_timeout_s)
             if self._has_declared:
@@ -202,7 +205,8 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
         return connection.server
 
     async def servers(self) -> Sequence[ServerState]:
-        return await asyncio.gather(*(ask_broker(self._settings, host, self._tls) for host in self._settings.hosts))
+        settings, tls = self._read_settings(), self._tls.content()
+        return await asyncio.gather(*(ask_broker(settings, host, tls) for host in settings.hosts))
 
     async def stats(self) -> QueueStats:
         _, connection, unacked_counter, _ = self.session
@@ -232,8 +236,7 @@ async def open_rabbitmq(settings: RabbitSettings, *, idle_s: float = 5.0) -> Asy
     Raises `SettingsError` for unusable TLS files.
     """
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
-    settings = settings.expanded()
-    queue = RabbitQueue(settings, tls_context(settings), idle_s)
+    queue = RabbitQueue(settings, idle_s)
     connect_task = asyncio.create_task(queue.stay_connected())
     try:
         with suppress(TimeoutError):

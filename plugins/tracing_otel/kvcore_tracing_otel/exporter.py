@@ -20,8 +20,9 @@ from opentelemetry.sdk.resources import Resource
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, SpanExportResult
 from opentelemetry.sdk.trace.sampling import DEFAULT_ON
-from requests import Session
+from requests import PreparedRequest, Session
 
+from kvcore.errors import SettingsError
 from kvcore_tracing_otel.settings import OtelSettings, parse_headers
 from kvcore_tracing_otel.tracer import OtelTracer
 
@@ -49,9 +50,8 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
     exporter = _LogOnceExporter(
         OTLPSpanExporter(
             endpoint=settings.endpoint,
-            headers=parse_headers(settings),
             timeout=_EXPORT_TIMEOUT_S,
-            session=_build_session(settings.endpoint),
+            session=_build_session(settings),
         )
     )
     release = version("kvcore")
@@ -76,12 +76,27 @@ async def open_tracer(settings: OtelSettings, node: str) -> AsyncIterator[OtelTr
         await _close(provider, exporter)
 
 
-def _build_session(endpoint: str) -> Session | None:
-    """Return a session that bypasses proxies for a local collector, or None to use the exporter's default."""
-    if urlsplit(endpoint).hostname not in ("localhost", "127.0.0.1", "::1"):
+def _build_session(settings: OtelSettings) -> Session | None:
+    """Return a session that sends the current headers, and bypasses proxies for a local collector.
+
+    None: the exporter's default will do.
+    """
+    is_local = urlsplit(settings.endpoint).hostname in ("localhost", "127.0.0.1", "::1")
+    if not (is_local or settings.headers):
         return None
+    headers = parse_headers(settings)
+
+    def add_headers(request: PreparedRequest) -> PreparedRequest:
+        nonlocal headers
+        try:
+            headers = parse_headers(settings)  # their file may have changed
+        except SettingsError as error:
+            logger.warning("%s; the old headers stay valid", error)
+        request.headers.update(headers)
+        return request
+
     session = Session()
-    session.trust_env = False
+    session.trust_env, session.auth = not is_local, add_headers
     return session
 
 

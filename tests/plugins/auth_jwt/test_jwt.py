@@ -358,7 +358,7 @@ async def test_a_broken_file_leaves_the_keys_in_force(
     provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, content: str | None
 ) -> None:
     """If the file breaks or disappears, tokens are still accepted; the failure is logged and counted once."""
-    monkeypatch.setattr("kvcore.auth.reloading._INTERVAL_S", 0.0)
+    monkeypatch.setattr("kvcore.reloading._INTERVAL_S", 0.0)
     failures: list[None] = []
     settings = JwtSettings(keys=str(provider.file), issuer="https://id.example", audience="kvcore")
     token = key.sign({"exp": 4_000_000_000, "nbf": None, "iat": None})

@@ -21,6 +21,7 @@ from kvcore.testing.waiting import eventually
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import open_redis
 from kvcore_cache_redis.doctor import diagnose
+from tests.plugins.rotation import copy_certificates, responds
 
 pytestmark = pytest.mark.slow
 
@@ -169,6 +170,17 @@ async def test_finds_dead_servers_and_a_missing_majority(
         return {process.address for process in dead} <= addresses and errors.count(survivor) == 2
 
     await eventually(reports_all_errors, timeout_s=60, what="all errors")
+
+
+async def test_replaced_certificates_are_used(start_redis: StartRedis, certificates: Path, tmp_path: Path) -> None:
+    """The cache starts with an authority and a certificate that do not work."""
+    options = ("--tls-cert-file", "server.crt", "--tls-key-file", "server.key", "--tls-ca-cert-file", "ca.crt")
+    secure = start_redis(*(word if word[0] == "-" else str(certificates / word) for word in options), tls=True)
+    files = copy_certificates(certificates, tmp_path, "other", "stranger")
+    async with open_redis(RedisSettings(url=Secret(f"rediss://{secure.address}"), **files)) as cache:
+        assert not await responds(cache)
+        copy_certificates(certificates, tmp_path, "ca", "client")
+        await eventually(lambda: responds(cache), timeout_s=60)
 
 
 async def test_tls_needs_trust_in_both_directions(

@@ -24,6 +24,7 @@ from kvcore_queue_rabbitmq import FACTORY, RabbitSettings
 from kvcore_queue_rabbitmq.doctor import diagnose
 from kvcore_queue_rabbitmq.queue import RabbitQueue
 from tests.plugins.queue_rabbitmq.queue_operations import REJECTED, accepts_write, connected_queue, next_delivery
+from tests.plugins.rotation import copy_certificates, responds
 from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow
@@ -171,6 +172,16 @@ async def test_works_over_tls(tls_settings: RabbitSettings) -> None:
         async with connected_queue(settings) as queue:
             assert "RabbitMQ" in await queue.ping()
         assert await problems(settings, "host") == []
+
+
+@pytest.mark.servers
+async def test_replaced_certificates_are_used(tls_settings: RabbitSettings, certificates: Path, tmp_path: Path) -> None:
+    """The queue starts with an authority and a certificate that do not work."""
+    files = copy_certificates(certificates, tmp_path, "other", "stranger")
+    async with FACTORY.open(msgspec.structs.replace(tls_settings, **files)) as queue:
+        assert not await responds(queue)
+        copy_certificates(certificates, tmp_path, "ca", "client")
+        await eventually(lambda: responds(queue), timeout_s=60)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 
 import httpx
@@ -15,10 +16,12 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTrace
 
 from deploy.servers.nodes import running_node
 from kvcore.config import resolve
+from kvcore.config._secret_files import FileSecret
 from kvcore.errors import SettingsError
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.plugins import load_plugins
+from kvcore.reloading import reload_all
 from kvcore.secret import Secret
 from kvcore.testing.waiting import eventually
 from kvcore.tracing import Tracer, get_trace_id, is_sampled, parse_traceparent, should_sample
@@ -195,6 +198,16 @@ async def test_sends_headers_and_never_logs_them(collector: Collector, caplog: p
     assert (headers["authorization"], headers["x-tenant"]) == ("Bearer s3cret", "one")
     assert "403" in caplog.text
     assert "s3cret" not in caplog.text
+
+
+async def test_headers_follow_their_file(collector: Collector, tmp_path: Path) -> None:
+    """They often have a token."""
+    (file := tmp_path / "headers").write_text("authorization=first")
+    async with collector.tracer(headers=FileSecret("tracing.otel.headers_file", str(file), "a test")) as tracer:
+        file.write_text("authorization=second")
+        reload_all()
+        tracer.begin("work", "server", (), {}).end({})
+    assert collector.headers[0]["authorization"] == "second"
 
 
 @pytest.mark.slow

@@ -1,0 +1,73 @@
+"""Secrets that come from a file, and follow its changes."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Final
+
+from kvcore.environment import decode_text
+from kvcore.errors import SettingsError
+from kvcore.reloading import ReloadedFiles
+from kvcore.secret import Secret, register_secrets
+
+__all__ = ("FileSecret",)
+
+_CREDENTIALS: Final = re.compile(r"(?<=://)[^/@]*@|(?<=[?&])(?:user|username|password)=[^&]*")
+_VALID_CREDENTIALS: Final = re.compile(r"(?:[\w.~!$&'()*+,;=:-]|%(?!00)[0-9A-Fa-f]{2})*@?", re.ASCII)
+"""What RFC 3986 allows, and so every driver takes."""
+
+
+class FileSecret(Secret):
+    """The content of a file, without its line end. `setting` names the file, and `source` says where it was set.
+
+    Raises:
+        SettingsError: the file cannot be read.
+    """
+
+    __slots__ = ("_files",)
+
+    def __init__(self, setting: str, file: str, source: str) -> None:
+        first: str | None = None
+
+        def load() -> str:
+            text = _read_text(setting, file, source)
+            register_secrets(Secret(text))
+            if first is not None and text != first:
+                _check_replacement(setting, first, text)
+            return text
+
+        self._files = ReloadedFiles([file], load)
+        super().__init__(first := self._files.content())
+
+    def reveal(self) -> str:
+        """Return what the file has now, or its last usable content."""
+        return self._files.content()
+
+
+def _read_text(setting: str, file: str, source: str) -> str:
+    try:
+        text = decode_text(Path(file).read_bytes())
+    except (OSError, ValueError) as error:
+        # Unless it names a folder that exists, the value may be the secret itself.
+        folder = file.rpartition("/")[0]
+        display = f" {file!r}" if os.path.isdir(folder) else ""  # noqa: PTH112 - this one never raises
+        reason = error.strerror if isinstance(error, OSError) else "it is not text"
+        raise SettingsError(f"{setting}: the file{display} cannot be read: {reason} (from {source})") from None
+    return text.removesuffix("\n").removesuffix("\r")
+
+
+def _check_replacement(setting: str, first: str, text: str) -> None:
+    """Raise SettingsError if a running process cannot switch to a text.
+
+    With another server or database in a URL, old and new connections would reach different data.
+    """
+    if not text:
+        raise SettingsError(f"{setting}: the file is empty")
+    if not setting.endswith(".url_file"):
+        return
+    if _CREDENTIALS.sub("", text).strip() != _CREDENTIALS.sub("", first).strip():
+        raise SettingsError(f"{setting}: only the user and the password of a URL can change without a restart")
+    if not all(map(_VALID_CREDENTIALS.fullmatch, _CREDENTIALS.findall(text.strip()))):
+        raise SettingsError(f"{setting}: percent-encode the special characters of the user and the password")

@@ -1,0 +1,125 @@
+"""Files that are read again after each change, so that secrets and certificates can be replaced without a restart."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any, Final, Generic, TypeVar
+from weakref import WeakSet
+
+from kvcore.errors import SettingsError
+
+__all__ = ("ReloadedFile", "ReloadedFiles", "reload_all")
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_INTERVAL_S: Final = 1.0
+_in_use: Final[WeakSet[ReloadedFiles[Any]]] = WeakSet()
+
+
+class ReloadedFiles(Generic[T]):
+    """What `load` makes of some files, such as a TLS context.
+
+    `content` checks the files at most once a second. If one is missing or broken, the old content stays valid,
+    `on_error` is called, and the log says why. The files should be small and on a local disk, since they are read in
+    the event loop. Replace each by renaming a new file.
+    """
+
+    def __init__(
+        self,
+        paths: Iterable[str],
+        load: Callable[[], T],
+        *,
+        on_error: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        """Read the files.
+
+        Raises:
+            SettingsError: `load` refuses them. Its message must not repeat their content.
+        """
+        self.paths = () if any(map(_is_pipe, paths := tuple(paths))) else paths
+        self._load = load
+        self._on_error = on_error
+        self._clock = clock
+        self._next_check_at = clock() + _INTERVAL_S
+        self._signatures = list(map(_read_signature, self.paths))
+        self._content = load()
+        self._problem = ""
+        _in_use.add(self)
+
+    def content(self) -> T:
+        """Return the content. It is the same object until the files are read again."""
+        now = self._clock()
+        if now >= self._next_check_at:
+            self._next_check_at = now + _INTERVAL_S
+            has_changed = list(map(_read_signature, self.paths)) != self._signatures
+            # A read may also fail for a moment, as when the process has too many open files.
+            if (has_changed or self._problem) and self.reload(is_retry=not has_changed):
+                logger.info("read the new %s", ", ".join(self.paths))
+        return self._content
+
+    def reload(self, *, is_retry: bool = False) -> bool:
+        """Read the files now. Return False if the old content stays valid. A retry does not report that again."""
+        self._signatures, self._problem = list(map(_read_signature, self.paths)), ""
+        try:
+            self._content = self._load()
+        except SettingsError as error:
+            self._problem = str(error)
+        except Exception as error:  # noqa: BLE001 - a bug in the parser; its message may have a secret
+            self._problem = f"{', '.join(self.paths)} cannot be parsed ({type(error).__name__})"
+        if self._problem and not is_retry:
+            self._on_error()
+            logger.error("%s; the old content stays valid", self._problem)
+        return not self._problem
+
+
+class ReloadedFile(ReloadedFiles[T]):
+    """What `parse` makes of the bytes of one file."""
+
+    def __init__(
+        self,
+        path: str,
+        parse: Callable[[bytes], T],
+        *,
+        on_error: Callable[[], None] = lambda: None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        super().__init__([path], lambda: parse(_read(path)), on_error=on_error, clock=clock)
+
+
+def reload_all() -> dict[str, bool]:
+    """Read all files that this process uses. Return for each path whether its content is now in use."""
+    results: dict[str, bool] = {}
+    for files in [files for files in _in_use if files.paths]:
+        is_loaded = files.reload()
+        results |= {path: is_loaded and results.get(path, True) for path in files.paths}
+    return dict(sorted(results.items()))
+
+
+def _read(path: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise SettingsError(f"the file {path} cannot be read: {error.strerror}") from None
+
+
+def _is_pipe(path: str) -> bool:
+    """Return True for a file that can be read only once. Another read would wait forever."""
+    try:
+        return Path(path).is_fifo()
+    except OSError:
+        return False
+
+
+def _read_signature(path: str) -> tuple[int, ...] | None:
+    """Return values that differ after every change of a file. None: it does not exist."""
+    try:
+        stat = Path(path).stat()
+    except (OSError, ValueError):
+        return None
+    return stat.st_ino, stat.st_size, stat.st_mtime_ns, stat.st_ctime_ns
