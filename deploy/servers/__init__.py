@@ -21,7 +21,7 @@ from deploy.servers.group import MissingServerError, ServerGroup
 from deploy.servers.nginx import NginxProxy
 from deploy.servers.nodes import NodeProcess
 from deploy.servers.pgbouncer import PgBouncer
-from deploy.servers.postgresql import PostgresServer
+from deploy.servers.postgresql import PostgresServer, ReplicatedPostgres
 from deploy.servers.process import ServerError, ServerProcess
 from deploy.servers.rabbitmq import RabbitCluster
 from deploy.servers.redis import RedisServers
@@ -37,6 +37,7 @@ __all__ = (
     "PostgresServer",
     "RabbitCluster",
     "RedisServers",
+    "ReplicatedPostgres",
     "ServerError",
     "ServerGroup",
     "ServerProcess",

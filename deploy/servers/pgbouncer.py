@@ -10,7 +10,7 @@ from pathlib import Path
 from deploy.servers.database import Database
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.postgresql import server_user
+from deploy.servers.postgresql import PostgresServer, server_user
 from deploy.servers.process import ServerProcess, clean_environment, run_tool
 
 __all__ = ("PgBouncer",)
@@ -20,7 +20,7 @@ class PgBouncer(Database):
     """PgBouncer in transaction mode, for all databases of a running server. It can be used in place of that server.
 
     Args:
-        server: The PostgreSQL server.
+        server: The PostgreSQL server. Of a pair, PgBouncer uses the first one until you call `follow`.
         folder: See `ServerGroup`.
         settings: More lines for pgbouncer.ini, such as {"default_pool_size": 1}.
     """
@@ -34,26 +34,26 @@ class PgBouncer(Database):
         self._server = server
         self.user, self.password = server.user, server.password
         port, owner = free_port(), server_user()
-        users, config = self.folder / "users.txt", self.folder / "pgbouncer.ini"
+        users, self._config = self.folder / "users.txt", self.folder / "pgbouncer.ini"
         users.touch(mode=0o600)
         users.write_text(f'"{self.user}" "{self.password}"\n')
-        options = {
+        self._options = {
             "listen_addr": HOST,
             "listen_port": port,
             "unix_socket_dir": "",
             "auth_type": "scram-sha-256",
             "auth_file": users,
+            "admin_users": self.user,
             "pool_mode": "transaction",
             "server_round_robin": 1,  # reveals a client that depends on its session
             "server_login_retry": 1,
             **(settings or {}),
         }
-        lines = ["[databases]", f"* = host={HOST} port={server.nodes[0].port}", "[pgbouncer]"]
-        config.write_text("\n".join([*lines, *(f"{name} = {value}" for name, value in options.items()), ""]))
+        self._write_config(server.nodes[0])
         if owner is not None:
-            for path in (users, config):
+            for path in (users, self._config):
                 shutil.chown(path, owner)
-        command = [self._pgbouncer, str(config)]
+        command = [self._pgbouncer, str(self._config)]
         self.processes = self.nodes = (
             ServerProcess("pgbouncer", command, folder=self.folder, port=port, is_ready=self._is_listening, user=owner),
         )
@@ -75,8 +75,23 @@ class PgBouncer(Database):
         """Run a statement directly on the server."""
         return self._server.execute(statement)
 
+    def follow(self, target: ServerProcess) -> None:
+        """Send new transactions to another server, as an operator does after a failover. Clients stay connected.
+
+        Raises:
+            ServerError: PgBouncer does not respond.
+        """
+        assert isinstance(self._server, PostgresServer)
+        self._write_config(target)
+        self._server.execute_on(self.nodes[0], "RELOAD", database="pgbouncer")
+
     def wait_until_healthy(self) -> None:
         """Do nothing: there is only one process."""
+
+    def _write_config(self, target: ServerProcess) -> None:
+        lines = ["[databases]", f"* = host={target.host} port={target.port}", "[pgbouncer]"]
+        lines += [f"{name} = {value}" for name, value in self._options.items()]
+        self._config.write_text("\n".join([*lines, ""]))
 
     def _is_listening(self) -> bool:
         with socket.create_connection((HOST, self.nodes[0].port), timeout=2):

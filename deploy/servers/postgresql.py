@@ -1,4 +1,4 @@
-"""A PostgreSQL server, used if CockroachDB is not installed."""
+"""A PostgreSQL server, used if CockroachDB is not installed, and a pair of them that can fail over."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ import secrets
 import shutil
 import signal
 from pathlib import Path
+from typing import ClassVar
 
 from deploy.servers.database import Database
-from deploy.servers.group import find_executable
+from deploy.servers.group import find_executable, start_together
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.process import ServerError, ServerProcess, clean_environment, get_group_id, run_tool
+from deploy.servers.process import ServerError, ServerProcess, clean_environment, get_group_id, run_tool, wait_until
 
-__all__ = ("PostgresServer", "server_user")
+__all__ = ("PostgresServer", "ReplicatedPostgres", "server_user")
 
 _SETTINGS = {
     "listen_addresses": HOST,
@@ -23,6 +24,11 @@ _SETTINGS = {
     "shared_buffers": "64MB",
     "log_min_messages": "warning",
 }
+_REPLICATION_SETTINGS = {
+    "wal_keep_size": "256MB",  # lets a standby catch up after it was down
+    "wal_retrieve_retry_interval": "500ms",  # commits wait until the standby has connected again
+}
+_REPLICATION_TIMEOUT_S = 60.0
 
 
 class PostgresServer(Database):
@@ -34,12 +40,15 @@ class PostgresServer(Database):
 
     kind = "postgresql"
     user = "kvcore"
+    _names: ClassVar[tuple[str, ...]] = ("postgresql",)
+    _settings: ClassVar[dict[str, str]] = _SETTINGS
 
     def __init__(self, folder: Path | None = None) -> None:
         super().__init__(folder)
         self.password: str = secrets.token_hex(16)
         self._owner = server_user()
-        self.processes = self.nodes = (self._node(self.folder / "postgresql", free_port()),)
+        self.processes = self.nodes = tuple(map(self._node, self._names))
+        self.primary = self.nodes[0]
 
     @property
     def version(self) -> str:
@@ -47,35 +56,50 @@ class PostgresServer(Database):
         return "PostgreSQL " + self.execute("SHOW server_version").split()[0]
 
     def execute(self, statement: str) -> str:  # noqa: D102 - documented in the base class
-        command = [self._psql, "--no-psqlrc", "--no-password", "--tuples-only", "--no-align", "--quiet"]
+        return self.execute_on(self.primary, statement)
+
+    def execute_on(self, node: ServerProcess, statement: str, *, database: str = "postgres") -> str:
+        """Run one SQL statement on the given server, and return the rows that it prints.
+
+        Raises:
+            ServerError: the server does not respond, or the statement has failed.
+        """
+        command = [
+            self._psql,
+            f"--dbname={database}",
+            "--no-psqlrc",
+            "--no-password",
+            "--tuples-only",
+            "--no-align",
+            "--quiet",
+        ]
         command += ["--set=ON_ERROR_STOP=1", f"--command={statement}"]
-        return run_tool(command, environment=self._environment, folder=self.folder)
+        return run_tool(command, environment=self._environment(node), folder=self.folder)
 
-    @property
-    def _environment(self) -> dict[str, str]:
-        (node,) = self.nodes
+    def _environment(self, node: ServerProcess) -> dict[str, str]:
         access = {"PGHOST": node.host, "PGPORT": str(node.port), "PGUSER": self.user, "PGPASSWORD": self.password}
-        return clean_environment(self.folder) | access | {"PGDATABASE": "postgres", "PGCONNECT_TIMEOUT": "2"}
+        return clean_environment(self.folder) | access | {"PGCONNECT_TIMEOUT": "2"}
 
-    def _node(self, folder: Path, port: int) -> ServerProcess:
+    def _node(self, name: str) -> ServerProcess:
+        folder, port = self.folder / name, free_port()
         command = [self._postgres, "-D", str(folder / "data"), "-p", str(port)]
-        for name, value in _SETTINGS.items():
-            command += ["-c", f"{name}={value}"]
-        return ServerProcess(
-            "postgresql",
+        for setting, value in self._settings.items():
+            command += ["-c", f"{setting}={value}"]
+        node: ServerProcess = ServerProcess(
+            name,
             command,
             folder=folder,
             port=port,
-            is_ready=lambda: self.execute("SELECT 1") == "1",
+            is_ready=lambda: self.execute_on(node, "SELECT 1") == "1",
             user=self._owner,
             stop_signal=signal.SIGINT,  # unlike SIGTERM, does not wait for clients to disconnect
         )
+        return node
 
     def launch(self) -> None:  # noqa: D102 - documented in the base class
-        (node,) = self.nodes
-        if not (node.folder / "data").exists():
-            self._initialise(node.folder)
-        super().launch()
+        if not (self.primary.folder / "data").exists():
+            self._initialise(self.primary.folder)
+        self.primary.start(wait=False)
 
     def wait_until_healthy(self) -> None:  # noqa: D102 - documented in the base class
         if not self.execute(f"SELECT 1 FROM pg_database WHERE datname = '{self.database}'"):  # noqa: S608 - a constant
@@ -109,6 +133,111 @@ class PostgresServer(Database):
         search_path = os.pathsep.join(str(path) for path in versions)
         self._postgres, self._initdb, self._psql = (
             find_executable(name, package="postgresql", first=search_path) for name in ("postgres", "initdb", "psql")
+        )
+
+
+class ReplicatedPostgres(PostgresServer):
+    """A PostgreSQL primary with a synchronous standby. Nothing fails over by itself.
+
+    A failover looks like this::
+
+        with ReplicatedPostgres() as postgres:
+            postgres.primary.kill()
+            postgres.promote()
+            postgres.start_former_primary()  # two primaries
+            postgres.rejoin()  # ready for the next failover
+
+    `nodes` and `hosts` keep their order. `execute` uses the current primary. `restore` includes `rejoin`.
+
+    Attributes:
+        primary: The server with the newest timeline.
+        standby: The other server. Between `promote` and `rejoin`, this is the former primary.
+        has_standby: Whether the other server was made a standby, and no promotion came after that.
+    """
+
+    _names = ("postgresql-1", "postgresql-2")
+    _settings = _SETTINGS | _REPLICATION_SETTINGS
+
+    def __init__(self, folder: Path | None = None) -> None:
+        super().__init__(folder)
+        self.standby = self.nodes[1]
+        self.has_standby = False
+
+    def promote(self) -> None:
+        """Make the standby the primary. It commits without a standby until `rejoin`.
+
+        This does not stop the former primary. If that still runs, it serves reads, and its commits wait.
+
+        Raises:
+            ServerError: there is no standby, or it does not respond.
+        """
+        if self.execute_on(self.standby, "SELECT pg_promote()") != "t":
+            raise ServerError(f"{self.standby.name} was not promoted\n{self.standby.log_tail()}")
+        self.primary, self.standby, self.has_standby = self.standby, self.primary, False
+
+    def start_former_primary(self) -> None:
+        """Run the former primary on its old timeline, and let it commit without a standby.
+
+        Raises:
+            ServerError: there was no promotion, or the server did not start.
+        """
+        if self.has_standby:
+            raise ServerError("there is no former primary: promote the standby first")
+        self.standby.resume()
+        self.standby.start()
+        self._set_standby_names(self.standby, "")
+
+    def rejoin(self) -> None:
+        """Replace the other server's data with a copy of the primary, and make it the synchronous standby.
+
+        Raises:
+            ServerError: the primary does not respond, or the standby did not catch up in time.
+        """
+        folder = self.standby.folder
+        self._set_standby_names(self.primary, "")  # the copy inherits this, so it can commit after its promotion
+        self.standby.kill()
+        folder.mkdir(exist_ok=True)
+        if self._owner is not None:
+            shutil.chown(folder, self._owner, get_group_id(self._owner))
+        shutil.rmtree(folder / "data", ignore_errors=True)
+        command = [self._basebackup, f"--pgdata={folder / 'data'}", "--write-recovery-conf", "--checkpoint=fast"]
+        command += ["--no-password", "--no-sync", "--no-manifest"]
+        run_tool(command, environment=self._environment(self.primary), folder=folder, user=self._owner)
+        self.standby.start()
+        self._set_standby_names(self.primary, "*")
+        self.has_standby = True
+        self._wait_for_standby()
+
+    def wait_until_healthy(self) -> None:
+        """Wait until the standby has every commit. After `promote`, only the primary counts."""
+        if self.has_standby:
+            self._wait_for_standby()
+        super().wait_until_healthy()
+
+    def _start_processes(self) -> None:
+        self.launch()
+        start_together(self.nodes if self.has_standby else [self.primary])
+        if not self.has_standby:
+            self.rejoin()
+
+    def _set_standby_names(self, node: ServerProcess, names: str) -> None:
+        self.execute_on(node, f"ALTER SYSTEM SET synchronous_standby_names = '{names}'")
+        self.execute_on(node, "SELECT pg_reload_conf()")
+
+    def _wait_for_standby(self) -> None:
+        def wait_for(condition: str, what: str) -> None:
+            query = f"SELECT 1 FROM pg_stat_replication WHERE {condition}"  # noqa: S608 - no input of a user
+            wait_until(lambda: bool(self.execute(query)), timeout_s=_REPLICATION_TIMEOUT_S, what=what)
+
+        wait_for("sync_state = 'sync' AND state = 'streaming'", "the standby is synchronous")
+        # Earlier commits did not wait for it.
+        position = self.execute("SELECT pg_current_wal_flush_lsn()")
+        wait_for(f"flush_lsn >= '{position}'", "the standby has every commit")
+
+    def _find_executables(self) -> None:
+        super()._find_executables()
+        self._basebackup = find_executable(
+            "pg_basebackup", package="postgresql", first=str(Path(self._postgres).parent)
         )
 
 
