@@ -37,7 +37,7 @@ STANDARD_TERMS: Final = {  # these also match parts of snake_case and CamelCase 
 EXCEPTIONS: Final = {  # path: the text that may stay there
     r"^CHANGELOG\.md$|/migrations/": ".+",
     r"^pyproject\.toml$": '"ERA"',  # a rule of ruff
-    "": r"(kvcore|namespace[>}])[. ]era\b",  # names stored in Redis
+    "": r"(kvcore|namespace[>}]|`)[. ]era\b",  # names stored in Redis
 }
 EXCLUDED: Final = (
     ":(exclude)scripts/wording.py",

@@ -248,6 +248,14 @@ groups:
           summary: "Processes that cannot reach the store: {{ $value }}. Only cached keys can be read; accepted writes wait in the queue"
           runbook_url: docs/operations.md#kvcorestoredown
 
+      - alert: KvcoreServerDanger
+        expr: count by (tier) (kvcore_backend_warnings > 0) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.tier }} has a second primary, or a setting that can lose data"
+          runbook_url: docs/operations.md#kvcoreserverdanger
+
       - alert: KvcoreBackendErrors
         expr: >-
           sum by (tier, operation) (rate(kvcore_backend_call_duration_seconds_count{outcome=~"unavailable|timeout|fault"}[5m]))

@@ -182,6 +182,22 @@ tests:
               summary: Versions are 5.5s ahead of the clock of node-1:8000
               runbook_url: docs/operations.md#kvcoreclockahead
 
+  # Ends when the warning is gone.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_backend_warnings{job="kvcore-node", instance="node-1:8000", tier="store"}'
+        values: '0x10 1x5 0x10'
+    alert_rule_test:
+      - {eval_time: 11m, alertname: KvcoreServerDanger, exp_alerts: []}
+      - eval_time: 12m
+        alertname: KvcoreServerDanger
+        exp_alerts:
+          - exp_labels: {tier: store, severity: warning}
+            exp_annotations:
+              summary: The store has a second primary, or a setting that can lose data
+              runbook_url: docs/operations.md#kvcoreserverdanger
+      - {eval_time: 18m, alertname: KvcoreServerDanger, exp_alerts: []}
+
   # Ends an hour after the last error.
   - interval: 1m
     input_series:

@@ -38,7 +38,9 @@ from kvcore.backends.changelog import (
     build_change_record,
 )
 from kvcore.backends.factory import BackendFactory, Diagnosis, Finding, Kind, LazyImport, require
+from kvcore.backends.identity import STORE_UNKNOWN, IdentityTracker, StoreIdentity, derive_store_id
 from kvcore.backends.key_range import KeyRange
+from kvcore.backends.migrations import may_use_schema, read_oldest_version
 from kvcore.backends.queue import (
     Channel,
     DeadLetter,
@@ -68,6 +70,7 @@ from kvcore.model import Limits
 __all__ = (
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
+    "STORE_UNKNOWN",
     "AcceptedWrites",
     "BackendFactory",
     "Cache",
@@ -87,6 +90,7 @@ __all__ = (
     "Fences",
     "Finding",
     "HighWatermarks",
+    "IdentityTracker",
     "InstallRequest",
     "KeyMetadata",
     "KeyRange",
@@ -112,8 +116,12 @@ __all__ = (
     "Snapshot",
     "Status",
     "Store",
+    "StoreIdentity",
     "Transaction",
     "build_change_record",
+    "derive_store_id",
+    "may_use_schema",
     "oldest_write_ms",
+    "read_oldest_version",
     "require",
 )

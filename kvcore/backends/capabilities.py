@@ -16,6 +16,8 @@ class Capability(StrEnum):
     """A backend describes its connections and servers: see `Status`."""
     REPORTS = "reports"
     """A shared cache or store keeps the reports by which nodes and workers find each other: see `Reports`."""
+    IDENTITY = "identity"
+    """A store tells which one it is, and a cache or queue keeps stores apart: see `IdentityTracker`."""
     ACCEPTED_WRITES = "accepted-writes"
     """A cache shows writes that are still queued: see `AcceptedWrites`."""
     CHECKPOINT = "checkpoint"

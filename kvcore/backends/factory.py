@@ -12,6 +12,7 @@ import msgspec
 from kvcore.backends.cache import AcceptedWrites, Cache, Checkpoint, ReadCounts
 from kvcore.backends.capabilities import Capability
 from kvcore.backends.changelog import ChangeLog
+from kvcore.backends.identity import IdentityTracker
 from kvcore.backends.queue import DeadLetters, Probes, Queue
 from kvcore.backends.reports import Reports
 from kvcore.backends.status import Status
@@ -53,10 +54,13 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
         backend: The class of the backend, or only its capabilities if it is imported later: see `LazyImport`.
         settings: A frozen msgspec Struct. It is the table `[<kind>.<name>]` in the configuration.
         open: Takes the settings and returns an async context manager that yields the backend. It raises `SettingsError`
-            if the settings cannot work. It does not raise if the server is down.
+            if the settings cannot work. It does not raise if the server is down. With the capability IDENTITY, it may
+            get an `IdentityTracker` too.
         diagnose: Takes the settings and examines every server, for `kvctl doctor`. It never raises.
         migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it
             has applied. Several may run at once.
+        accept: Takes the settings and an `IdentityTracker`, for `kvctl store accept`, and says what it has done. A
+            store raises its `accepted_at_ms` and tells the tracker. A queue then goes to that store.
         schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its
             setting `url`, a `Secret`.
     """
@@ -64,9 +68,10 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
     name: str
     backend: type[Any] | frozenset[Capability]
     settings: type[msgspec.Struct]
-    open: Callable[[Any], AbstractAsyncContextManager[B]]
+    open: Callable[..., AbstractAsyncContextManager[B]]
     diagnose: Callable[[Any], Coroutine[Any, Any, Diagnosis]] | None = None
     migrate: Callable[[Any], Coroutine[Any, Any, Sequence[str]]] | None = None
+    accept: Callable[[Any, IdentityTracker], Coroutine[Any, Any, str]] | None = None
     schemes: tuple[str, ...] = ()
 
     @property

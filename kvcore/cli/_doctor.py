@@ -1,4 +1,4 @@
-"""The `doctor` and `store migrate` commands."""
+"""The `doctor` and `store` commands."""
 
 from __future__ import annotations
 
@@ -7,9 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from kvcore.cli._arguments import confirm
 from kvcore.cli._connection import TokenFile, complete_urls, read_token
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
+from kvcore.errors import UnsupportedError
 from kvcore.secret import redact_all
 
 if TYPE_CHECKING:
@@ -18,7 +20,9 @@ if TYPE_CHECKING:
 
 __all__ = ("doctor", "store")
 
-store = typer.Typer(name="store", help="Update the schema of the store.", no_args_is_help=True, rich_markup_mode=None)
+store = typer.Typer(
+    name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
+)
 
 
 def doctor(
@@ -99,9 +103,10 @@ def migrate(
     overrides: Overrides = None,
     as_json: AsJson = False,
 ) -> None:
-    """Update the schema of the store. Run this before the first start and after each update of kvcore.
+    """Update the schema of the store. Run this before the first start, and before you start a new version.
 
-    Nodes can run meanwhile. If the schema is up to date, nothing happens.
+    On PostgreSQL and CockroachDB, nodes and workers of the previous release keep running. If the schema is up to date,
+    nothing happens.
     """
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     name = resolved.settings.store.backend
@@ -109,3 +114,43 @@ def migrate(
     applied = list(asyncio.run(migrate(resolved.backends["store"]))) if migrate else []
     text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
     show({"store": name, "applied": applied}, text, as_json=as_json)
+
+
+@store.command()
+def accept(
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
+    as_json: AsJson = False,
+) -> None:
+    """Make nodes and workers use this database, although it is older than the one that they know, or another one.
+
+    Run this after you have restored a backup or moved the database, with the same settings as `kvctl serve`. Running
+    nodes and workers follow within seconds. The cache starts empty, and the queue's writes go to this database.
+
+    \b
+    kvctl store accept --config /etc/kvcore.toml
+    kvctl store accept --config /etc/kvcore.toml --store postgres://kvcore@restored/kvcore --yes
+    """
+    from kvcore.backends import IdentityTracker
+
+    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    steps = {
+        kind: step
+        for kind in ("store", "queue")
+        if kind in resolved.backends and (step := plugins.choose(kind, getattr(resolved.settings, kind).backend).accept)
+    }
+    if "store" not in steps:
+        raise UnsupportedError(f"the store {resolved.settings.store.backend} has no identity, so nothing refuses it")
+    consequence = "Writes that only a newer database has will be lost."
+    if "queue" in steps:
+        consequence += " All queued writes will go to this database, even if another service has queued them."
+    confirm(f"{consequence} Use this database from now on?", yes=yes)
+    tracker, results = IdentityTracker(), {}
+    for kind, step in steps.items():
+        results[kind] = asyncio.run(step(resolved.backends[kind], tracker))
+    show(results, "\n".join(results.values()), as_json=as_json)

@@ -15,10 +15,10 @@ import msgspec
 from kvcore import __version__
 from kvcore.access import Authenticator
 from kvcore.auth.authentication import check_exposure, open_authenticator
-from kvcore.backends import Cache, Capability, Kind, Limits, Queue, Store
+from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Limits, Queue, Store
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, TierSettings
-from kvcore.errors import SettingsError
+from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Mutation
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
@@ -53,6 +53,7 @@ _CENTURY_MS: Final = 100 * 365 * 86_400_000
 """How far the clock may be wrong if no other node uses the store."""
 _INVALIDATOR_START_TIMEOUT_S: Final = 2.0
 _FIRST_MIGRATION_TIMEOUT_S: Final = 5.0
+_IDENTITY_TIMEOUT_S: Final = 5.0
 
 Phase = Literal["starting", "ready", "draining"]
 
@@ -339,11 +340,16 @@ async def _open_components(
         "queue": settings.queue,
     }
     open_tiers: dict[Kind, Tier[Any]] = {}
+    has_identity = Capability.IDENTITY in plugins.choose("store", settings.store.backend).capabilities
+    tracker = IdentityTracker()
     for kind, tier in tier_settings.items():
         if kind not in resolved.backends:
             continue
         factory = plugins.choose(kind, tier.backend)
-        backend: Cache | Queue | Store = await stack.enter_async_context(factory.open(resolved.backends[kind]))
+        arguments = [tracker] if has_identity and Capability.IDENTITY in factory.capabilities else []
+        backend: Cache | Queue | Store = await stack.enter_async_context(
+            factory.open(resolved.backends[kind], *arguments)
+        )
         open_tiers[kind] = Tier(
             kind,
             backend,
@@ -355,6 +361,8 @@ async def _open_components(
             tracer=tracer,
         )
         metrics.tiers.register(open_tiers[kind])
+        if kind == "store" and has_identity and tracker.newest is None:
+            await _try_to_connect(open_tiers[kind])
     tiers = {kind: open_tiers[kind] for kind in ("cache", "queue", "store") if kind in open_tiers}
     cache: Tier[Any] = tiers.get("cache") or Tier("cache", NoCache(), settings.cache)
     invalidator = Invalidator(settings.cache, cache, tiers["store"], metrics)
@@ -368,6 +376,12 @@ async def _open_components(
     )
     stack.push_async_callback(coordinator.aclose)
     return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, coordinator)
+
+
+async def _try_to_connect(store: Tier[Store]) -> None:
+    """Give the store time to learn its identity, so that the first requests can use all tiers."""
+    with suppress(UnavailableError):
+        await store.without_breaker().guarded_slow("now_ms", _IDENTITY_TIMEOUT_S, store.backend.now_ms)()
 
 
 def _build_on_applied(

@@ -98,7 +98,7 @@ class Worker:
         self._metrics = metrics.worker
         self._observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)
         deadline_s = settings.worker.deadline_s
-        self._stats = queue.guarded("stats", queue.backend.stats)
+        self._stats = queue.guarded_slow("stats", _STATS_INTERVAL_S, queue.backend.stats)
         self._publish_refresh = queue.guarded(
             "publish", partial(queue.backend.publish, "refreshes"), deadline_s=deadline_s
         )

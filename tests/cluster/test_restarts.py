@@ -42,7 +42,7 @@ async def test_no_request_fails_during(
     restart: Callable[[Topology], None], fault_topology: Topology, seed: int
 ) -> None:
     """Every request is served, and no guarantee is broken."""
-    history = await _record_history(fault_topology, lambda: restart(fault_topology), name=restart.__name__, seed=seed)
+    history = await record_history(fault_topology, lambda: restart(fault_topology), name=restart.__name__, seed=seed)
     assert [operation for operation in history.operations if not is_served(operation)] == []
     assert check(history) == []
 
@@ -56,7 +56,7 @@ async def test_a_killed_node_costs_only_the_requests_that_it_had(fault_topology:
         fault_topology.service.nodes[1].kill()
         kill_times.append(time.monotonic())
 
-    history = await _record_history(fault_topology, kill, name="kill_node", seed=seed)
+    history = await record_history(fault_topology, kill, name="kill_node", seed=seed)
     started_at, ended_at = kill_times
     failed = [operation for operation in history.operations if not is_served(operation)]
     assert [
@@ -66,7 +66,7 @@ async def test_a_killed_node_costs_only_the_requests_that_it_had(fault_topology:
     assert check(history) == []
 
 
-async def _record_history(topology: Topology, action: Callable[[], None], *, name: str, seed: int) -> History:
+async def record_history(topology: Topology, action: Callable[[], None], *, name: str, seed: int) -> History:
     """Run a load through NGINX while `action` runs, and read everything back."""
     urls = [topology.proxy.url]
     async with running_load(urls, prefix=f"{name}/{seed}", seed=seed, connect=ProxyConnection) as load:

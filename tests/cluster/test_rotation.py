@@ -12,7 +12,7 @@ from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
 from deploy.servers.production import production_settings
 from deploy.servers.redis import redis_command
-from tests.api.calls import make_client, put
+from tests.api.calls import make_client
 
 pytestmark = pytest.mark.slow
 
@@ -57,13 +57,19 @@ def test_new_connections_use_the_new_passwords(
 
         def works() -> bool:
             components = client.get("/health").json()["components"].values()
-            return all(tier["status"] == "up" for tier in components) and put(client, "key", 1).status_code == 202
+            return (
+                all(tier["status"] == "up" for tier in components) and client.put("/kv/key", json=1).status_code == 202
+            )
 
         wait_until(works, timeout_s=60, what="the node works")
         set_password("second-4711")
         redis("CLIENT", "KILL", "USER", user)
         database.execute(f"SELECT pg_terminate_backend(pid, 10000) FROM pg_stat_activity WHERE usename = '{user}'")  # noqa: S608 - a fixed name
         rabbitmq_cluster.ctl("close_all_user_connections", user, "rotation")
-        wait_until(lambda: "".join(node.lines).count("queue: connected to") > 1, timeout_s=60, what="a new session")
+        wait_until(
+            lambda: len(re.findall(r"connected to RabbitMQ \d", "".join(node.lines))) > 1,
+            timeout_s=60,
+            what="a new session",
+        )
         wait_until(works, timeout_s=60, what="the node works again")
         assert not re.search("first-4711|second-4711", "".join(node.lines))

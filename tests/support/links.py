@@ -39,6 +39,8 @@ class Link:
         self._sentinels = {sentinel.port for sentinel in sentinels}
         self._cut = Direction.NONE
         self._drops = 0
+        self.delay_s = 0.0
+        """How long each piece of a request takes."""
 
     def addresses(self, servers: Iterable[ServerProcess]) -> str:
         """Return the addresses of the relays for these servers, as the value of a setting."""
@@ -94,6 +96,8 @@ class Link:
                     await asyncio.sleep(0.05)
                 if not data or drops != self._drops:
                     break
+                if self.delay_s and direction is Direction.REQUESTS:
+                    await asyncio.sleep(self.delay_s)
                 sink.write(self._rewrite_ports(data) if redirect else data)
                 await sink.drain()
         sink.close()

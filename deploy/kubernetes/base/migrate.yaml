@@ -3,6 +3,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   name: kvcore-migrate
+  labels: {app.kubernetes.io/component: kvcore-migrate}
 spec:
   backoffLimit: 10 # the database may still be starting
   template:

@@ -32,6 +32,7 @@ from kvcore.wire.admin import MAX_DEAD_LETTERS
 __all__ = ("Administration",)
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
+_STATS_TIMEOUT_S: Final = 5.0
 """The deadline of operations whose duration depends on the amount of data."""
 _NO_CACHE_MESSAGE: Final = "this node has no cache (cache.backend): it reads straight from the store"
 _PROBE_TIMEOUT_S: Final = 5.0
@@ -85,7 +86,7 @@ class Administration:
         """
         queue = self._require_queue()
         with read_only_call():
-            return await queue.guarded("stats", queue.backend.stats)()
+            return await queue.guarded_slow("stats", _STATS_TIMEOUT_S, queue.backend.stats)()
 
     async def lag_s(self) -> float:
         """Measure how many seconds a write takes through the queue and a worker to the store, and back.

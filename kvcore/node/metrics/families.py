@@ -308,6 +308,11 @@ class TierMetrics:
             "Statements and connection attempts that the backend repeated by itself.",
             tier=kinds,
         )
+        self._warnings = families.gauge(
+            "kvcore_backend_warnings",
+            "States of the backend's servers that endanger data, such as a second primary. `/health` names them.",
+            tier=kinds,
+        )
         self._pools: dict[Kind, tuple[Status, Counter]] = {}
         families.on_collect(self._update_pools)
 
@@ -354,6 +359,7 @@ class TierMetrics:
         self._connections_limit.clear()
         for tier, (status, retries) in self._pools.items():
             try:
+                self._warnings.labels(tier).set(len(status.warnings()))
                 stats = status.pool()
             except Exception:  # a bug in a backend must not hide the other metrics
                 logger.exception("the %s failed to return the state of its connections", tier)

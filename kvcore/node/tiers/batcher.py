@@ -25,6 +25,7 @@ _MAX_LINGER_ITERATIONS: Final = 16
 """How many iterations of the event loop a batch waits for more items."""
 _WAKE_BATCH_SIZE: Final = 100
 """How many callers to wake before other tasks run. Each of them needs some microseconds."""
+_TOO_LATE: Final = "no response within the deadline of the request (limits.read_deadline_s, limits.write_deadline_s)"
 _PENDING: Final[Any] = object()
 
 Item = TypeVar("Item")  # hashable if equal items are coalesced
@@ -154,11 +155,7 @@ class Batcher(Generic[Item, Result]):
         loop = asyncio.get_running_loop()
         caller = _Caller(len(items), loop.create_future())
         self._add(items, caller)
-        timer = (
-            None
-            if deadline_at is None
-            else loop.call_at(deadline_at, caller.abort, UnavailableError("no response in time"))
-        )
+        timer = None if deadline_at is None else loop.call_at(deadline_at, caller.abort, UnavailableError(_TOO_LATE))
         start = 0
         try:
             while start < len(items):

@@ -141,7 +141,9 @@ class Tier(Generic[B]):
             except TimeoutError:
                 outcome = "timeout"
                 self._record_timeout(time.perf_counter() - started_at - timeout_s, is_failure=slow_is_failure)
-                raise UnavailableError(f"{self.name} did not respond within {timeout_s:g} s") from None
+                raise UnavailableError(
+                    f"{self.name} did not respond within {self.describe_deadline(timeout_s)}"
+                ) from None
             except responses as error:
                 outcome = _classify_response(error)
                 self.breaker.record_success()  # it responded, and an open breaker would refuse reads too
@@ -171,6 +173,11 @@ class Tier(Generic[B]):
                 on_call_end(outcome, time.perf_counter() - started_at)
 
         return wrapper if self.tracer is None else self._with_span(self.tracer, operation, wrapper)
+
+    def describe_deadline(self, timeout_s: float) -> str:
+        """Return a timeout for a message, with its setting if it is the tier's deadline."""
+        advice = f": if its server is far away, raise {self.kind}.deadline_s"
+        return f"{timeout_s:g} s{advice if timeout_s == self.settings.deadline_s else ''}"
 
     def with_own_breaker(self, name: str) -> Tier[B]:
         """Return the tier with another circuit breaker, for calls that say nothing about the others."""
@@ -291,7 +298,7 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
             server = await tier.backend.ping()
         tier.breaker.record_ping()
     except TimeoutError:
-        detail = f"no response within {tier.settings.deadline_s:g} s"
+        detail = f"no response within {tier.describe_deadline(tier.settings.deadline_s)}"
     except UnavailableError as error:
         detail = str(error)
         is_full = isinstance(error, DiskFullError)  # it still serves reads and deletes

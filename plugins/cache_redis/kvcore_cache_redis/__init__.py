@@ -15,6 +15,7 @@ CAPABILITIES = frozenset(
         Capability.SHARED,
         Capability.STATUS,
         Capability.REPORTS,
+        Capability.IDENTITY,
         Capability.ACCEPTED_WRITES,
         Capability.CHECKPOINT,
         Capability.READ_COUNTS,

@@ -23,6 +23,7 @@ from kvcore.backends import (
     CacheStats,
     Capability,
     Checkpoint,
+    IdentityTracker,
     InstallRequest,
     PoolStats,
     ReadCounts,
@@ -155,7 +156,7 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
     async def clear(self) -> None:
         master = self._monitor.master()
         with translate_errors(str(master), "unknown"):
-            pattern = f"{self._settings.namespace}:{'[0-9a-f]' * 16}:*"  # the slots of all generations
+            pattern = f"{master.namespace}:{'[0-9a-f]' * 16}:*"  # the slots of all generations
             cursor = None
             while cursor != 0:
                 cursor, keys = await master.client.scan(cursor or 0, match=pattern, count=_MAX_SLOTS)
@@ -245,13 +246,13 @@ def _parse_reservation(reply: int | bytes) -> Reservation:
 
 
 @asynccontextmanager
-async def open_redis(settings: RedisSettings) -> AsyncIterator[RedisCache]:
+async def open_redis(settings: RedisSettings, tracker: IdentityTracker | None = None) -> AsyncIterator[RedisCache]:
     """Yield the cache after the first search for the master, whether it was successful or not.
 
     Raises:
         SettingsError: The settings name no server, or a certificate cannot be used.
     """
-    monitor = MasterMonitor(settings)
+    monitor = MasterMonitor(settings, tracker)
     cache = RedisCache(monitor, settings)
     tasks = [asyncio.create_task(monitor.run()), asyncio.create_task(cache.limit.run())]
     try:

@@ -18,14 +18,14 @@ from kvcore.secret import Secret
 from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address, RedisSettings
 
-__all__ = ("Connector", "close")
+__all__ = ("Connector", "close", "ensure_connected")
 
 
 class Connector:
     """Makes clients for the Redis servers, or for the Sentinels, as the settings say.
 
     Attributes:
-        timeout_s: The time limit for connecting plus one command. Callers apply it.
+        timeout_s: The time limit for connecting, and for each command of a check. Callers apply it.
 
     Raises:
         SettingsError: The settings name no server, or a certificate cannot be used.
@@ -123,6 +123,12 @@ def _tls_context(settings: RedisSettings) -> ssl.SSLContext:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     return context
+
+
+async def ensure_connected(client: Redis) -> None:
+    """Connect and log in, unless the client has a free connection. Raises the errors of redis-py."""
+    pool = client.connection_pool
+    await pool.release(await pool.get_connection())  # type: ignore[no-untyped-call]  # of redis-py
 
 
 async def close(connection: Redis | Connection) -> None:

@@ -31,7 +31,7 @@ _LOGIN: Final = (
 )
 _REPLICA: Final = ("it is a replica", "set cache.redis.url to the master, or cache.redis.sentinels to find it")
 _TIMEOUT: Final = (
-    "it did not reply in time",
+    "it did not reply in time, within cache.redis.connect_timeout_s",
     "check that it runs, its firewall, and whether it needs cache.redis.tls",
 )
 _UNREACHABLE: Final = ("the connection failed", "check that it runs, its address, and whether it needs cache.redis.tls")

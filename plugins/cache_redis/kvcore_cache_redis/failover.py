@@ -21,8 +21,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvcore.backends import STORE_UNKNOWN, IdentityTracker
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connection import Connector, close
+from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import is_cluster, is_forbidden, is_timeout, translate_errors
 from kvcore_cache_redis.master import CHECK_VALID_S, Master
 from kvcore_cache_redis.settings import Address, RedisSettings
@@ -46,8 +47,12 @@ class MasterMonitor:
         is_unusable: The server runs in cluster mode, or forbids a command. Waiting does not help.
     """
 
-    def __init__(self, settings: RedisSettings) -> None:
+    def __init__(self, settings: RedisSettings, tracker: IdentityTracker | None = None) -> None:
         self._settings = settings
+        self._tracker = tracker or IdentityTracker()
+        self._awaits_store = tracker is not None and tracker.newest is None
+        if self._awaits_store:
+            self._tracker.compared.clear()
         self._server_connector = Connector(settings)
         sentinel_connector = Connector(settings, to_sentinels=True)
         self._sentinels = {address: sentinel_connector.client(address) for address in settings.sentinel_addresses}
@@ -71,17 +76,25 @@ class MasterMonitor:
         """
         master, now_s = self._master, asyncio.get_running_loop().time()
         if master is None:
-            reason = self._reason if self.is_unusable else f"there is no Redis master: {self._reason}"
+            reason = (
+                self._reason if self.is_unusable or self._awaits_store else f"there is no Redis master: {self._reason}"
+            )
         elif not master.is_checked(now_s):
             reason = f"{master} was not checked in the last {CHECK_VALID_S:g} s"
         elif now_s < master.usable_at:
             reason = f"{master} has just become the master, and other nodes may still use the one before"
         else:
+            master.check_store()
             return master
         raise UnavailableError(reason, outcome="not-applied")
 
     async def run(self) -> None:
         """Find a master and use it until it is lost, again and again."""
+        if self._awaits_store:
+            self._reason = STORE_UNKNOWN
+            self.initialized.set()
+            await self._tracker.known.wait()
+            self._awaits_store, self._reason = False, "it is being looked for"
         while True:
             requested_at = asyncio.get_running_loop().time()
             try:
@@ -93,6 +106,7 @@ class MasterMonitor:
                 logger.exception("unexpected error while watching the Redis master")
                 self._reason = f"unexpected {type(error).__name__}"
             self.initialized.set()
+            self._tracker.compared.set()
             await asyncio.sleep(_RETRY_DELAY_S)  # servers that are down need time to recover
             self.retries += 1
 
@@ -104,9 +118,10 @@ class MasterMonitor:
 
     async def _use_master(self, address: Address, requested_at: float) -> None:
         """Use the server at this address, which was named at `requested_at`, while it is the master."""
-        self._latest_master = master = Master(address, self._server_connector, self._settings)
+        self._latest_master = master = Master(address, self._server_connector, self._settings, self._tracker)
         try:
             await master.check()
+            self._tracker.compared.set()
             master.checked_at = requested_at
             self._master, self._reason = master, _CLOSED
             self.is_cluster = self.is_unusable = False
@@ -170,6 +185,8 @@ class MasterMonitor:
         name = self._settings.master_name
         try:
             with translate_errors(f"Sentinel {sentinel}", "not-applied"):
+                async with asyncio.timeout(self._settings.connect_timeout_s):
+                    await ensure_connected(self._sentinels[sentinel])
                 async with (
                     asyncio.timeout(self._settings.connect_timeout_s),
                     self._sentinels[sentinel].pipeline(transaction=False) as pipeline,

@@ -7,8 +7,11 @@ old snapshot, or missed the last writes as a replica. `lua/generation.lua` decid
 If the server forbids INFO, a generation has a random name and a *marker*: a script with that name in it. Since 7.0,
 Redis neither saves nor replicates scripts. So a server that does not know the marker was restarted or promoted.
 
-The record of the generation is the hash `<namespace>.era`. It also has the counters, and the checkpoint in a field that
-is named after the generation.
+A new identity of the store, as after its failover, begins a generation too. The old entries may have writes that the
+promoted server lacks.
+
+The record of the generation is the hash `<namespace>.era`. It also has the newest identity of the store, the counters,
+and the checkpoint in a field that is named after the generation. The namespace ends with the id of the store.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ import hashlib
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from importlib import resources
 from typing import Any, Final
@@ -27,9 +31,10 @@ from redis import exceptions
 from redis.asyncio import Redis
 from redis.asyncio.connection import Connection
 
+from kvcore.backends import IdentityTracker, StoreIdentity
 from kvcore.errors import UnavailableError
-from kvcore_cache_redis.connection import Connector, close
-from kvcore_cache_redis.errors import is_forbidden, translate_errors
+from kvcore_cache_redis.connection import Connector, close, ensure_connected
+from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 __all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "check_commands")
@@ -68,16 +73,17 @@ def _check_keys(namespace: str) -> tuple[str, ...]:
     return f"{namespace}.era", f"{namespace}.check", f"{namespace}:check"
 
 
-async def check_commands(client: Redis, namespace: str) -> None:
-    """Try all commands that the cache needs. Raises the errors of redis-py."""
+async def check_commands(client: Redis, namespace: str, timeout_s: float | None = None) -> None:
+    """Try all commands that the cache needs, each within the timeout. Raises the errors of redis-py."""
     execute: Callable[..., Awaitable[str]] = client.execute_command
     keys = _check_keys(namespace)
-    await execute("EVAL", _CHECK_COMMANDS.text, len(keys), *keys)
-    await execute("EVALSHA", _CHECK_COMMANDS.digest, len(keys), *keys)
+    for command in (("EVAL", _CHECK_COMMANDS.text), ("EVALSHA", _CHECK_COMMANDS.digest)):
+        async with asyncio.timeout(timeout_s):
+            await execute(*command, len(keys), *keys)
 
 
 async def _execute(connection: Connection, *command: Argument) -> Any:
-    await connection.send_command(*command)  # connects first
+    await connection.send_command(*command)
     return await connection.read_response()
 
 
@@ -86,24 +92,30 @@ class Master:
 
     Attributes:
         client: For commands that are not urgent.
+        namespace: The first part of all keys.
         prefix: The first part of the keys of all slots.
         checked_at: Start of the last successful check. This and the following are times of the event loop's clock.
         usable_at: When the cache may be used. Before, other nodes may still use the former master.
         check_requested: Set when a call fails, to ask for a check.
     """
 
-    def __init__(self, address: Address, connector: Connector, settings: RedisSettings) -> None:
+    def __init__(
+        self, address: Address, connector: Connector, settings: RedisSettings, tracker: IdentityTracker
+    ) -> None:
         self.address = address
         self.client = connector.client(address)
         self.prefix = ""
         self.checked_at = self.usable_at = 0.0
         self.check_requested = asyncio.Event()
-        self.pool = Pool(self._connect, settings.max_connections)
-        self._namespace = settings.namespace
+        self.pool = Pool(self._connect, settings.max_connections, connector.timeout_s)
+        self._tracker = tracker
+        self._store = tracker.newest
+        self.namespace = settings.namespace if self._store is None else f"{settings.namespace}:{self._store.id}"
         self._timeout_s = connector.timeout_s
-        self._generation = ""
+        self._generation = ""  # of the server
+        self._name = ""  # of the generation, with the store's identity
         self._must_check_commands = True
-        self._generation_keys = _check_keys(settings.namespace)[:2]
+        self._generation_keys = _check_keys(self.namespace)[:2]
 
     def __str__(self) -> str:
         return f"Redis {self.address}"
@@ -118,20 +130,27 @@ class Master:
         requested_at = loop.time()
         self.check_requested.clear()
         with translate_errors(str(self), "not-applied"):
-            if self._must_check_commands:
-                async with asyncio.timeout(self._timeout_s):
-                    await check_commands(self.client, self._namespace)
-                self._must_check_commands = False
             async with asyncio.timeout(self._timeout_s):
-                generation, is_new = await self._current_generation(self.client.execute_command)
+                await ensure_connected(self.client)
+            if self._must_check_commands:
+                await check_commands(self.client, self.namespace, self._timeout_s)
+                self._must_check_commands = False
+            generation, is_new = await self._current_generation(self.client.execute_command)
         if not self._generation:
             self._generation = generation
-            self.prefix = f"{self._namespace}:{generation}:"
+            self._name = _digest(f"{generation} {self._store}")[:16]
+            self.prefix = f"{self.namespace}:{self._name}:"
             self.usable_at = loop.time() + CHECK_VALID_S
         self._check_generation(generation)
         if not is_new:
             self.usable_at = min(self.usable_at, loop.time())
         self.checked_at = requested_at
+
+    def check_store(self) -> None:
+        """Raise `UnavailableError` if the store has another identity than this generation."""
+        if self._store is not self._tracker.newest:
+            self.check_requested.set()
+            raise UnavailableError("the database was replaced, so the cache starts empty", outcome="not-applied")
 
     def is_checked(self, now_s: float) -> bool:
         """Return True if the last successful check is still valid."""
@@ -143,12 +162,12 @@ class Master:
 
     async def checkpoint(self) -> str:
         """Return the checkpoint of this generation, or an empty string."""
-        checkpoint: bytes | None = await self.execute("HGET", self._generation_keys[0], self._generation)
+        checkpoint: bytes | None = await self.execute("HGET", self._generation_keys[0], self._name)
         return (checkpoint or b"").decode()
 
     async def save_checkpoint(self, previous: str, checkpoint: str) -> bool:
         """Replace the checkpoint of this generation if it is still `previous`. Return whether it was."""
-        return bool(await self._evaluate(_CHECKPOINT, self._generation_keys, [self._generation, previous, checkpoint]))
+        return bool(await self._evaluate(_CHECKPOINT, self._generation_keys, [self._name, previous, checkpoint]))
 
     async def add_counts(self, *, hits: int = 0, misses: int = 0, evictions: int = 0) -> Sequence[int]:
         """Add to the counters of this generation, and return them in this order."""
@@ -156,11 +175,11 @@ class Master:
 
     async def run_reports(self, *arguments: Argument) -> Any:
         """Run `reports.lua`. Reports belong to no generation, so they outlast a failover."""
-        return await self._evaluate(_REPORTS, [f"{self._namespace}.reports"], arguments)
+        return await self._evaluate(_REPORTS, [f"{self.namespace}.reports"], arguments)
 
     async def version(self) -> str:
         """Return the version of the server, if it still allows all commands that the cache needs."""
-        version: bytes = await self._evaluate(_CHECK_COMMANDS, _check_keys(self._namespace), [])
+        version: bytes = await self._evaluate(_CHECK_COMMANDS, _check_keys(self.namespace), [])
         return version.decode()
 
     async def _evaluate(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
@@ -178,19 +197,22 @@ class Master:
         Raises:
             UnavailableError: The server cannot be reached, or refuses the command.
         """
-        connection = await self.pool.acquire()
+        connection, is_reply_due = await self.pool.acquire(), False
         try:
             # Not through the client: that takes 1 ms of CPU time for a command with 256 keys, and this 0.2 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
             with translate_errors(str(self), "unknown"):
                 await connection.send_packed_command(packed, check_health=False)
-                return await connection.read_response(disable_decoding=True)
+                return await connection.read_response(disable_decoding=True, disconnect_on_error=False)
         except BaseException as error:  # including a cancellation, by which the core ends slow calls
             self._must_check_commands |= is_forbidden(error.__cause__)
             self.check_requested.set()
+            is_reply_due = isinstance(error, asyncio.CancelledError)
+            if not (is_reply_due or isinstance(error.__cause__, exceptions.ResponseError)):
+                await connection.disconnect(nowait=True)
             raise
         finally:
-            self.pool.release(connection)
+            self.pool.release(connection, is_reply_due=is_reply_due)
 
     async def aclose(self, reason: str) -> None:
         """Close all connections. Waiting calls fail with `reason`."""
@@ -199,19 +221,27 @@ class Master:
 
     async def _current_generation(self, execute: Callable[..., Awaitable[Any]]) -> tuple[str, bool]:
         """Return the server's generation, and whether other nodes may still use the one before."""
+
+        async def ask(*command: Argument) -> Any:
+            async with asyncio.timeout(self._timeout_s):
+                return await execute(*command)
+
         awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
-        command = ("EVAL", _GENERATION.text, 2, *self._generation_keys, awaited_generation)
-        generation, is_new, needs_marker = await execute(*command)
+        command = ("EVAL", _GENERATION.text, 2, *self._generation_keys, awaited_generation, str(self._store or ""))
+        generation, is_new, needs_marker, store = await ask(*command)
         if needs_marker:
             try:
-                await execute("EVALSHA", _digest(_MARKER.format(generation)), 0)
+                await ask("EVALSHA", _digest(_MARKER.format(generation)), 0)
             except exceptions.NoScriptError:
                 successor = secrets.token_hex(8)
-                await execute("EVAL", _MARKER.format(successor), 0)
-                generation, is_new, _ = await execute(*command, generation, successor)
+                await ask("EVAL", _MARKER.format(successor), 0)
+                generation, is_new, _, store = await ask(*command, generation, successor)
+        if store:
+            self._tracker.observe(StoreIdentity.parse(store))
         return generation, bool(is_new)
 
     def _check_generation(self, generation: str) -> None:
+        self.check_store()
         if generation != self._generation:
             raise UnavailableError(f"{self} was restarted or promoted: its cache starts empty", outcome="not-applied")
 
@@ -221,7 +251,8 @@ class Master:
         try:
             with translate_errors(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
-                    generation, _ = await self._current_generation(partial(_execute, connection))
+                    await connection.connect()
+                generation, _ = await self._current_generation(partial(_execute, connection))
             self._check_generation(generation)
         except BaseException:  # also a cancellation; raised again
             self.check_requested.set()
@@ -235,9 +266,14 @@ class Pool:
 
     Unlike the pools of redis-py, it opens connections in a task, not in the calls. So a call with a short deadline does
     not interrupt a handshake, and no call fails because one more connection cannot be opened.
+
+    The reply to a cancelled call gets `timeout_s` to arrive. With a distant server, each new connection would otherwise
+    go to a call that has hardly any time left, and end with it.
     """
 
-    def __init__(self, connect: Callable[[], Awaitable[Connection]], size: int) -> None:
+    def __init__(self, connect: Callable[[], Awaitable[Connection]], size: int, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._reclaiming: set[asyncio.Task[None]] = set()
         self._connect = connect
         self._size = size
         self._connections: set[Connection] = set()
@@ -272,17 +308,27 @@ class Pool:
             await connection.disconnect(nowait=True)  # the server has closed it
             self.release(connection)
 
-    def release(self, connection: Connection) -> None:
-        """Free a connection. redis-py has closed it if its call failed or was cancelled."""
-        if connection.is_connected:
+    def release(self, connection: Connection, *, is_reply_due: bool = False) -> None:
+        """Free a connection, which may be closed."""
+        if is_reply_due and connection.is_connected and not self._close_reason:
+            self._reclaiming.add(task := asyncio.create_task(self._reclaim(connection)))
+            task.add_done_callback(self._reclaiming.discard)
+        elif connection.is_connected and not is_reply_due:
             self._free.put_nowait(connection)
-        else:
+        elif not self._close_reason:  # else `aclose` closes it
             self._connections.discard(connection)
             self._open_more()
+
+    async def _reclaim(self, connection: Connection) -> None:
+        with suppress(*DRIVER_ERRORS):  # redis-py closes the connection unless it has read the whole reply
+            async with asyncio.timeout(self._timeout_s):
+                await connection.read_response(disable_decoding=True)
+        self.release(connection)
 
     async def aclose(self, reason: str) -> None:
         """Close all connections, including those in use. Waiting calls fail with `reason`."""
         self._close_reason = reason
+        await asyncio.gather(*(task for task in self._reclaiming if task.cancel()), return_exceptions=True)
         if self._opener is not None:
             self._opener.cancel()
             await asyncio.wait([self._opener])

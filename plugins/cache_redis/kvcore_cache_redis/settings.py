@@ -90,7 +90,7 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         str,
         Meta(
             pattern="^[A-Za-z0-9_-]{1,64}$",
-            description="Prefix of all keys in Redis. Nodes with the same server, database and namespace share a cache.",
+            description="Prefix of all keys in Redis. The id of the store follows it, so services do not need their own.",
         ),
     ] = "kvcore"
     max_keys: Annotated[
@@ -103,8 +103,13 @@ class RedisSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
         int, Meta(ge=1, description="Maximum number of connections to the master. Further calls wait for a free one.")
     ] = 16
     connect_timeout_s: Annotated[
-        float, Meta(ge=0.01, le=0.5, description="Time limit for connecting to a server or Sentinel and checking it.")
-    ] = 0.3
+        float,
+        Meta(
+            ge=0.01,
+            le=1,
+            description="Time limit for connecting to a server or Sentinel, and for each reply of a check.",
+        ),
+    ] = 0.5
 
     def __post_init__(self) -> None:
         """Check the addresses, and the settings that exclude or need each other.

@@ -17,6 +17,7 @@ CAPABILITIES = frozenset(
         Capability.DEAD_LETTERS,
         Capability.PROBES,
         Capability.STATUS,
+        Capability.IDENTITY,
     }
 )
 
@@ -26,6 +27,7 @@ FACTORY: BackendFactory[Queue] = BackendFactory(
     settings=RabbitSettings,
     open=LazyImport("kvcore_queue_rabbitmq.queue:open_rabbitmq", extra="production"),
     diagnose=LazyImport("kvcore_queue_rabbitmq.doctor:diagnose"),
+    accept=LazyImport("kvcore_queue_rabbitmq.ownership:accept", extra="production"),
     schemes=("amqp", "amqps"),
 )
 

@@ -34,7 +34,9 @@ _PREFETCH: Final = 64
 """How many messages a consumer holds: enough to receive more while it works, few enough for its memory."""
 _SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
-_REPLY_TIMEOUT_S: Final = 0.3
+_REPLY_TIMEOUT_S: Final = 1.0
+"""A request and its reply pass the broker twice, which may be far away."""
+_WARNINGS_WAIT_S: Final = 0.3
 _WARNINGS: Final = "warnings"
 """The correlation id of a request for warnings, and the type of its responses."""
 
@@ -314,7 +316,7 @@ class UnackedCounter:
                 await self._exchange.publish(
                     OutgoingMessage(b"", correlation_id=_WARNINGS, reply_to=REPLY_TO), "", mandatory=False
                 )
-            await asyncio.sleep(_REPLY_TIMEOUT_S)  # the number of processes is not known
+            await asyncio.sleep(_WARNINGS_WAIT_S)  # the number of processes is not known
         return sorted(self._reported_warnings)
 
     async def _on_request(self, request: AbstractIncomingMessage) -> None:

@@ -7,17 +7,19 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import ClassVar, Final, NamedTuple, get_args
+from typing import ClassVar, Final, NamedTuple, TypeVar, get_args
 
 from kvcore.backends import (
+    STORE_UNKNOWN,
     Capability,
     Channel,
     DeadLetter,
     DeadLetters,
     Delivery,
+    IdentityTracker,
     PoolStats,
     Probes,
     Queue,
@@ -33,6 +35,7 @@ from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_backg
 from kvcore_queue_rabbitmq.consumer import RabbitConsumer, UnackedCounter
 from kvcore_queue_rabbitmq.dead_letters import DeadLetterQueue
 from kvcore_queue_rabbitmq.errors import translate_errors
+from kvcore_queue_rabbitmq.ownership import ForeignQueueError, claim
 from kvcore_queue_rabbitmq.policies import PolicyGuard, format_policy_remedy
 from kvcore_queue_rabbitmq.publisher import Publisher
 from kvcore_queue_rabbitmq.servers import ask_broker
@@ -44,10 +47,13 @@ logger = logging.getLogger(__name__)
 
 _OPEN_TIMEOUT_S: Final = 3.0
 _MAX_RECONNECT_DELAY_S: Final = 0.2
+_FOREIGN_RETRY_DELAY_S: Final = 2.0
 _CONFIRM_VALID_S: Final = 1.0
 """How long a confirm proves that the queue accepts messages."""
 _MAX_PING_BACKLOG: Final = 100
 """If so many messages wait, `ping` adds none. Without workers, pings would fill the queue."""
+
+T = TypeVar("T")
 
 
 class Session(NamedTuple):
@@ -68,7 +74,8 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
 
     capabilities: ClassVar[frozenset[Capability]] = CAPABILITIES
 
-    def __init__(self, settings: RabbitSettings, idle_s: float) -> None:
+    def __init__(self, settings: RabbitSettings, idle_s: float, tracker: IdentityTracker | None = None) -> None:
+        self._tracker = tracker
         self._read_settings = settings.expanded  # the password in its URL may change
         self._settings = settings = settings.expanded()
         files = (settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file) if settings.tls else ()
@@ -83,15 +90,25 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
         self._has_declared = False
 
     @property
+    def _store_id(self) -> str | None:
+        """The id of the store. None: the queue serves any store, or this process has not reached it yet."""
+        return self._tracker.newest.id if self._tracker and self._tracker.newest else None
+
+    @property
     def session(self) -> Session:
         """The present connections. Raises `UnavailableError` if there are none."""
         if self._session is None:
+            if self._tracker is not None and self._store_id is None:
+                raise UnavailableError(STORE_UNKNOWN, outcome="not-applied")
             problems = "; ".join(f"{host}: {problem}" for host, problem in self._host_errors.items())
             raise UnavailableError(f"not connected to RabbitMQ: {problems}", outcome="not-applied")
         return self._session
 
     async def stay_connected(self) -> None:
         """Use one host after the other, each until its connection is lost."""
+        if self._tracker is not None and self._store_id is None:
+            self.opened.set()
+            await self._tracker.known.wait()
         hosts = random.sample(self._settings.hosts, len(self._settings.hosts))
         for self._attempts, host in enumerate(itertools.cycle(hosts)):
             if self._attempts == len(hosts):
@@ -99,10 +116,16 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
             try:
                 await self._run_session(host)
             except (UnavailableError, TimeoutError) as error:
-                problem = str(error) or f"no reply within {self._settings.connect_timeout_s:g} s"
+                problem = (
+                    str(error)
+                    or f"no reply within {self._settings.connect_timeout_s:g} s (queue.rabbitmq.connect_timeout_s)"
+                )
                 if problem != self._host_errors[host]:
                     logger.warning("no connection to RabbitMQ at %s: %s", host, problem)
                     self._host_errors[host] = problem
+                if isinstance(error, ForeignQueueError):
+                    self.opened.set()
+                    await asyncio.sleep(_FOREIGN_RETRY_DELAY_S)  # only an operator can change that
             except Exception:  # else nothing would connect again
                 logger.exception("unexpected error of the connection to RabbitMQ at %s", host)
             await asyncio.sleep(random.uniform(0, _MAX_RECONNECT_DELAY_S))  # noqa: S311 - spreads the load
@@ -113,20 +136,27 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
         Raises `UnavailableError` or `TimeoutError` then.
         """
         settings, tls, loop = self._read_settings(), self._tls.content(), asyncio.get_running_loop()
-        async with (
-            asyncio.timeout(settings.connect_timeout_s) as deadline,
-            connect(settings, host, tls) as publisher_connection,
-            connect(settings, host, tls) as consumer_connection,
-        ):
-            deadline.reschedule(loop.time() + settings.connect_timeout_s)
-            if self._has_declared:
-                await self._guard.warn_about_deleted_queues(consumer_connection)
+        store_id = self._store_id
+        async with asyncio.timeout(settings.connect_timeout_s) as deadline, AsyncExitStack() as stack:
+
+            async def run_step(step: Awaitable[T]) -> T:
+                """Give each step the whole timeout: together they take about thirty round trips."""
                 deadline.reschedule(loop.time() + settings.connect_timeout_s)
+                return await step
+
+            publisher_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
+            if store_id is not None:
+                await run_step(claim(publisher_connection.control, settings, store_id))
+            consumer_connection = await run_step(stack.enter_async_context(connect(settings, host, tls)))
+            if self._has_declared:
+                await run_step(self._guard.warn_about_deleted_queues(consumer_connection))
             with translate_errors("not-applied"):
                 for name, arguments in settings.queues().items():
-                    await consumer_connection.control.declare_queue(name, durable=True, arguments=dict(arguments))
+                    await run_step(
+                        consumer_connection.control.declare_queue(name, durable=True, arguments=dict(arguments))
+                    )
             self._has_declared = True
-            publisher = await Publisher(publisher_connection, settings).open()
+            publisher = await run_step(Publisher(publisher_connection, settings).open())
             deadline.reschedule(None)
             logger.info("connected to %s", publisher_connection.server)
             self._host_errors[host] = ""
@@ -143,12 +173,12 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
             )
             self.opened.set()
             try:
-                await self._run_heartbeat(publisher_connection, consumer_connection)
+                await self._run_heartbeat(publisher_connection, consumer_connection, store_id)
             finally:
                 self._session = None
 
     async def _run_heartbeat(
-        self, publisher_connection: RabbitConnection, consumer_connection: RabbitConnection
+        self, publisher_connection: RabbitConnection, consumer_connection: RabbitConnection, store_id: str | None
     ) -> None:
         """Ping the server at every interval. AMQP's heartbeats need several seconds to detect a server that hangs."""
         channel = await consumer_connection.open_channel()
@@ -157,13 +187,15 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
         }
         interval_s = self._settings.heartbeat_s
         while not (await asyncio.wait(close_futures, timeout=interval_s, return_when=asyncio.FIRST_COMPLETED))[0]:
+            if store_id != self._store_id:
+                raise UnavailableError("the database was replaced")
             reply = in_background(channel.set_qos(prefetch_count=1))
             for _ in range(2):  # if this process was suspended, the first wait ends before the reply is read
                 await asyncio.wait({reply}, timeout=interval_s / 2)
             if not reply.done():
                 publisher_connection.abort()
                 consumer_connection.abort()
-                raise UnavailableError(f"no reply within {interval_s:g} s")
+                raise UnavailableError(f"no reply within {interval_s:g} s (queue.rabbitmq.heartbeat_s)")
         raise UnavailableError("the connection was lost")
 
     def pool(self) -> PoolStats:
@@ -230,13 +262,15 @@ class RabbitQueue(Queue, Probes, DeadLetters, Status):
 
 
 @asynccontextmanager
-async def open_rabbitmq(settings: RabbitSettings, *, idle_s: float = 5.0) -> AsyncIterator[RabbitQueue]:
+async def open_rabbitmq(
+    settings: RabbitSettings, tracker: IdentityTracker | None = None, *, idle_s: float = 5.0
+) -> AsyncIterator[RabbitQueue]:
     """Yield the queue when it is connected, when each host was tried, or after 3 s.
 
     Raises `SettingsError` for unusable TLS files.
     """
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
-    queue = RabbitQueue(settings, idle_s)
+    queue = RabbitQueue(settings, idle_s, tracker)
     connect_task = asyncio.create_task(queue.stay_connected())
     try:
         with suppress(TimeoutError):

@@ -62,7 +62,9 @@ class RabbitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
             description="Maximum number of messages in a queue, each with 1 to hundreds of writes. Further writes get 503.",
         ),
     ] = 1_000_000
-    connect_timeout_s: Annotated[Seconds, Meta(description="Time to connect before trying the next host.")] = 2.0
+    connect_timeout_s: Annotated[
+        Seconds, Meta(description="Time for each step of connecting, before trying the next host.")
+    ] = 2.0
     heartbeat_s: Annotated[Seconds, Meta(description="Time between checks of a connection, and for a reply.")] = 1.5
 
     def __post_init__(self) -> None:

@@ -19,6 +19,7 @@ CAPABILITIES = frozenset(
         Capability.CHANGES,
         Capability.REPORTS,
         Capability.STATUS,
+        Capability.IDENTITY,
     }
 )
 
@@ -35,6 +36,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             open=LazyImport("kvcore_store_cockroach.store:open_store", extra="postgres"),
             diagnose=LazyImport("kvcore_store_cockroach.doctor:diagnose"),
             migrate=LazyImport("kvcore_store_cockroach.schema:migrate"),
+            accept=LazyImport("kvcore_store_cockroach.servers:accept", extra="postgres"),
         )
         for settings in (CockroachSettings, PostgresSettings)
     ]

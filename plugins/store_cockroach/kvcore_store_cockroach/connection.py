@@ -7,7 +7,10 @@ import random
 import re
 import select
 import time
-from collections.abc import Awaitable, Callable, Sequence
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from functools import partial
 from typing import Any, Final, Literal, LiteralString, TypeVar
 
 import msgspec
@@ -18,13 +21,13 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
-from kvcore.backends import MAX_KEY_BYTES, Limits
+from kvcore.backends import MAX_KEY_BYTES, Limits, StoreIdentity
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
-from kvcore_store_cockroach.target import Target
+from kvcore_store_cockroach.target import Address, Target
 
-__all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any")
+__all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any", "connect_to_primaries", "time_limit")
 
 _BEGIN: Final = "SET LOCAL statement_timeout = '30s'; SET TRANSACTION ISOLATION LEVEL READ COMMITTED;\n"
 """Begins a script, which PostgreSQL runs as one transaction."""
@@ -40,6 +43,10 @@ _COCKROACH_VARIABLES: Final[tuple[LiteralString, ...]] = (
 )
 _PARAMETER: Final = re.compile(r"%\((\w+)\)b(::[\w\[\]]+)")
 _FULL_RETRY_DELAY_S: Final = 0.25
+_FREE_CONNECTION_TIMEOUT_S: Final = 15.0
+"""How long a command of kvctl waits for a free connection."""
+_SCRIPT_PARTS: Final = ("lock_keys", "snapshot", "delete_placeholders", "insert_results", "write_locked")
+"""The statements of transactions."""
 _LIMITS: Final = {
     # CockroachDB takes larger rows, but they are slow, and 16 MiB close the connection. It advises to keep strings
     # below 64 KB and values below 1 MB: https://www.cockroachlabs.com/docs/stable/bytes#size
@@ -73,6 +80,11 @@ class Server(msgspec.Struct, frozen=True):
         return _LIMITS[self.kind]
 
     @property
+    def role(self) -> str:
+        """The name for a server that takes writes."""
+        return "node" if self.kind == "CockroachDB" else "primary"
+
+    @property
     def is_supported(self) -> bool:
         """Whether this plugin was written for this version."""
         return self.version >= {"CockroachDB": (21, 2, 2), "PostgreSQL": (15,)}[self.kind]
@@ -82,22 +94,33 @@ class Server(msgspec.Struct, frozen=True):
 
 
 class Connection(AsyncConnection[TupleRow]):
-    """A connection that closes when a statement on it is cancelled.
+    """A connection that closes when a statement on it is cancelled, or leaves that to its pool.
 
     The driver would ask the server to cancel the statement, and make the caller wait for that for up to ten seconds.
     But callers cancel because the server did not reply in time, and then it often does not reply to that request
-    either.
+    either. The request would also end the wait of a commit for its standby, and show a write that a failover can lose.
 
     Behind a pooler such as PgBouncer, each transaction may get another session, which other programs use too. So there,
     nothing is prepared, and each statement is sent in one message with settings that end with its transaction.
     """
 
-    host: str
+    address: Address
     server: Server
     opened_at: float
+    waiting_since = 0.0
+    """When the last statement was sent."""
+    database: str
     schema: str
-    is_behind_pooler = False
-    refuses_wal_functions = False
+    identity: StoreIdentity
+    replaced_by = ""
+    """The identity of a server that is known to have replaced this one."""
+    started_at = ""
+    """The start time of PostgreSQL, which tells servers apart. Its timeline does not change while it is a primary."""
+    system_id = timeline = 0
+    """0 if the server does not tell them."""
+    is_pooled = is_behind_pooler = False
+    skipped_standby = False
+    """Somebody has cancelled the wait of a commit for its standby. The server then reports success, with a warning."""
     limit: int | None = None
     """How many connections the role and the database allow."""
     templates: dict[str, tuple[bytes, Sequence[str]]]
@@ -120,32 +143,52 @@ class Connection(AsyncConnection[TupleRow]):
         timeout: float | None = None,  # noqa: ASYNC109 - the signature of the driver
     ) -> T:
         """Run a step of the driver."""
+        self.waiting_since = time.monotonic()
         try:
             return await waiting.wait_async(gen, self.pgconn.socket, interval=interval, timeout=timeout)
         except asyncio.CancelledError:
-            self.pgconn.finish()
+            if not self.is_pooled:
+                self.pgconn.finish()
             raise
 
-    async def run(self, name: str, parameters: dict[str, Any] | None = None) -> Sequence[TupleRow]:
-        """Run the statement `<name>.sql` and return its rows."""
-        if name == "log_watermarks" and self.refuses_wal_functions:
+    @property
+    def is_busy(self) -> bool:
+        """Whether a statement has not ended."""
+        return self.pgconn.transaction_status == TransactionStatus.ACTIVE
+
+    async def finish_statement(self) -> None:
+        """Wait for the end of a statement whose caller was cancelled, and roll back. Raises `psycopg.Error`."""
+        await self._read_results()
+        await self.release_locks()
+
+    async def run(
+        self, name: str, parameters: dict[str, Any] | None = None, *, prepare: bool = True
+    ) -> Sequence[TupleRow]:
+        """Run the statement `<name>.sql` and return its rows. To prepare it takes one more round trip, once."""
+        if name == "log_watermarks" and self.started_at and not self.timeline:
             name = "log_watermarks_without_wal"
         text = statement(name, self.server.kind)
         if self.is_behind_pooler:
             return await self.configure(text, parameters)
-        cursor = await self.execute(text, parameters, prepare=True, binary=True)
+        cursor = await self.execute(text, parameters, prepare=prepare, binary=True)
         return await cursor.fetchall()
 
     async def configure(
         self, query: LiteralString = "", parameters: dict[str, Any] | None = None
     ) -> Sequence[TupleRow]:
         """Set the variables on PostgreSQL. Run `query` in the same transaction, and return its rows."""
-        parameters = {"schema": self.schema, "is_local": self.is_behind_pooler, **(parameters or {})}
-        results = await self.run_script(_BEGIN + statement("session") + query, parameters)
-        ((is_standby, _),) = results[0]
+        results = await self.run_script(_BEGIN + statement("session") + query, self._session | (parameters or {}))
+        ((is_standby, self.started_at, _),) = results[0]
         if is_standby:  # it may be behind, and old entries would get into the cache
-            raise StandbyError("this server is a standby")
+            error = StandbyError("this server is a standby")
+            error.version = str(self.server)
+            raise error
         return results[-1]
+
+    @property
+    def _session(self) -> dict[str, Any]:
+        """The parameters of session.sql."""
+        return {"schema": self.schema, "is_local": self.is_behind_pooler, "started_at": self.started_at}
 
     async def run_script(self, text: LiteralString, parameters: dict[str, Any] | None = None) -> list[list[TupleRow]]:
         """Run several statements in one round trip. Return the rows of each query among them."""
@@ -158,6 +201,9 @@ class Connection(AsyncConnection[TupleRow]):
         A cursor would cost more CPU time than the server needs for a small transaction.
         """
         self.pgconn.send_query(script)
+        return await self._read_results()
+
+    async def _read_results(self) -> list[TupleRow]:
         *_, last = results = await self.wait(generators.execute(self.pgconn))
         for result in results:
             if result.status == ExecStatus.FATAL_ERROR:
@@ -171,19 +217,27 @@ class Connection(AsyncConnection[TupleRow]):
     async def render(self, name: str, parameters: dict[str, Any]) -> bytes:
         """Return the statement `<name>.sql` as a part of a script. Without a pooler, prepare it on its first use."""
         if name not in self.templates:
-            self.templates[name] = await self._make_template(name)
+            await self._add_templates(name)
         template, names = self.templates[name]
         return template % {name.encode(): self.quoter.as_literal(parameters[name]) for name in names}
 
-    async def _make_template(self, name: str) -> tuple[bytes, Sequence[str]]:
-        text = statement(name, self.server.kind)
-        types = dict(_PARAMETER.findall(text))
-        names = list(types)
-        if not self.is_behind_pooler:
-            numbered = _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}{match[2]}", text)
-            await self.send(f"PREPARE kvcore_{name} AS\n{numbered}".encode())
-            text = f"EXECUTE kvcore_{name}({', '.join(f'%({each})b{types[each]}' for each in names)});"
-        return text.encode(), names
+    async def _add_templates(self, first: str) -> None:
+        """Prepare all statements of transactions in one round trip. One for each could exceed a deadline."""
+        script = ""
+        for name in dict.fromkeys((first, *_SCRIPT_PARTS)).keys() - self.templates.keys():
+            text = statement(name, self.server.kind)
+            types = dict(_PARAMETER.findall(text))
+            names = list(types)
+            if not self.is_behind_pooler:
+                script += f"PREPARE kvcore_{name} AS\n{_number_parameters(text, names)}"
+                text = f"EXECUTE kvcore_{name}({', '.join(f'%({each})b{types[each]}' for each in names)});"
+            self.templates[name] = text.encode(), names
+        if script:
+            try:
+                await self.send(script.encode())
+            except psycopg.Error:
+                await self.close()  # nothing tells which of them exist
+                raise
 
     async def render_begin(self, idle_timeout_ms: int) -> bytes:
         """Return a script that begins a transaction. The server ends it if this process is silent for the timeout."""
@@ -191,12 +245,12 @@ class Connection(AsyncConnection[TupleRow]):
             return b"BEGIN; SET LOCAL idle_in_transaction_session_timeout = '%dms';" % idle_timeout_ms
         script = b"BEGIN;"
         if self.is_behind_pooler:
-            script += _BEGIN.encode() + await self.render("session", {"schema": self.schema, "is_local": True})
+            script += _BEGIN.encode() + await self.render("session", self._session)
         return script + await self.render("transaction_setup", {"timeout_ms": str(idle_timeout_ms)})
 
     async def release_locks(self) -> None:
         """Roll back the open transaction, if there is any. If that fails, close the connection."""
-        if self.closed or self.pgconn.transaction_status == TransactionStatus.IDLE:
+        if self.closed or self.pgconn.transaction_status in (TransactionStatus.IDLE, TransactionStatus.ACTIVE):
             return
         try:
             await self.send(b"ROLLBACK")  # the driver's own rollback drops all prepared statements
@@ -204,10 +258,14 @@ class Connection(AsyncConnection[TupleRow]):
             await self.close()
 
 
+def _number_parameters(text: str, names: list[str]) -> str:
+    return _PARAMETER.sub(lambda match: f"${names.index(match[1]) + 1}{match[2]}", text)
+
+
 async def connect_to_any(
-    settings: PgwireSettings, hosts: Sequence[str], check: ConnectionCheck, should_retry: Callable[[], bool]
+    settings: PgwireSettings, addresses: Sequence[Address], check: ConnectionCheck, should_retry: Callable[[], bool]
 ) -> Connection:
-    """Connect to the first of the servers that works.
+    """Connect to the first of the servers that works, and for which `check` raises no `psycopg.Error`.
 
     If one has no free connection, try again as long as `should_retry()`.
 
@@ -216,42 +274,80 @@ async def connect_to_any(
     """
     while True:
         reasons = []
-        for host in hosts:
+        for address in addresses:
             try:
-                return await connect(settings, host, check)
+                return await connect(settings, address, check)
             except psycopg.Error as error:
-                reasons.append(f"{host}: {format_error(error)}")
+                reasons.append(f"{address}: {format_error(error)}")
         if is_full := any(re.search(NO_FREE_CONNECTION, reason) for reason in reasons):
             await asyncio.sleep(random.uniform(0.5, 1.5) * _FULL_RETRY_DELAY_S)  # noqa: S311 - not used for security
         if not (is_full and should_retry()):
             raise unavailable("; ".join(reasons))
 
 
-async def connect(settings: PgwireSettings, host: str, check: ConnectionCheck = None) -> Connection:
+@asynccontextmanager
+async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[Connection]]:
+    """Yield a connection to each primary, the newest timeline first, or to one node of CockroachDB.
+
+    Raises:
+        UnavailableError: No server works.
+    """
+    addresses = await Target.from_settings(settings).resolve()
+    deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
+    async with AsyncExitStack() as stack:
+        first = await connect_to_any(settings, addresses, None, lambda: time.monotonic() < deadline_at)
+        stack.push_async_callback(first.close)
+        primaries = {first.started_at: first}
+        for address in addresses[addresses.index(first.address) + 1 :] if first.started_at else ():
+            with suppress(psycopg.Error):
+                other = await connect(settings, address)
+                stack.push_async_callback(other.close)
+                primaries.setdefault(other.started_at, other)
+        yield sorted(primaries.values(), key=lambda connection: -connection.timeline)
+
+
+async def connect(settings: PgwireSettings, address: Address | str, check: ConnectionCheck = None) -> Connection:
     """Connect to one server.
 
     Raises:
         psycopg.Error: The server does not reply in time, refuses the connection, or is a standby; the database does not
             exist, or is not in UTF-8; or `check` has raised this error.
     """
-    target = Target.from_settings(settings)
+    address = Address(address) if isinstance(address, str) else address
+    parameters = Target.from_settings(settings).parameters_for(*address)
     try:
-        async with asyncio.timeout(target.timeout_s):
-            connection = await Connection.connect(autocommit=True, context=ADAPTERS, **target.parameters_for(host))
-            connection.host, connection.opened_at = host, time.monotonic()
-            connection.templates, connection.quoter = {}, Transformer(connection)
-            try:
-                await _prepare(connection, settings.schema)
-                if check is not None:
-                    await check(connection)
-            except BaseException:  # also when cancelled; raised again
-                await connection.close()
-                raise
-    except TimeoutError as error:
-        raise psycopg.errors.ConnectionTimeout(f"no reply within {target.timeout_s:g} s") from error
+        async with time_limit(settings):
+            connection = await Connection.connect(autocommit=True, context=ADAPTERS, **parameters)
     except UnicodeError as error:
-        raise psycopg.OperationalError(f"failed to resolve host {host!r}: {error}") from error
+        raise psycopg.OperationalError(f"failed to resolve host {address.host!r}: {error}") from error
+    connection.address, connection.opened_at = address, time.monotonic()
+    connection.templates, connection.quoter = {}, Transformer(connection)
+    connection.add_notice_handler(partial(_on_notice, weakref.proxy(connection)))
+    try:
+        async with time_limit(settings):
+            await _prepare(connection, settings.schema)
+        if check is not None:
+            await check(connection)
+    except BaseException:  # also when cancelled; raised again
+        await connection.close()
+        raise
     return connection
+
+
+def _on_notice(connection: Connection, notice: psycopg.errors.Diagnostic) -> None:
+    connection.skipped_standby |= notice.source_function == "SyncRepWaitForLSN"  # the message may be translated
+
+
+@asynccontextmanager
+async def time_limit(settings: PgwireSettings) -> AsyncIterator[None]:
+    """Limit one step of connecting, which takes up to ten round trips. Raises `psycopg.Error` after the timeout."""
+    timeout_s = Target.from_settings(settings).timeout_s
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError as error:
+        message = f"no reply within {timeout_s:g} s (store.{settings.backend}.connect_timeout_s)"
+        raise psycopg.errors.ConnectionTimeout(message) from error
 
 
 async def _prepare(connection: Connection, schema: str | None) -> None:
@@ -259,7 +355,9 @@ async def _prepare(connection: Connection, schema: str | None) -> None:
     query = statement("server_info")
     if not connection.info.parameter_status("crdb_version"):
         query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"  # another client of a pooler may have set it
-    [[(version, database_count, encoding, pid, path, migrated_schemas)]] = await connection.run_script(query)
+    [
+        [(version, connection.database, database_count, encoding, pid, path, migrated_schemas)]
+    ] = await connection.run_script(query)
     database = connection.info.dbname
     if not database_count:  # CockroachDB accepts connections to a database that does not exist
         raise psycopg.errors.InvalidCatalogName(f'database "{database}" does not exist')
@@ -293,9 +391,17 @@ async def _prepare_postgresql(connection: Connection) -> None:
         await connection.configure()
     else:
         ((connection.limit,),) = await connection.configure(statement("connection_limit"))
+    connection.timeline = await _ask_if_allowed(connection, "timeline")
+    connection.system_id = await _ask_if_allowed(connection, "system_id")
+
+
+async def _ask_if_allowed(connection: Connection, name: str) -> int:
+    """Return the result of a statement, or 0 if the server refuses its functions, as managed ones may."""
     try:
-        await connection.execute(f"{_BEGIN} SELECT pg_walfile_name(pg_current_wal_lsn())")
+        ((number,),) = await connection.run(name, prepare=False)
     except psycopg.Error as error:
-        if connection.closed or isinstance(error, psycopg.errors.QueryCanceled):
+        # These may pass: a lost connection, a lack of resources, a cancellation, or a pooler that changed the server.
+        if connection.closed or (error.sqlstate or "08").startswith(("08", "53", "57", "58", "42704")):
             raise
-        connection.refuses_wal_functions = True
+        return 0
+    return int(number)

@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import re
 import time
+from collections.abc import Iterator, Mapping
 from typing import Final, Literal
 
 import psycopg
+from msgspec.structs import replace
 from psycopg.sql import Identifier
 
-from kvcore.backends import Diagnosis, Finding
+from kvcore.backends import Diagnosis, Finding, IdentityTracker
 from kvcore.errors import SettingsError
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error
-from kvcore_store_cockroach.schema import check, tables
+from kvcore_store_cockroach.schema import tables
+from kvcore_store_cockroach.servers import compare, describe_mismatch, identify
 from kvcore_store_cockroach.settings import PgwireSettings
-from kvcore_store_cockroach.target import Target
+from kvcore_store_cockroach.target import Address, Target
 
 __all__ = ("diagnose",)
 
@@ -85,14 +88,26 @@ async def diagnose(settings: PgwireSettings) -> Diagnosis:
     return await _Doctor(settings, target).run()
 
 
+def _by_host(servers: Mapping[Address, Finding]) -> Iterator[Finding]:
+    """Yield the findings, without the addresses of a name that nothing listens on, unless that holds for all."""
+    for host in dict.fromkeys(address.host for address in servers):
+        findings = [finding for address, finding in servers.items() if address.host == host]
+        first, *others = [each for each in findings if "connection refused" not in each.evidence.lower()] or findings[
+            :1
+        ]
+        yield from (first, *others) if others else [replace(first, subject=f"database server {host}")]
+
+
 class _Doctor:
     """One run of the checks."""
 
     def __init__(self, settings: PgwireSettings, target: Target) -> None:
         self._settings = settings
-        self._hosts = target.hosts
+        self._target = target
+        self._tracker = IdentityTracker()
+        self._reached: dict[Address, Connection] = {}
         self._ahead_ms: dict[str, int] = {}
-        self._standbys: set[str] = set()
+        self._standbys: set[Address] = set()
         self._primaries: dict[str, str] = {}  # by start time, because a server may have several addresses
         self._findings: list[Finding] = []  # about the database as a whole
         table = f"store.{settings.backend}"
@@ -107,16 +122,25 @@ class _Doctor:
         self._set_table_placeholders(settings.schema or "public", Server("PostgreSQL", ()))
 
     async def run(self) -> Diagnosis:
-        servers = dict(zip(self._hosts, await asyncio.gather(*map(self._check_server, self._hosts)), strict=True))
+        addresses = await self._target.resolve()
+        servers = dict(zip(addresses, await asyncio.gather(*map(self._check_server, addresses)), strict=True))
         if self._ahead_ms:  # a primary was reached
-            for host in self._standbys:
-                servers[host] = Finding(
-                    level="ok", subject=servers[host].subject, summary="a standby, used once promoted"
+            for address in self._standbys:
+                servers[address] = Finding(
+                    level="ok", subject=servers[address].subject, summary="a standby, used once promoted"
+                )
+        for address, connection in self._reached.items():
+            if problem := describe_mismatch(connection.identity, self._tracker):
+                summary, _, remedy = problem.partition(": ")
+                evidence = f"its identity is {connection.identity}, and the newest is {self._tracker.newest}"
+                subject = servers[address].subject
+                servers[address] = Finding(
+                    level="error", subject=subject, summary=summary, evidence=evidence, remedy=remedy
                 )
         if len(self._primaries) > 1:
             summary, hosts = "several servers are primaries, so their data diverges", sorted(self._primaries.values())
             self._add_finding("error", "database", summary, ", ".join(hosts), "keep only one of them in {hosts}")
-        return Diagnosis(findings=[*servers.values(), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
+        return Diagnosis(findings=[*_by_host(servers), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
 
     def _set_table_placeholders(self, schema: str, server: Server) -> None:
         names = [Identifier(schema, table).as_string() for table in tables(server)]
@@ -133,10 +157,10 @@ class _Doctor:
         remedy = remedy.format_map(self._placeholders)
         self._findings.append(Finding(level=level, subject=subject, summary=summary, evidence=evidence, remedy=remedy))
 
-    async def _check_server(self, host: str) -> Finding:
-        subject = f"database server {host}"
+    async def _check_server(self, address: Address) -> Finding:
+        subject = f"database server {address}"
         try:
-            async with await connect(self._settings, host) as connection, asyncio.timeout(_CHECK_TIMEOUT_S):
+            async with await connect(self._settings, address) as connection, asyncio.timeout(_CHECK_TIMEOUT_S):
                 await self._check_database(connection)
         except TimeoutError:
             summary = "the server accepts connections, but does not finish statements"
@@ -144,7 +168,7 @@ class _Doctor:
             remedy = "check what locks the tables, and that the synchronous standbys or a majority of the cluster run"
         except psycopg.Error as error:
             if isinstance(error, StandbyError):
-                self._standbys.add(host)
+                self._standbys.add(address)
             failure = classify_error(error)
             evidence, patterns = failure.evidence, _CONNECTION_ERRORS if error.sqlstate is None else _STATEMENT_ERRORS
             reasons = (reason for pattern, reason in patterns if re.search(pattern, evidence, re.IGNORECASE))
@@ -165,8 +189,10 @@ class _Doctor:
         self._set_table_placeholders(connection.schema, connection.server)
         started_at = time.time()
         ((server_ms,),) = await connection.run("now")
-        self._ahead_ms[connection.host] = int(server_ms - (started_at + time.time()) / 2 * 1000)
-        await check(connection)
+        self._ahead_ms[connection.address.host] = int(server_ms - (started_at + time.time()) / 2 * 1000)
+        await identify(connection)
+        await compare(connection, self._tracker)
+        self._reached[connection.address] = connection
         if missing := await connection.run("privileges"):
             privileges = ", ".join(f"{privilege} on {table}" for table, privilege in missing)
             raise psycopg.errors.InsufficientPrivilege(f"missing: {privileges}")
@@ -181,8 +207,8 @@ class _Doctor:
             await connection.run("log_watermarks")
 
     async def _check_postgresql(self, connection: Connection) -> None:
-        ((start_time, standbys),) = await connection.run("replication")
-        self._primaries[start_time] = connection.host
+        ((standbys,),) = await connection.run("replication")
+        self._primaries[connection.started_at] = str(connection.address)
         if standbys:
             self._add_finding(
                 "warning",

@@ -23,6 +23,7 @@ __all__ = (
     "Failure",
     "Retry",
     "StandbyError",
+    "WrongServerError",
     "classify_error",
     "format_error",
     "translate_errors",
@@ -67,7 +68,13 @@ class DevelopmentSchemaError(psycopg.errors.InvalidTableDefinition):
 
 
 class StandbyError(psycopg.errors.ReadOnlySqlTransaction):
-    """The server is a standby."""
+    """The server is a standby. `version` has its name and version."""
+
+    version = ""
+
+
+class WrongServerError(psycopg.OperationalError):
+    """The server has another database or an older state than the process must use."""
 
 
 _UNSENT_MESSAGES: Final = ("client_idle_timeout", "query_wait_timeout")
@@ -108,6 +115,8 @@ def classify_error(error: psycopg.Error) -> Failure:
     retry, reason = _BY_STATE.get(state) or _BY_STATE.get(state[:2]) or _BY_STATE["42"]
     if state == "57P05" or format_error(error) in _UNSENT_MESSAGES:
         retry, reason = Retry.OTHER_CONNECTION, "the connection was closed after a timeout"
+    elif state == "42704" and "the_server_has_changed" in format_error(error):  # see session.sql
+        retry, reason = Retry.OTHER_CONNECTION, "the pooler has changed the server"
     elif state == "25P03":  # the session has ended, but the server and its other connections work
         retry, reason = Retry.SAME_CONNECTION, "this node was too slow to finish a transaction"
     elif isinstance(error, DevelopmentSchemaError):

@@ -3,35 +3,39 @@
 The pool is that of psycopg. It does not know that one server may fail while the others work, and if none works, a call
 would wait for its timeout and not learn the reason. So this module makes the connections for the pool, and remembers
 what failed.
+
+A statement whose caller has given up gets a moment to end, because a new connection costs many round trips. Then its
+connection is closed, and the server ends it. Only a commit that waits for a synchronous standby goes on, and keeps its
+session. So no further write is sent while such commits wait.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
-from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager
-from itertools import cycle
+from itertools import count, cycle
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
 import psycopg
-from psycopg.pq import TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 from psycopg_pool import AsyncConnectionPool
 
-from kvcore.backends import PoolStats
+from kvcore.backends import IdentityTracker, PoolStats, ServerState
 from kvcore.backoff import exponential_delays
-from kvcore.errors import RejectedError, UnavailableError
+from kvcore.errors import ReadOnlyError, RejectedError, UnavailableError
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
-from kvcore_store_cockroach.errors import Retry, classify_error, translate_errors, unavailable
-from kvcore_store_cockroach.schema import check
+from kvcore_store_cockroach.errors import Retry, WrongServerError, classify_error, translate_errors, unavailable
+from kvcore_store_cockroach.servers import Servers
 from kvcore_store_cockroach.settings import PgwireSettings
-from kvcore_store_cockroach.target import Target
+from kvcore_store_cockroach.sql import is_write
+from kvcore_store_cockroach.target import Address, Target
 
 __all__ = ("Database",)
 
@@ -49,6 +53,11 @@ _PARTITIONS: Final = 16
 _MAX_ATTEMPTS: Final = 8
 _MIN_RETRY_DELAY_S: Final = 0.005
 _MAX_RETRY_DELAY_S: Final = 0.32
+_REPLY_SHARE: Final = 0.25
+"""The share of the connect timeout after which a server that has not replied to an abandoned statement has failed."""
+_MIN_REPLY_WAIT_S: Final = 0.02
+"""The reply may be there already, if it was this process that was slow."""
+_STALLED: Final = "commits of the database wait for a synchronous standby: start the standby, or replace it"
 _FAILED_SERVER: Final = (Retry.IN_DOUBT, Retry.OTHER_CONNECTION)
 
 T = TypeVar("T")
@@ -57,13 +66,16 @@ T = TypeVar("T")
 class Database:
     """Runs statements on any server that works."""
 
-    def __init__(self, settings: PgwireSettings) -> None:
+    def __init__(self, settings: PgwireSettings, tracker: IdentityTracker | None = None) -> None:
         self.server: Server | None = None
         """The server of the newest connection; None before the first one."""
         self._settings = settings
-        hosts = Target.from_settings(settings).hosts
-        self._hosts = deque(random.sample(hosts, len(hosts)))
-        self._failed_at = dict.fromkeys(hosts, float("-inf"))  # when each server last failed a call
+        self._servers = Servers(settings, tracker or IdentityTracker(), self._get_addresses)
+        self._reply_timeout_s = _REPLY_SHARE * Target.from_settings(settings).timeout_s
+        self._turns = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._commits_may_wait = False
+        self._failed_at: dict[Address, float] = {}  # when a server last failed a call
         self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and why it failed
         self._succeeded_at = 0.0  # when a statement last succeeded
         self._waiters: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
@@ -88,16 +100,37 @@ class Database:
         # The pool logs each use of a connection, and the failures, which the calls report anyway.
         logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
         await self._pool.open()
+        self._start_task(self._servers.run())
 
     async def aclose(self) -> None:
         """Close all connections. Those in use are closed after their statement."""
         await self._pool.close()
+        await asyncio.gather(*(task for task in self._tasks if task.cancel()), return_exceptions=True)
 
     def stats(self) -> PoolStats:
         """Return the state of the connections."""
         connections = [connection for connection in self._connections if not connection.closed]
-        in_use = sum(connection.pgconn.transaction_status == TransactionStatus.ACTIVE for connection in connections)
+        in_use = sum(connection.is_busy for connection in connections)
         return PoolStats(open=len(connections), in_use=in_use, limit=self._pool.max_size, retries=self._retries)
+
+    def warnings(self) -> Sequence[str]:
+        """Return what is wrong with the servers, as last seen."""
+        return self._servers.warnings()
+
+    async def states(self) -> Sequence[ServerState]:
+        """Return the state of each server now."""
+        if states := await self._servers.states():
+            return states
+        target = Target.from_settings(self._settings)
+        host = target.hosts[0]
+        try:
+            async with asyncio.timeout(target.timeout_s):
+                ((version,),) = await self.run("server_version")
+        except (TimeoutError, UnavailableError) as error:
+            detail = str(error).removeprefix(f"{host}: ") or f"no reply within {target.timeout_s:g} s"
+            return [ServerState(address=host, role="server", status="down", detail=detail)]
+        server = Server.parse(version)
+        return [ServerState(address=host, role=server.role, status="up", version=str(server))]
 
     async def get_server(self) -> Server:
         """Return the kind and version of the server. Wait for the first connection if necessary.
@@ -121,13 +154,21 @@ class Database:
             RejectedError: The database will never accept the parameters. The statement did not run.
             OverloadedError, UnavailableError: The statement cannot run now.
         """
-        return await self.call(lambda connection: connection.run(name, parameters), on_in_doubt=on_in_doubt)
+        return await self.call(
+            lambda connection: connection.run(name, parameters), on_in_doubt=on_in_doubt, writes=is_write(name)
+        )
 
-    async def call(self, action: Callable[[Connection], Awaitable[T]], *, on_in_doubt: Callable[[], None]) -> T:
+    async def call(
+        self, action: Callable[[Connection], Awaitable[T]], *, on_in_doubt: Callable[[], None], writes: bool
+    ) -> T:
         """Call `action` with a connection, with the retries and errors of `run`.
 
         `on_in_doubt` may raise to stop them.
         """
+        if writes and self._commits_may_wait:
+            if await self.run("stalled") == [(True,)]:
+                raise ReadOnlyError(_STALLED, outcome="not-applied")
+            self._commits_may_wait = False
         attempt, delays = 0, exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         while True:
             attempt, delay_s = attempt + 1, next(delays)
@@ -158,14 +199,54 @@ class Database:
             if task and task.cancelling() > cancellations:
                 raise asyncio.CancelledError  # `asyncio.wait_for`, which the pool uses, can lose it on Python 3.11
             yield connection
+            if not self._servers.is_current(connection):  # its reply must not get into the cache of the new timeline
+                raise WrongServerError("another server has replaced this one")
+            if connection.skipped_standby:
+                raise psycopg.OperationalError("a commit has not waited for the synchronous standby")
             self._succeeded_at = time.monotonic()
-        except (asyncio.CancelledError, psycopg.Error) as error:
-            if isinstance(error, asyncio.CancelledError) or classify_error(error).retry in _FAILED_SERVER:
-                self._failed_at[connection.host] = time.monotonic()
-                await connection.close()
+        except psycopg.Error as error:
+            if classify_error(error).retry in _FAILED_SERVER:
+                await self._give_up(connection)
             raise
         finally:
+            if not connection.is_busy:
+                # The pool loses the connection if it is cancelled while it wakes a waiting call.
+                await (
+                    asyncio.shield(self._pool.putconn(connection)) if self._waiters else self._pool.putconn(connection)
+                )
+            elif self._pool.closed:
+                await connection.close()
+            else:
+                self._start_task(self._reclaim(connection))
+
+    async def _reclaim(self, connection: Connection) -> None:
+        """Return the connection of an abandoned statement to the pool, or close it if the server is slow."""
+        remaining_s = connection.waiting_since + self._reply_timeout_s - time.monotonic()
+        try:
+            async with asyncio.timeout(max(remaining_s, _MIN_REPLY_WAIT_S)):
+                await connection.finish_statement()
+        except TimeoutError:
+            self._commits_may_wait = connection.server.kind == "PostgreSQL"
+            await self._give_up(connection)
+        except psycopg.Error:
+            await connection.close()
+        finally:
+            if connection.is_busy:
+                await connection.close()
             await self._pool.putconn(connection)
+
+    async def _give_up(self, connection: Connection) -> None:
+        """Close a connection whose server has failed."""
+        self._failed_at[connection.address] = time.monotonic()
+        self._servers.expect_failover()
+        await connection.close()
+
+    def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        self._tasks.add(task := asyncio.create_task(coroutine))
+        task.add_done_callback(self._tasks.discard)
+
+    def _get_addresses(self) -> list[Address]:
+        return [connection.address for connection in self._connections if not connection.closed]
 
     async def _acquire(self) -> Connection:
         """Take a connection from the pool, or wait until there is one, or connecting has failed."""
@@ -183,7 +264,11 @@ class Database:
                     raise UnavailableError(reason, outcome="not-applied") from error
             else:
                 # After sending on a dropped connection, nothing would tell whether the statement ran.
-                if connection.opened_at > self._failed_at[connection.host] and not connection.was_dropped:
+                if (
+                    connection.opened_at > self._failed_at.get(connection.address, -math.inf)
+                    and self._servers.is_current(connection)
+                    and not connection.was_dropped
+                ):
                     return connection
                 await connection.close()
                 await self._pool.putconn(connection)
@@ -193,8 +278,7 @@ class Database:
     async def _connect(self) -> Connection:
         """Connect for the pool, each time to the next server that works."""
         started_at = time.monotonic()
-        self._hosts.rotate()
-        hosts = sorted(self._hosts, key=lambda host: self._failed_at[host] > started_at - _FAILURE_COOLDOWN_S)
+        addresses = await self._order_addresses()
 
         def should_retry() -> bool:
             return bool(self._waiters) and (
@@ -202,7 +286,7 @@ class Database:
             )
 
         try:
-            connection = await connect_to_any(self._settings, hosts, check, should_retry)
+            connection = await connect_to_any(self._settings, addresses, self._servers.admit, should_retry)
         except UnavailableError as error:
             if self._succeeded_at > started_at and self.stats().open:
                 raise  # the server is only busy, so the calls wait for the connections that work
@@ -210,12 +294,26 @@ class Database:
             while self._waiters:
                 self._waiters.pop().reschedule(0)
             raise
+        connection.is_pooled = True
         self._connections.add(connection)
         self.server = connection.server
         # Leave half of a low limit to other nodes and to kvctl.
         share = max(connection.limit // 2, 1) if connection.limit else self._settings.max_connections
         await self._pool.resize(1, min(share, self._settings.max_connections))
         return connection
+
+    async def _order_addresses(self) -> list[Address]:
+        """Return all addresses, those first that are likely to work. Equal ones take turns."""
+        addresses = await Target.from_settings(self._settings).resolve()
+        now_s, first = time.monotonic(), next(self._turns) % len(addresses)
+        self._failed_at = {key: at for key, at in self._failed_at.items() if at > now_s - 2 * _MAX_CONNECTION_AGE_S}
+        return sorted(
+            addresses[first:] + addresses[:first],
+            key=lambda address: (
+                self._servers.rank(address),
+                self._failed_at.get(address, -math.inf) > now_s - _FAILURE_COOLDOWN_S,
+            ),
+        )
 
 
 class _PooledConnection(Connection):

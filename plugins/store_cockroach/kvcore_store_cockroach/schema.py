@@ -4,8 +4,9 @@ On PostgreSQL, a run is one transaction under a lock, and fails if a name is tak
 exactly if its migration is recorded. CockroachDB changes a schema in the background, outside of transactions. There,
 each statement runs by itself and may run twice, and only its columns show whether a table belongs to kvcore.
 
-A version of kvcore works with exactly one schema, and refuses older and newer ones. Until the first release, a change
-of the schema edits the migration 0001. Its checksum then shows that another development version has made a database.
+A version of kvcore needs all its migrations. It also works after later ones, unless they have recorded a higher
+`oldest_version`. Until the first release, a change of the schema edits the migration 0001. Its checksum then shows that
+another development version has made a database.
 """
 
 from __future__ import annotations
@@ -13,8 +14,8 @@ from __future__ import annotations
 import asyncio
 import random
 import re
-import time
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
 from hashlib import sha256
 from importlib import resources
@@ -23,12 +24,12 @@ from typing import Final, LiteralString
 import psycopg
 from psycopg.sql import SQL, Identifier
 
+from kvcore.backends import may_use_schema, read_oldest_version
 from kvcore.errors import UnavailableError
 from kvcore_store_cockroach import sql
-from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
+from kvcore_store_cockroach.connection import Connection, Server, connect_to_primaries
 from kvcore_store_cockroach.errors import DevelopmentSchemaError, classify_error, format_error
 from kvcore_store_cockroach.settings import PgwireSettings
-from kvcore_store_cockroach.target import Target
 
 __all__ = ("check", "migrate", "migrations", "tables")
 
@@ -49,8 +50,8 @@ _DEVELOPMENT_SCHEMA: Final = (
 )
 _DUPLICATE_NAME_SQLSTATES: Final = ("42P07", "42701", "42710", "42723", "23505")
 _ADVISORY_LOCK_ID: Final = int.from_bytes(b"kvcore")
-_FREE_CONNECTION_TIMEOUT_S: Final = 15.0
 _MAX_ATTEMPTS: Final = 20
+_LOCK_RETRY_DELAY_S: Final = 1.0
 
 
 @cache
@@ -86,18 +87,21 @@ async def check(connection: Connection) -> None:
 
 
 async def _find_missing(connection: Connection) -> dict[str, LiteralString]:
-    """Return the migrations that are not recorded. Fail unless all recorded ones are those of this version."""
+    """Return the migrations that are not recorded. Fail unless this version can work with all recorded ones."""
     scripts = migrations(connection.server)
     try:
-        checksums = {row[0]: row[1] for row in await connection.run("applied_migrations")}
-    except psycopg.errors.UndefinedColumn as error:  # the first development versions had no checksums
+        applied = sorted(await connection.run("applied_migrations", prepare=False))
+    except psycopg.errors.UndefinedColumn as error:  # the first development versions lacked columns
         raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA) from error
-    for name, checksum in sorted(checksums.items()):
+    for name, checksum, oldest_version in applied:
         if name.partition("_")[0] > max(scripts):
-            raise psycopg.errors.InvalidTableDefinition(f"the schema has {max(checksums)}: update kvcore")
-        if name not in scripts or checksum != _checksum(scripts[name]):
+            if not may_use_schema(oldest_version):
+                target = f" to {oldest_version} or later" if oldest_version else ""
+                raise psycopg.errors.InvalidTableDefinition(f"the schema has {name}: update kvcore{target}")
+        elif name not in scripts or checksum != _checksum(scripts[name]):
             raise DevelopmentSchemaError(_DEVELOPMENT_SCHEMA)
-    return {name: script for name, script in scripts.items() if name not in checksums}
+    names = {name for name, *_ in applied}
+    return {name: script for name, script in scripts.items() if name not in names}
 
 
 def _checksum(script: str) -> str:
@@ -118,32 +122,36 @@ async def migrate(settings: PgwireSettings) -> Sequence[str]:
         UnavailableError: No server works, a name is taken, a migration failed, or the schema is too new or that of
             another development version.
     """
-    deadline_at = time.monotonic() + _FREE_CONNECTION_TIMEOUT_S
-    connection = await connect_to_any(
-        settings, Target.from_settings(settings).hosts, None, lambda: time.monotonic() < deadline_at
-    )
-    try:
-        run = _migrate_cockroachdb if connection.server.kind == "CockroachDB" else _migrate_postgresql
-        applied = await run(connection, settings)
-        await check(connection)
-    except psycopg.Error as error:
-        reason = str(classify_error(error))
-        if isinstance(error, DevelopmentSchemaError):
-            reason = format_error(error)
-        elif error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
-            reason = (
-                f"{format_error(error)}, and kvcore did not create it: "
-                f'set store.{settings.backend}.schema to a new name, such as "kvcore_data"'
-            )
-        elif isinstance(error, psycopg.errors.InsufficientPrivilege):
-            reason = (
-                f"{format_error(error)}: run it as the owner of the tables, "
-                f"or set store.{settings.backend}.schema to a schema that the user owns"
-            )
-        raise UnavailableError(f"the migration failed: {reason}") from error
-    finally:
-        await connection.close()
+    async with connect_to_primaries(settings) as (connection, *_):
+        try:
+            run = _migrate_cockroachdb if connection.server.kind == "CockroachDB" else _migrate_between_requests
+            applied = await run(connection, settings)
+            await check(connection)
+        except psycopg.Error as error:
+            raise UnavailableError(f"the migration failed: {_explain(error, settings)}") from error
     return applied
+
+
+def _explain(error: psycopg.Error, settings: PgwireSettings) -> str:
+    message, setting = format_error(error), f"store.{settings.backend}.schema"
+    if isinstance(error, DevelopmentSchemaError):
+        return message
+    if error.sqlstate in _DUPLICATE_NAME_SQLSTATES:
+        return f'{message}, and kvcore did not create it: set {setting} to a new name, such as "kvcore_data"'
+    if isinstance(error, psycopg.errors.InsufficientPrivilege):
+        return f"{message}: run it as the owner of the tables, or set {setting} to a schema that the user owns"
+    if isinstance(error, psycopg.errors.LockNotAvailable):
+        return "a long transaction, such as a backup, uses the tables: run it again when that has ended"
+    return str(classify_error(error))
+
+
+async def _migrate_between_requests(connection: Connection, settings: PgwireSettings) -> list[str]:
+    """Migrate PostgreSQL. Requests wait behind a migration that waits for a lock, so it gives up and tries again."""
+    for _ in range(_MAX_ATTEMPTS - 1):
+        with suppress(psycopg.errors.LockNotAvailable):
+            return await _migrate_postgresql(connection, settings)
+        await asyncio.sleep(_LOCK_RETRY_DELAY_S)  # the server does not say when the lock is free
+    return await _migrate_postgresql(connection, settings)
 
 
 async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) -> list[str]:
@@ -154,7 +162,8 @@ async def _migrate_postgresql(connection: Connection, settings: PgwireSettings) 
         missing = await _prepare_schema(connection, settings)
         (visible_before,) = await connection.run_script(sql.statement("visible"), names)
         for name, script in missing.items():
-            await connection.configure("SET LOCAL statement_timeout = 0")  # it takes long to change a large table
+            # It takes long to change a large table.
+            await connection.configure("SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = '200ms'")
             await connection.execute(script)
             await _record(connection, name, script)
         (visible,) = await connection.run_script(sql.statement("visible"), names)
@@ -198,7 +207,8 @@ async def _prepare_schema(connection: Connection, settings: PgwireSettings) -> d
 
 async def _record(connection: Connection, name: str, script: str) -> bool:
     """Record a migration. Return False if another run has done so."""
-    return bool(await connection.run("record_migration", {"name": name, "checksum": _checksum(script)}))
+    parameters = {"name": name, "checksum": _checksum(script), "oldest_version": read_oldest_version(script)}
+    return bool(await connection.run("record_migration", parameters))
 
 
 def _split_statements(script: LiteralString) -> list[LiteralString]:

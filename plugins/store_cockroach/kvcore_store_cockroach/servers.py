@@ -1,51 +1,267 @@
-"""Asks all database servers for their state, for the cluster view."""
+"""Decides which of the servers a process may use, and describes them all.
+
+After a failover, the former primary may start again and accept writes. Only its timeline tells it from the promoted
+server. So each connection must have the newest identity that the process knows: see `kvcore.backends.identity`. The
+process learns it from its connections, from the cache, from a *survey* of all addresses, and from the mark that other
+processes have left in a former primary.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+import logging
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 import psycopg
-from psycopg.rows import TupleRow
+from msgspec.structs import replace
+from psycopg.types.numeric import Int8
 
-from kvcore.backends import ServerState
+from kvcore.backends import IdentityTracker, ServerState, StoreIdentity, derive_store_id
 from kvcore.errors import UnavailableError
-from kvcore_store_cockroach.connection import Connection, Server
-from kvcore_store_cockroach.errors import format_error
-from kvcore_store_cockroach.pool import Database
-from kvcore_store_cockroach.sql import statement
-from kvcore_store_cockroach.target import Target
+from kvcore_store_cockroach.connection import Connection, connect, connect_to_primaries, time_limit
+from kvcore_store_cockroach.errors import StandbyError, WrongServerError, classify_error, format_error
+from kvcore_store_cockroach.schema import check
+from kvcore_store_cockroach.settings import PgwireSettings
+from kvcore_store_cockroach.target import Address, Target
 
-__all__ = ("ask_servers",)
+__all__ = ("Servers", "accept", "compare", "describe_mismatch", "identify")
+
+logger = logging.getLogger(__name__)
+
+_SURVEY_INTERVAL_S: Final = 5.0
+_SURVEY_WAIT_S: Final = 10.0
+"""How long a new server waits at most for the replies of the others, one of which may have replaced it."""
+_PROMOTION_WAIT_S: Final = 0.3
+"""The same after a failover. The server that has failed is likely to be silent."""
 
 
-async def ask_servers(database: Database, target: Target) -> Sequence[ServerState]:
-    """Return the state of each host in the settings."""
+class _Reply(NamedTuple):
+    """What a survey has found at an address. `connection` is closed, and None unless the server takes writes."""
 
-    async def ask(host: str) -> ServerState:
+    state: ServerState
+    connection: Connection | None = None
+
+
+class Servers:
+    """The servers in the settings. `in_use` returns the addresses that the process has connections to."""
+
+    def __init__(
+        self, settings: PgwireSettings, tracker: IdentityTracker, in_use: Callable[[], Iterable[Address]]
+    ) -> None:
+        self._settings = settings
+        self._tracker = tracker
+        self._in_use = in_use
+        self._is_closed = False
+        self._chosen: Connection | None = None  # the last one that was admitted
+        self._replies: dict[Address, _Reply] = {}
+        self._survey: asyncio.Task[None] | None = None
+
+    async def run(self) -> None:
+        """Look for a second primary until cancelled. The nodes of CockroachDB cannot diverge."""
         try:
-            # With one host the pool will do. A new connection might take the last one that the server allows.
-            query = database.run("server_role") if len(target.hosts) == 1 else _ask_directly(target, host)
-            async with asyncio.timeout(target.timeout_s):
-                ((version, is_standby),) = await query
-        except TimeoutError:
-            detail = f"no reply within {target.timeout_s:g} s"
+            while self._chosen is None or self._chosen.server.kind == "PostgreSQL":
+                await asyncio.wait([self._start_survey()])
+                await asyncio.sleep(_SURVEY_INTERVAL_S)  # each survey connects to every server
+            await asyncio.Event().wait()
+        finally:
+            self._is_closed = True
+            if self._survey is not None and self._survey.cancel():
+                await asyncio.wait([self._survey])
+
+    def rank(self, address: Address) -> int:
+        """Return 0 if an address is likely to have the primary, 1 if it may after a failover, and 2 if it is down."""
+        reply = self._replies.get(address)
+        if reply is None or (self._chosen and self._chosen.server.kind == "CockroachDB"):
+            return 0
+        if reply.connection is not None and self.is_current(reply.connection):
+            return 0
+        return 2 if reply.state.status == "down" else 1
+
+    def expect_failover(self) -> None:
+        """Ask all servers now, because the one in use has failed."""
+        if self._chosen and self._chosen.server.kind == "PostgreSQL" and not self._is_closed:
+            self._start_survey()
+
+    def is_current(self, connection: Connection) -> bool:
+        """Return True if nothing is known to have replaced the server of a connection."""
+        return connection.identity == self._tracker.newest
+
+    async def admit(self, connection: Connection) -> None:
+        """Check that the process may use a new connection.
+
+        Raises:
+            psycopg.Error: It may not, or the server does not reply.
+        """
+        async with time_limit(self._settings):
+            await identify(connection)
+        chosen = self._chosen
+        if connection.server.kind == "PostgreSQL" and (chosen is None or chosen.started_at != connection.started_at):
+            is_promoted = chosen is not None and connection.identity.replaces(chosen.identity)
+            if not (self._survey and self._survey.done() and connection.started_at in self._find_primaries()):
+                timeout_s = _PROMOTION_WAIT_S if is_promoted else _SURVEY_WAIT_S
+                await asyncio.wait([self._start_survey()], timeout=timeout_s)
+            self._check_rivals(connection)
+        async with time_limit(self._settings):
+            await compare(connection, self._tracker)
+        await self._tracker.compared.wait()
+        if problem := describe_mismatch(connection.identity, self._tracker):
+            raise WrongServerError(problem)
+        self._chosen = connection
+
+    def warnings(self) -> list[str]:
+        """Return a warning for each further primary."""
+        if self._chosen is None or not self.is_current(self._chosen):
+            return []
+        primaries = self._find_primaries()
+        if len(primaries) == 1 and self.is_current(*primaries.values()):  # it may have restarted since
+            return []
+        return [
+            f"{other.address} is a second primary, which this process does not use: stop it, or make it a standby"
+            for started_at, other in primaries.items()
+            if started_at != self._chosen.started_at
+        ]
+
+    async def states(self) -> Sequence[ServerState]:
+        """Return the state of each server now, or nothing if there is only one address."""
+        await asyncio.shield(self._start_survey())
+        states: list[ServerState] = []
+        for host in Target.from_settings(self._settings).hosts:
+            replies = [reply for address, reply in self._replies.items() if address.host == host]
+            # A name often has an address that nothing listens on, or two of one server.
+            distinct = {
+                reply.connection.started_at if reply.connection and reply.connection.started_at else id(reply): reply
+                for reply in replies
+                if reply.state.status != "down"
+            }
+            found = [self._describe(reply) for reply in list(distinct.values()) or replies[:1]]
+            states += found if len(found) > 1 else [replace(state, address=host) for state in found]
+        return states
+
+    def _describe(self, reply: _Reply) -> ServerState:
+        if reply.connection and (problem := describe_mismatch(reply.connection.identity, self._tracker)):
+            return replace(reply.state, role="second primary", status="degraded", detail=problem)
+        return reply.state
+
+    def _find_primaries(self) -> dict[str, Connection]:
+        """Return the primaries of the last survey by their start times, because a server may have several addresses."""
+        connections = (reply.connection for reply in self._replies.values())
+        return {connection.started_at: connection for connection in connections if connection is not None}
+
+    def _check_rivals(self, connection: Connection) -> None:
+        """Find the newest of the primaries, and tell the tracker. Raise `WrongServerError` if none is the newest."""
+        others = [other for other in self._find_primaries().values() if other.address != connection.address]
+        newest = connection
+        for other in others:
+            newest = other if other.identity.replaces(newest.identity) else newest
+        for other in (connection, *others):
+            if other.started_at != newest.started_at and not newest.identity.replaces(other.identity):
+                raise WrongServerError(
+                    f"{other.address} is a primary too, and neither has replaced the other: stop one"
+                )
+        self._tracker.observe(newest.identity)
+
+    def _start_survey(self) -> asyncio.Task[None]:
+        if self._survey is None or self._survey.done():
+            self._survey = asyncio.create_task(self._run_survey())
+        return self._survey
+
+    async def _run_survey(self) -> None:
+        # A name may have moved to another server while the former one keeps its connections.
+        addresses = dict.fromkeys([*await Target.from_settings(self._settings).resolve(), *self._in_use()])
+        if len(addresses) == 1:
+            addresses = {}  # the pool tells all, and another connection might take the last one that the server allows
+        self._replies = {address: reply for address, reply in self._replies.items() if address in addresses}
+        warnings, newest = self.warnings(), self._tracker.newest
+        await asyncio.gather(*map(self._ask, addresses))
+        if self._tracker.newest is not newest:  # a former primary that replied first has no mark yet
+            replaced = [other.address for other in self._find_primaries().values() if not self.is_current(other)]
+            await asyncio.gather(*map(self._ask, replaced))
+        for warning in self.warnings():
+            if warning not in warnings:
+                logger.warning("%s", warning)
+
+    async def _ask(self, address: Address) -> None:
+        try:
+            async with await connect(self._settings, address) as connection, time_limit(self._settings):
+                await identify(connection)
+                if self._tracker.newest is not None:  # the first identity is chosen when all have replied
+                    await compare(connection, self._tracker)
+        except StandbyError as error:
+            reply = _Reply(ServerState(address=str(address), role="standby", status="up", version=error.version))
         except psycopg.Error as error:
-            detail = format_error(error)
-        except (UnavailableError, UnicodeError) as error:  # the latter for a host name that cannot be resolved
-            detail = str(error).removeprefix(f"{host}: ")
+            reply = _Reply(ServerState(address=str(address), role="server", status="down", detail=format_error(error)))
         else:
-            server = Server.parse(version)
-            role = "node" if server.kind == "CockroachDB" else "standby" if is_standby else "primary"
-            return ServerState(address=host, role=role, status="up", version=str(server))
-        return ServerState(address=host, role="server", status="down", detail=detail)
+            server = connection.server
+            reply = _Reply(
+                ServerState(address=str(address), role=server.role, status="up", version=str(server)), connection
+            )
+        self._replies[address] = reply
 
-    return await asyncio.gather(*map(ask, target.hosts))
+
+async def identify(connection: Connection) -> None:
+    """Check the schema, and set `identity` and `replaced_by` of a connection.
+
+    Raises:
+        psycopg.Error: This version cannot use the schema.
+    """
+    await check(connection)
+    ((token, accepted_at_ms, replaced_by),) = await connection.run("identity", prepare=False)
+    # The token survives a dump. So a copy is another store, unless it takes the place of the original.
+    store_id = derive_store_id(token, connection.system_id, connection.database, connection.schema)
+    connection.identity = StoreIdentity(store_id, accepted_at_ms, connection.timeline)
+    connection.replaced_by = replaced_by if replaced_by.startswith(store_id) else ""
 
 
-async def _ask_directly(target: Target, host: str) -> Sequence[TupleRow]:
-    connection = await Connection.connect(autocommit=True, **target.parameters_for(host))
-    try:
-        return (await connection.run_script(statement("server_role")))[0]
-    finally:
-        await connection.close()
+async def compare(connection: Connection, tracker: IdentityTracker) -> None:
+    """Tell the tracker what `identify` has found. Leave a mark in the server if another has replaced it."""
+    tracker.observe(connection.identity)
+    if connection.replaced_by:
+        tracker.observe(StoreIdentity.parse(connection.replaced_by))
+    newest = tracker.newest or connection.identity
+    if newest.id != connection.identity.id or connection.server.kind == "CockroachDB":
+        return
+    if not connection.timeline:  # only other users may read it
+        connection.identity = replace(connection.identity, timeline=newest.timeline)
+    if str(newest) > max(str(connection.identity), connection.replaced_by):
+        with suppress(psycopg.Error):  # it may be read-only
+            await connection.run("mark_replaced", {"newest": str(newest), "id": newest.id}, prepare=False)
+
+
+def describe_mismatch(identity: StoreIdentity, tracker: IdentityTracker) -> str:
+    """Return why a server with this identity must not be used, and what to do; or an empty string."""
+    newest = tracker.newest or identity
+    remedy = "or run `kvctl store accept` to use it on purpose"
+    if identity.id != newest.id:
+        return f"this is another database than the one in use: check the address, {remedy}"
+    if identity.accepted_at_ms < newest.accepted_at_ms:
+        return f"another state of this database was accepted later: connect to that one, {remedy}"
+    if identity.timeline < newest.timeline:
+        return (
+            f"this is a former primary or an older backup, on timeline {identity.timeline} instead of"
+            f" {newest.timeline}: connect to the promoted server, {remedy}"
+        )
+    return ""
+
+
+async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
+    """Make the database replace all that processes have seen so far: see `BackendFactory.accept`.
+
+    Raises:
+        UnavailableError: No server works, several are primaries, or the schema cannot be used.
+    """
+    async with connect_to_primaries(settings) as (connection, *others):
+        if others:
+            raise UnavailableError(
+                f"{connection.address} and {others[0].address} are both primaries: name only one of them with --store"
+            )
+        try:
+            await identify(connection)
+            await compare(connection, tracker)
+            seen_ms = Int8((tracker.newest or connection.identity).accepted_at_ms)
+            ((accepted_at_ms,),) = await connection.run("accept", {"seen_ms": seen_ms})
+        except psycopg.Error as error:
+            raise UnavailableError(f"cannot accept the database: {classify_error(error)}") from error
+    tracker.observe(replace(connection.identity, accepted_at_ms=accepted_at_ms))
+    return f"nodes and workers now use the database {connection.database} at {connection.address}"

@@ -49,7 +49,12 @@ class PgwireSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw
         int, Meta(ge=1, le=1000, description="Maximum number of connections at once, over all servers.")
     ] = 8
     connect_timeout_s: Annotated[
-        float, Meta(gt=0, le=60, description="Maximum wait for a connection to one server.")
+        float,
+        Meta(
+            gt=0,
+            le=60,
+            description="Maximum wait for each step of connecting to a server, which takes up to ten round trips.",
+        ),
     ] = 2.0
     trust_storage: Annotated[
         bool, Meta(description="Do not report that PostgreSQL runs without `fsync` or `full_page_writes`.")

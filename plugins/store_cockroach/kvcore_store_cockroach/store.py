@@ -17,6 +17,7 @@ from kvcore.backends import (
     ChangeRecordHeader,
     Commit,
     HighWatermarks,
+    IdentityTracker,
     KeyRange,
     Limits,
     PoolStats,
@@ -39,10 +40,8 @@ from kvcore_store_cockroach.fence import fence
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.purge import Purger
 from kvcore_store_cockroach.scan import scan
-from kvcore_store_cockroach.servers import ask_servers
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import Int8Array, TextArray
-from kvcore_store_cockroach.target import Target
 from kvcore_store_cockroach.transact import TransactionRunner
 
 __all__ = ("PgwireStore", "open_store")
@@ -55,9 +54,9 @@ _IDS_PER_PARTITION: Final = 1 << 48
 
 
 @asynccontextmanager
-async def open_store(settings: PgwireSettings) -> AsyncIterator[PgwireStore]:
+async def open_store(settings: PgwireSettings, tracker: IdentityTracker | None = None) -> AsyncIterator[PgwireStore]:
     """Yield the store. It connects in the background: no server has to be up."""
-    database = Database(settings)
+    database = Database(settings, tracker)
     await database.open()
     try:
         yield PgwireStore(database, settings)
@@ -148,13 +147,14 @@ class PgwireStore(Store, Status):
         await self._database.run("purge_reports", {"min_age_ms": Int8(min_age_ms)})
 
     async def servers(self) -> Sequence[ServerState]:
-        return await ask_servers(self._database, Target.from_settings(self._settings))
+        return await self._database.states()
 
     def pool(self) -> PoolStats:
         return self._database.stats()
 
     def warnings(self) -> Sequence[str]:
-        return [f"{danger.summary}: see `kvctl doctor`" for danger in describe_dangers(self._settings, self._dangers)]
+        dangers = describe_dangers(self._settings, self._dangers)
+        return [*self._database.warnings(), *(f"{danger.summary}: see `kvctl doctor`" for danger in dangers)]
 
     async def ping(self) -> str:
         ((version, self._dangers),) = await self._database.run("ping")

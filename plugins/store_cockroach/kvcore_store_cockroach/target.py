@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import re
+import socket
 import ssl
+from contextlib import suppress
+from ipaddress import ip_address
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import psycopg
@@ -15,7 +19,7 @@ from psycopg.conninfo import conninfo_to_dict
 from kvcore.errors import SettingsError
 from kvcore_store_cockroach.settings import CockroachSettings, PgwireSettings, PostgresSettings
 
-__all__ = ("Target",)
+__all__ = ("Address", "Target")
 
 _PORTS: Final = {scheme: kind.port for kind in (CockroachSettings, PostgresSettings) for scheme in kind.schemes}
 _DEFAULTS: Final = {
@@ -31,6 +35,16 @@ _REQUIRED: Final = {"client_encoding": "UTF8", "target_session_attrs": "any"}  #
 _SOCKET_FOLDERS: Final = ("/var/run/postgresql", "/tmp")  # noqa: S108 - the defaults of PostgreSQL
 _HINTS: Final = re.compile(r"(?<=[?&])(?:(?:pgbouncer|supa)=[^&]*|schema=public)(?:&|$)")
 """Parameters that providers add for other clients."""
+
+
+class Address(NamedTuple):
+    """A server: its `host` in the settings, and one IP address of that name. Empty: it is not a name, or unknown."""
+
+    host: str
+    ip: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.host} ({self.ip})" if self.ip else self.host
 
 
 class Target(msgspec.Struct, frozen=True):
@@ -79,15 +93,36 @@ class Target(msgspec.Struct, frozen=True):
             hosts = (os.environ.get("PGHOST") or next(filter(os.path.isdir, _SOCKET_FOLDERS), "localhost"),)
         return cls(hosts or settings.hosts, timeout_s, parameters)
 
-    def parameters_for(self, host: str) -> dict[str, Any]:
+    def parameters_for(self, host: str, ip: str = "") -> dict[str, Any]:
         """Return the parameters for one server, given as `host` or `host:port`."""
         name, colon, port = host.rpartition(":")
         if not (colon and port.isdecimal()):
             name, port = host, self.parameters["port"]
-        return self.parameters | {"host": name.strip("[]"), "port": port}
+        return self.parameters | {"host": name.strip("[]"), "port": port} | ({"hostaddr": ip} if ip else {})
+
+    async def resolve(self) -> list[Address]:
+        """Return all addresses of the hosts. The driver would stop at the first that replies, even a standby."""
+        return [address for found in await asyncio.gather(*map(self._resolve, self.hosts)) for address in found]
+
+    async def _resolve(self, host: str) -> list[Address]:
+        name = self.parameters_for(host)["host"]
+        if not ("hostaddr" in self.parameters or name.startswith(("/", "@")) or _is_ip_address(name)):
+            with suppress(OSError, UnicodeError):  # connecting reports it
+                async with asyncio.timeout(self.timeout_s):
+                    found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
+                return list(dict.fromkeys(Address(host, str(address[0])) for *_, address in found))
+        return [Address(host)]
 
     def __repr__(self) -> str:
         return f"Target({self.hosts})"  # without the password
+
+
+def _is_ip_address(name: str) -> bool:
+    try:
+        ip_address(name)
+    except ValueError:
+        return False
+    return True
 
 
 def _parse(url: str) -> tuple[tuple[str, ...], dict[str, Any]]:

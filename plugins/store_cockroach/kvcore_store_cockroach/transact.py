@@ -59,7 +59,7 @@ class TransactionRunner:
         if self._transaction.read_only:
             self._decide(self._parse_snapshot(await self._database.run("snapshot", self._snapshot_parameters)))
         else:
-            await self._database.call(self._attempt, on_in_doubt=self._check_not_committed)
+            await self._database.call(self._attempt, on_in_doubt=self._check_not_committed, writes=True)
 
     def _check_not_committed(self) -> None:
         if self._has_sent_commit:
@@ -75,7 +75,8 @@ class TransactionRunner:
             script += await connection.render("snapshot", self._snapshot_parameters)
             snapshot = self._parse_snapshot(await _send(connection, script))
             commit = self._decide(snapshot)
-            if commit.writes or commit.results:
+            # After a restart, a primary shows results that no standby has. The commit of the locks waits for one.
+            if commit.writes or commit.results or snapshot.results:
                 await self._commit(connection, snapshot, commit)
         finally:
             await connection.release_locks()

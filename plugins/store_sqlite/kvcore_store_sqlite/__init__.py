@@ -20,6 +20,7 @@ CAPABILITIES = frozenset(
         Capability.LISTING,
         Capability.FENCES,
         Capability.CHANGES,
+        Capability.IDENTITY,
     }
 )
 
@@ -35,6 +36,7 @@ def kvcore_stores() -> Iterable[BackendFactory[Store]]:
             open=LazyImport("kvcore_store_sqlite.store:open_sqlite", extra="embedded"),
             diagnose=LazyImport("kvcore_store_sqlite.doctor:diagnose"),
             migrate=LazyImport("kvcore_store_sqlite.migrate:migrate", extra="embedded"),
+            accept=LazyImport("kvcore_store_sqlite.migrate:accept", extra="embedded"),
         ),
     ]
 

@@ -1,22 +1,23 @@
-"""`kvctl store migrate` for a database file. A node does not need it: it migrates the database when it opens it."""
+"""`kvctl store` for a database file. A node migrates the database itself when it opens it."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from contextlib import closing
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import apsw
 
+from kvcore.backends import IdentityTracker
 from kvcore_store_sqlite.database import DatabaseFile, read_schema_version
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import InUseError, open_locked, path_error
-from kvcore_store_sqlite.schema import schema_version
+from kvcore_store_sqlite.schema import read_identity, schema_version
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.sql import migrations
 
-__all__ = ("migrate", "pending_migrations")
+__all__ = ("accept", "migrate", "pending_migrations")
 
 
 async def migrate(settings: SqliteSettings) -> Sequence[str]:
@@ -51,10 +52,29 @@ def pending_migrations(settings: SqliteSettings) -> list[str]:
     return [f"{number:04}" for number in migrations() if 0 < version < number]
 
 
+async def accept(settings: SqliteSettings, tracker: IdentityTracker) -> str:
+    """Tell the identity of the database, so that the queue can go to it. A file has no timeline to go back on.
+
+    Raises:
+        SettingsError: there is no database that this version can use.
+    """
+    path = Path(os.path.realpath(settings.path))  # noqa: ASYNC240 - a command, in which nothing else runs
+    with _read_only(path) as connection:
+        schema_version(path, connection)
+        tracker.observe(read_identity(connection))
+    return f"the store is {path}"
+
+
 def _is_up_to_date(path: Path) -> bool:
-    """Check a database that is in use. The node may be this process, so only SQLite may open it: see `locking`."""
+    with _read_only(path) as connection:
+        return schema_version(path, connection) >= max(migrations())
+
+
+@contextmanager
+def _read_only(path: Path) -> Iterator[apsw.Connection]:
+    """Open a database that may be in use. The node may be this process, so only SQLite may open it: see `locking`."""
     with (
         translate_errors(lambda reason: path_error(path, reason)),
         closing(apsw.Connection(str(path), flags=apsw.SQLITE_OPEN_READONLY)) as connection,
     ):
-        return schema_version(path, connection) == max(migrations())
+        yield connection

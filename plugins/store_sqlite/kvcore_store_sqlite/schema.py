@@ -9,11 +9,12 @@ from typing import Final
 
 import apsw
 
+from kvcore.backends import StoreIdentity, derive_store_id, may_use_schema, read_oldest_version
 from kvcore.errors import SettingsError
 from kvcore_store_sqlite.locking import path_error
 from kvcore_store_sqlite.sql import migrations
 
-__all__ = ("DevelopmentDatabaseError", "migrate_schema", "schema_version")
+__all__ = ("DevelopmentDatabaseError", "migrate_schema", "read_identity", "schema_version")
 
 _APPLICATION_ID: Final = 0x6B766372
 
@@ -35,7 +36,7 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
 
     Raises:
         DevelopmentDatabaseError: its migrations differ from those of this version.
-        SettingsError: it belongs to another program, or to a newer version of kvcore.
+        SettingsError: it belongs to another program, or needs a newer version of kvcore.
     """
     if not connection.execute("SELECT count(*) FROM sqlite_schema").get:
         return 0
@@ -47,7 +48,8 @@ def schema_version(path: Path, connection: apsw.Connection) -> int:
     version, known = max(applied, default=0), migrations()
     if not applied or any(applied.get(number) != _checksum(known[number]) for number in known if number <= version):
         raise DevelopmentDatabaseError(path)
-    if version > max(known):
+    later = connection.execute("SELECT oldest_version FROM kvcore_migrations WHERE number > ?", (max(known),))
+    if not all(may_use_schema(oldest_version) for (oldest_version,) in later):
         reason = f"a newer version of kvcore has written this database (schema {version}, known: {max(known)})"
         raise path_error(path, f"{reason}; install a newer kvcore")
     return version
@@ -59,8 +61,16 @@ def migrate_schema(connection: apsw.Connection, version: int) -> None:
         if number > version:
             with connection:
                 connection.execute(script)
-                connection.execute("INSERT INTO kvcore_migrations VALUES (?, ?)", (number, _checksum(script)))
+                connection.execute(
+                    "INSERT INTO kvcore_migrations (number, checksum, oldest_version) VALUES (?, ?, ?)",
+                    (number, _checksum(script), read_oldest_version(script)),
+                )
                 connection.pragma("user_version", number)
+
+
+def read_identity(connection: apsw.Connection) -> StoreIdentity:
+    """Return the identity of a database. A copy at another path is another store."""
+    return StoreIdentity(derive_store_id(connection.execute("SELECT token FROM kvcore_store").get, connection.filename))
 
 
 def _checksum(script: str) -> str:

@@ -27,6 +27,7 @@ from kvcore.backends import (
     ChangeRecordHeader,
     Commit,
     HighWatermarks,
+    IdentityTracker,
     KeyMetadata,
     KeyRange,
     PurgeResult,
@@ -53,9 +54,10 @@ from kvcore_store_sqlite import CAPABILITIES, changelog, purge, rows
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.errors import disk_full, translate_errors, unavailable
 from kvcore_store_sqlite.fences import find_fences
+from kvcore_store_sqlite.schema import read_identity
 from kvcore_store_sqlite.settings import SqliteSettings
 from kvcore_store_sqlite.snapshots import read_snapshot, write_commit
-from kvcore_store_sqlite.sql import migrations, statement
+from kvcore_store_sqlite.sql import statement
 from kvcore_store_sqlite.writer import DiskWriter
 
 __all__ = ("SqliteStore", "open_sqlite")
@@ -75,14 +77,17 @@ def _now_ms() -> int:
 
 
 @asynccontextmanager
-async def open_sqlite(settings: SqliteSettings) -> AsyncIterator[SqliteStore]:
+async def open_sqlite(settings: SqliteSettings, tracker: IdentityTracker | None = None) -> AsyncIterator[SqliteStore]:
     """Open the database and yield the store.
 
     Raises:
         SettingsError: the path cannot be used.
     """
-    store = SqliteStore(DatabaseFile(Path(settings.path)))
+    store = SqliteStore(database := DatabaseFile(Path(settings.path)))
     try:
+        if tracker is not None:
+            with translate_errors(unavailable("not-applied")):
+                tracker.observe(read_identity(database.reader))
         yield store
     finally:
         await store.aclose()
@@ -313,7 +318,7 @@ class SqliteStore(Store):
         has_space = self._database.space.has_space(_MIN_FREE_BYTES + 2 * self._refused_bytes)
         if has_space:
             self._refused_bytes = 0
-            self._connection.pragma("user_version", max(migrations()))
+            self._connection.pragma("user_version", self._connection.pragma("user_version"))
         return has_space, has_space
 
 

@@ -84,8 +84,8 @@ def lost_replies(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], Awai
     lost_replies: dict[str, Callable[[], Awaitable[object]]] = {}
     run = Connection.run
 
-    async def lossy_call(connection: Connection, name: str, parameters: Any = None) -> Any:
-        rows = await run(connection, name, parameters)
+    async def lossy_call(connection: Connection, name: str, parameters: Any = None, **options: bool) -> Any:
+        rows = await run(connection, name, parameters, **options)
         if name in lost_replies:
             await lost_replies.pop(name)()
             await connection.close()

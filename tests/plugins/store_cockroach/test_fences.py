@@ -28,9 +28,9 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
     run = Connection.run
     statements: list[str] = []
 
-    async def record_run(connection: Connection, name: str, parameters: Any = None) -> Any:
+    async def record_run(connection: Connection, name: str, parameters: Any = None, **options: bool) -> Any:
         statements.append(name)
-        return await run(connection, name, parameters)
+        return await run(connection, name, parameters, **options)
 
     async def is_blocked() -> bool:
         return bool(await (await blocker.execute(BLOCKED)).fetchall())

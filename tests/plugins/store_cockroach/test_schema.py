@@ -5,19 +5,22 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 from psycopg.rows import TupleRow
 
+from kvcore import __version__
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyStatus
+from kvcore.testing import eventually
 from kvcore_store_cockroach import CockroachSettings, schema
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate, migrations
-from kvcore_store_cockroach.store import open_store
-from tests.plugins.store_cockroach.calls import assert_unavailable, put, query
+from kvcore_store_cockroach.store import PgwireStore, open_store
+from tests.plugins.store_cockroach.calls import assert_unavailable, calls, postgresql_only, put, query
 from tests.plugins.store_cockroach.external import database_kind
 
 Execute = Callable[[str], Awaitable[None]]
@@ -133,3 +136,41 @@ async def test_a_later_schema_is_refused(test_db: CockroachSettings, execute: Ex
         await assert_unavailable(store, "9999_future: update")
     with pytest.raises(UnavailableError, match="9999_future: update"):
         await migrate(test_db)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("oldest", "is_usable"), [("0.0.9", True), (__version__, True), ("0.10.0", False)])
+async def test_a_later_schema_says_which_versions_may_use_it(
+    test_db: CockroachSettings, monkeypatch: pytest.MonkeyPatch, oldest: str, is_usable: bool
+) -> None:
+    """So a release keeps running while the next one is installed."""
+    later = {"0002_later": f"-- oldest version: {oldest}\nALTER TABLE kvcore_entries ADD COLUMN later TEXT;\n"}
+    with monkeypatch.context() as patch:
+        patch.setattr(schema, "migrations", lambda server: migrations(server) | later)
+        patch.setattr("kvcore.__version__", "0.10.0")
+        await migrate(test_db)
+    async with open_store(test_db) as store:
+        if is_usable:
+            assert await migrate(test_db) == []
+            for call in calls(store):
+                await call()
+        else:
+            await assert_unavailable(store, "update kvcore to 0.10.0")
+
+
+@pytest.mark.slow
+@postgresql_only
+async def test_a_migration_that_waits_for_a_lock_lets_requests_pass(
+    test_db: CockroachSettings, store: PgwireStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A backup holds such a lock for hours."""
+    later = {"0002_later": "ALTER TABLE kvcore_entries ADD COLUMN later TEXT;\n"}
+    await store.ping()
+    async with await connect(test_db, test_db.hosts[0]) as backup:
+        await backup.execute("BEGIN; LOCK kvcore_entries IN ACCESS SHARE MODE")
+        monkeypatch.setattr(schema, "migrations", lambda server: migrations(server) | later)
+        migration = asyncio.create_task(migrate(test_db))
+        await eventually(partial(query, test_db, "SELECT 1 FROM pg_locks WHERE NOT granted"), what="it waits")
+        async with asyncio.timeout(5):
+            await store.apply([put("key")])
+    assert await migration == ["0002_later"]

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 from msgspec.structs import replace
 
-from kvcore.backends import Commit, KeyRange, RecordId
+from kvcore.backends import Commit, IdentityTracker, KeyRange, RecordId
 from kvcore.model import ZERO
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save
@@ -20,6 +20,7 @@ from kvcore_store_cockroach import CockroachSettings, sql
 from kvcore_store_cockroach.connection import Connection, Server
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.schema import migrate
+from kvcore_store_cockroach.servers import accept
 from kvcore_store_cockroach.store import open_store
 from tests.plugins.store_cockroach.calls import calls, locking, postgresql_only, put
 
@@ -77,6 +78,7 @@ async def use_everything(settings: CockroachSettings) -> None:
         await store.reports()
         await store.purge_reports(0)
         await store.servers()
+    await accept(settings, IdentityTracker())
 
 
 @postgresql_only

@@ -11,6 +11,7 @@ import apsw
 import pytest
 from typer.testing import CliRunner
 
+from kvcore import __version__
 from kvcore.cli._app import app
 from kvcore.errors import SettingsError
 from kvcore_store_sqlite import SqliteSettings
@@ -39,6 +40,7 @@ async def test_migrate_applies_a_later_migration_once(path: Path, monkeypatch: p
     await fill(path, 3)
     with monkeypatch.context() as later_version:
         later_version.setitem(migrations(), LATER, ADD_TABLE)
+        later_version.setattr("kvcore.__version__", "99.0.0")
         before = path.read_bytes()
         assert [finding.level for finding in (await diagnose(settings)).findings] == ["ok"]
         assert path.read_bytes() == before
@@ -46,6 +48,21 @@ async def test_migrate_applies_a_later_migration_once(path: Path, monkeypatch: p
         assert "3 keys" in CliRunner().invoke(app, ["sqlite", "check", "--path", str(path)]).stdout
     with pytest.raises(SettingsError, match="a newer version of kvcore"):
         DatabaseFile(path)
+
+
+async def test_a_release_can_be_taken_back_if_the_migration_allows_it(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The older release reads and writes, and leaves the later migration in place."""
+    await fill(path, 3)
+    with monkeypatch.context() as later_version:
+        script = f"-- oldest version: {__version__}\nALTER TABLE kvcore_entries ADD COLUMN later TEXT"
+        later_version.setitem(migrations(), LATER, script)
+        later_version.setattr("kvcore.__version__", "99.0.0")
+        DatabaseFile(path).close()
+    await fill(path, 5)
+    assert await migrate(SqliteSettings(path=str(path))) == []
+    assert "5 keys" in CliRunner().invoke(app, ["sqlite", "check", "--path", str(path)]).stdout
 
 
 def test_a_failed_migration_leaves_nothing(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

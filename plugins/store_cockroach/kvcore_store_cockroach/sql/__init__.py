@@ -9,6 +9,7 @@ or of NULLs only, would not have the type of the column.
 
 from __future__ import annotations
 
+import re
 from base64 import b64encode
 from binascii import hexlify
 from functools import cache
@@ -19,7 +20,7 @@ import psycopg
 from psycopg.adapt import AdaptersMap, Dumper
 from psycopg.pq import Format
 
-__all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "statement")
+__all__ = ("ADAPTERS", "ByteaArray", "Int8Array", "TextArray", "is_write", "statement")
 
 _FOLDER: Final = resources.files(__package__)
 _MAX_HEX_BYTES: Final = 1024
@@ -58,6 +59,12 @@ def statement(name: str, kind: str = "PostgreSQL") -> LiteralString:
     dialect_file = _FOLDER / f"{kind.lower()}/{name}.sql"
     text = (dialect_file if dialect_file.is_file() else _FOLDER / f"{name}.sql").read_text("utf-8")
     return text.format_map({placeholder: variants[kind] for placeholder, variants in _FRAGMENTS.items()})
+
+
+@cache
+def is_write(name: str) -> bool:
+    """Return True if the statement `<name>.sql` may change rows."""
+    return re.search(r"\b(INSERT|UPDATE|DELETE)\b", statement(name)) is not None
 
 
 class TextArray(list[str]):

@@ -1,5 +1,6 @@
 SELECT
     version(),
+    current_database(),
     (SELECT count(*) FROM pg_catalog.pg_database WHERE datname = current_database()),
     current_setting('server_encoding'),
     pg_backend_pid(),

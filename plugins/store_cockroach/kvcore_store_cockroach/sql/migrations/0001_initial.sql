@@ -3,6 +3,7 @@
 CREATE TABLE {if_not_exists} kvcore_migrations (
     name TEXT CONSTRAINT kvcore_migrations_pkey PRIMARY KEY,
     checksum TEXT NOT NULL, -- of the statements that were applied
+    oldest_version TEXT, -- the oldest release of kvcore that may use the schema with this migration
     applied_at TIMESTAMPTZ NOT NULL DEFAULT now(),
     pinged_at TIMESTAMPTZ -- written by each ping, to check that the database accepts writes
 );
@@ -55,11 +56,14 @@ CREATE TABLE {if_not_exists} kvcore_fences (
 -- One row, with the id 0.
 CREATE TABLE {if_not_exists} kvcore_store (
     id INT8 CONSTRAINT kvcore_store_pkey PRIMARY KEY,
-    horizon {text} NOT NULL -- at least the stamp of every tombstone and fence that was removed
+    horizon {text} NOT NULL, -- at least the stamp of every tombstone and fence that was removed
+    token TEXT NOT NULL, -- random: a part of the store's id
+    accepted_at_ms INT8 NOT NULL DEFAULT 0, -- of the last `kvctl store accept`, in Unix milliseconds
+    replaced_by {text} NOT NULL DEFAULT '' -- in a former primary: the identity of the server that has replaced it
 );
 
-INSERT INTO kvcore_store (id, horizon)
-VALUES (0, '000000000000000000000000')
+INSERT INTO kvcore_store (id, horizon, token)
+VALUES (0, '000000000000000000000000', gen_random_uuid()::text)
 ON CONFLICT (id) DO NOTHING;
 
 -- The last report of each node and worker, for the cluster view.

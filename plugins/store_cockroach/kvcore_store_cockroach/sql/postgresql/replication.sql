@@ -1,5 +1,5 @@
--- The start time, which tells servers apart, and the number of standbys if commits wait for none of them.
-SELECT extract(epoch FROM pg_postmaster_start_time())::text, count(*)
+-- The number of standbys if commits wait for none of them.
+SELECT count(*)
 FROM pg_stat_replication
 WHERE current_setting('synchronous_standby_names') = ''
     AND NOT EXISTS (SELECT FROM pg_replication_slots WHERE active_pid = pid AND slot_type = 'logical');

@@ -1,5 +1,13 @@
--- Sets the variables for the session, or for the transaction. Returns whether the server is a standby.
-SELECT pg_is_in_recovery(), count(set_config(name, value, %(is_local)b::bool))
+-- Sets the variables for the session, or for the transaction. Returns whether the server is a standby, and its start
+-- time. Fails unless that is `started_at`: a pooler may pass each transaction to another server.
+SELECT
+    pg_is_in_recovery(),
+    CASE
+        WHEN %(started_at)b::text IN ('', extract(epoch FROM pg_postmaster_start_time())::text)
+        THEN extract(epoch FROM pg_postmaster_start_time())::text
+        ELSE current_setting('kvcore.the_server_has_changed') -- raises an error with this name
+    END,
+    count(set_config(name, value, %(is_local)b::bool))
 FROM (
     VALUES
         ('search_path', quote_ident(%(schema)b::text) || ', pg_temp'),
@@ -10,6 +18,8 @@ FROM (
         ('row_security', 'off'), -- an error instead of missing rows
         ('array_nulls', 'on'),
 
+        -- After a timeout, the node closes the connection. The server notices that this soon, and ends the statement.
+        ('client_connection_check_interval', CASE WHEN version() ~* 'windows|visual|mingw' THEN '0' ELSE '100' END),
         -- A statement that takes longer has no caller any more, but it may hold locks.
         ('statement_timeout', '30s'),
         ('idle_in_transaction_session_timeout', '30s'),

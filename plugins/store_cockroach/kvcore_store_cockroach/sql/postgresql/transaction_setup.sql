@@ -1,8 +1,6 @@
--- Makes the server end the transaction of a node that stops sending, stops reading, or disconnects while it waits for a
--- lock.
+-- Makes the server end the transaction of a node that stops sending or reading.
 SELECT
     set_config('idle_in_transaction_session_timeout', %(timeout_ms)b::text, true),
     set_config('tcp_user_timeout', %(timeout_ms)b::text, true),
-    CASE WHEN version() !~* 'windows|visual|mingw' THEN set_config('client_connection_check_interval', '100', true) END,
     -- Takes the lock that writers.sql looks for. EXECUTE would take it only after its snapshot.
     EXISTS (SELECT FROM kvcore_fences WHERE false);

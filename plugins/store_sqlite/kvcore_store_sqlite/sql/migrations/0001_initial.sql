@@ -4,7 +4,8 @@ PRAGMA application_id = 1802920818;
 -- The migrations that have made this database.
 CREATE TABLE kvcore_migrations (
     number INTEGER PRIMARY KEY,
-    checksum TEXT NOT NULL
+    checksum TEXT NOT NULL,
+    oldest_version TEXT -- the oldest release of kvcore that may use the database with this migration
 ) STRICT;
 
 -- key: in byte order of UTF-8.
@@ -98,8 +99,9 @@ CREATE TABLE kvcore_changes (
 -- One row.
 -- epoch: a random number. A restore replaces it, so that older cursors expire.
 -- horizon: the highest stamp of all tombstones and fences that were removed.
-CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL) STRICT;
-INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000');
+-- token: a random number that never changes. It is a part of the store's id.
+CREATE TABLE kvcore_store (epoch INTEGER NOT NULL, horizon TEXT NOT NULL, token INTEGER NOT NULL) STRICT;
+INSERT INTO kvcore_store VALUES (random(), '000000000000000000000000', random());
 
 -- Deleted prefixes. They stop older writes that were still queued.
 CREATE TABLE kvcore_fences (

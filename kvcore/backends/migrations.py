@@ -1,0 +1,27 @@
+"""Which releases may use a schema. A store records this with each migration, so that a release can be taken back."""
+
+from __future__ import annotations
+
+import re
+
+import kvcore
+
+__all__ = ("may_use_schema", "read_oldest_version")
+
+
+def read_oldest_version(script: str) -> str:
+    """Return the oldest release that still works after a migration in SQL.
+
+    The script names it in a line such as `-- oldest version: 0.1.0`. Without one, it is this release.
+    """
+    match = re.search(r"^-- oldest version: (\d+\.\d+\.\d+)$", script, re.MULTILINE)
+    return match[1] if match else kvcore.__version__
+
+
+def may_use_schema(oldest_version: str) -> bool:
+    """Return True if this release may use a schema with a later migration, which has recorded this version."""
+    return bool(oldest_version) and _parse(oldest_version) <= _parse(kvcore.__version__)
+
+
+def _parse(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)[:3]]

@@ -1,0 +1,114 @@
+"""Records which store the queues belong to.
+
+AMQP has no place for such a value. But RabbitMQ refuses to declare an exchange again with another `alternate-exchange`,
+which works as a compare-and-set. So the exchange `<prefix>.store` has the id of the store there. It gets no messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Final
+
+from aio_pika import ExchangeType
+from aio_pika.abc import AbstractChannel
+from aio_pika.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
+
+from kvcore.backends import STORE_UNKNOWN, IdentityTracker
+from kvcore.errors import UnavailableError
+from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, tls_context
+from kvcore_queue_rabbitmq.errors import translate_errors
+from kvcore_queue_rabbitmq.settings import RabbitSettings
+
+__all__ = ("ForeignQueueError", "accept", "claim")
+
+_CONSUMER_TIMEOUT_S: Final = 10.0
+"""Processes that follow the accepted database leave the queue within this time."""
+_POLL_INTERVAL_S: Final = 0.2
+
+
+class ForeignQueueError(UnavailableError):
+    """The queues belong to another store."""
+
+
+async def claim(channel: AbstractChannel, settings: RabbitSettings, store_id: str) -> None:
+    """Make the queues those of a store, unless they belong to another.
+
+    Raises:
+        ForeignQueueError: They do. The server has closed the channel.
+        UnavailableError: The server does not reply.
+    """
+    name = f"{settings.prefix}.store"
+    with translate_errors("not-applied"):
+        try:
+            await channel.declare_exchange(
+                name, ExchangeType.FANOUT, durable=True, arguments={"alternate-exchange": f"{name}.{store_id}"}
+            )
+        except ChannelPreconditionFailed as error:
+            raise ForeignQueueError(
+                f"the queues {settings.prefix}.* belong to another database: give this service its own"
+                " queue.rabbitmq.prefix, or run `kvctl store accept` if this database replaces that one"
+            ) from error
+
+
+async def accept(settings: RabbitSettings, tracker: IdentityTracker) -> str:
+    """Give the queues, with their messages, to the newest store: see `BackendFactory.accept`.
+
+    Raises:
+        ForeignQueueError: Processes of another store still use them.
+        UnavailableError: No broker works.
+    """
+    if tracker.newest is None:
+        raise UnavailableError(STORE_UNKNOWN)
+    logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # it logs a traceback for every lost connection
+    settings, problems = settings.expanded(), []
+    for host in settings.hosts:
+        try:
+            async with (
+                asyncio.timeout(settings.connect_timeout_s) as deadline,
+                connect(settings, host, tls_context(settings)) as connection,
+            ):
+                deadline.reschedule(asyncio.get_running_loop().time() + 2 * _CONSUMER_TIMEOUT_S)
+                with translate_errors("unknown"):
+                    await _take_over(connection, settings, tracker.newest.id)
+        except ForeignQueueError:
+            raise
+        except (UnavailableError, TimeoutError) as error:
+            problems.append(f"{host}: {str(error) or 'no reply'}")
+        else:
+            return f"the queues {settings.prefix}.* belong to this database"
+    raise UnavailableError(
+        f"the database is accepted, but not yet by RabbitMQ, so run this again: {'; '.join(problems)}"
+    )
+
+
+async def _take_over(connection: RabbitConnection, settings: RabbitSettings, store_id: str) -> None:
+    loop = asyncio.get_running_loop()
+    deadline_at = loop.time() + _CONSUMER_TIMEOUT_S
+    while True:
+        try:
+            await claim(await connection.channel(), settings, store_id)
+        except ForeignQueueError:
+            if not await _is_in_use(connection, settings):
+                await connection.control.exchange_delete(f"{settings.prefix}.store")
+            elif loop.time() < deadline_at:
+                await asyncio.sleep(_POLL_INTERVAL_S)  # the server does not say when consumers leave
+            else:
+                raise ForeignQueueError(
+                    f"the database is accepted, but processes of another one still use the queues {settings.prefix}.*:"
+                    " stop them and run this again, or give this service its own queue.rabbitmq.prefix"
+                ) from None
+        else:
+            return
+
+
+async def _is_in_use(connection: RabbitConnection, settings: RabbitSettings) -> bool:
+    """Return True if a node or worker is connected. Each consumes the queue of removed messages."""
+    with suppress(ChannelNotFoundEntity):
+        async with connection.channel() as channel:
+            for _ in range(3):  # a consumer is gone for a moment while it renews its subscription
+                if (await channel.get_queue(settings.removed_queue)).declaration_result.consumer_count:
+                    return True
+                await asyncio.sleep(_POLL_INTERVAL_S)
+    return False

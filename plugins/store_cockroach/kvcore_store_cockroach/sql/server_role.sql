@@ -1,1 +1,0 @@
-SELECT version(), pg_is_in_recovery();

@@ -1,0 +1,79 @@
+"""Samples of what releases exchange. Add samples, and do not change them: see "Formats" in CONTRIBUTING.md."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from kvcore.backends import HighWatermarks, StoreIdentity, derive_store_id
+from kvcore.http.routes.keys import decode_cursor, encode_cursor
+from kvcore.model import JSON, Entry, Mutation, Version
+from kvcore.node.changes.log import Position, _checksum
+from kvcore.node.cluster.report import Report
+from kvcore.node.transactions.operations import Check, Get, Patch, TransactionRequest
+from kvcore.node.transactions.saved_results import decode_result, key_digest, request_fingerprint
+from kvcore.node.writes.requests import Write
+from kvcore_cache_redis.cache import _decode_entry, _encode
+from kvcore_queue_rabbitmq.publisher import pack, unpack
+
+ENTRY = Entry(Version("019b76daa80000011a2b3c4d"), b"1", JSON, 1_800_000_000_000)
+ENTRY_FIELDS = b"\xb8019b76daa80000011a2b3c4d\xc4\x011\xb0application/json\xcf\x00\x00\x01\xa3\x18\\P\x00"
+MUTATION = Mutation("key", ENTRY, "trace", restored=True, lease_id="lease")
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        pytest.param(b"\x01\x91\x95\xa3key\x94%b\xa5trace\xc3\xa5lease" % ENTRY_FIELDS, id="0.1"),
+        pytest.param(b"\x01\x91\x97\xa3key\x94%b\xa5trace\xc3\xa5lease\xc0\xc0" % ENTRY_FIELDS, id="with more fields"),
+    ],
+)
+def test_reads_queue_messages(message: bytes) -> None:
+    """Fields of a later release are ignored."""
+    assert unpack(message) == [MUTATION]
+
+
+def test_writes_queue_messages_that_begin_with_the_fields_of_0_1() -> None:
+    """So that release can read them."""
+    body = pack([MUTATION])
+    ((key, entry, *rest),) = msgspec.msgpack.decode(body[1:])
+    assert (body[0], key, rest[:3]) == (1, "key", ["trace", True, "lease"])
+    assert entry[:4] == msgspec.msgpack.decode(b"\x94" + ENTRY_FIELDS)
+
+
+def test_reads_and_writes_cache_entries() -> None:
+    """The scripts expect the version right after the first byte."""
+    assert _decode_entry(b"\x94" + ENTRY_FIELDS) == _decode_entry(b"\x95%b\xc0" % ENTRY_FIELDS) == ENTRY
+    assert _encode(ENTRY)[1:].startswith(ENTRY_FIELDS)
+
+
+def test_finds_and_reads_saved_results() -> None:
+    """A retry may reach another release than the first request."""
+    operations = Get("key"), Check("key", value=b"0"), Write("other", b"2"), Patch("key", increment=1)
+    request = TransactionRequest(operations, b"retry", "shop")
+    assert key_digest(request).hex() == "c3491316ccaff9a248eb3469ca9294c6"
+    entry = "94c40c019b76daa80000011a2b3c4dc40131cf000001a3185c5000c0"
+    saved = bytes.fromhex(f"a7ffd09ea3e6c0d9940094{entry * 4}00c400")
+    fingerprint = request_fingerprint(request, is_batch=True)
+    assert decode_result(saved, request, fingerprint, lambda _: ENTRY, is_batch=True) == [ENTRY] * 4
+
+
+def test_cursors_stay_valid() -> None:
+    """The next page may come from another release. The checkpoint of the cache is a position too."""
+    assert (encode_cursor("shop/", "shop/a"), decode_cursor("shop/", "cjd2Ysu7YQ")) == ("cjd2Ysu7YQ", "shop/a")
+    position = Position((1, 0, 255), _checksum(HighWatermarks(epoch=7, numbers=(1,)), [5, 6]), (2, 3))
+    assert (str(position), Position.parse("e3765e6c.1.0.ff-2-3")) == ("e3765e6c.1.0.ff-2-3", position)
+
+
+def test_a_store_keeps_its_identity() -> None:
+    """With another one, it would lose its cache and its queue."""
+    identity = StoreIdentity(derive_store_id("token", 7, "kvcore", "public"), 255, 2)
+    text = "fdc58d5c07150000000000ff00000002"
+    assert (str(identity), StoreIdentity.parse(text)) == (text, identity)
+
+
+def test_reads_reports() -> None:
+    """They may lack fields, and have unknown ones."""
+    sample = b"""{"id": "1a2b3c4d", "role": "node", "host": "a", "address": "a:8000", "version": "0.1.0",
+        "status": "healthy", "uptime_s": 1.5, "metrics": {"duration_s": 2.0, "later": 1}, "later": 1}"""
+    assert msgspec.json.decode(sample, type=Report).metrics.duration_s == 2.0
