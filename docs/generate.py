@@ -41,7 +41,8 @@ CLI_INTRO: Final = """\
 * Commands that use a node have the options `--url` and `--token-file`, or the variables `KVCORE_URL` and `KVCORE_TOKEN`.
   They retry for some seconds if the node is busy. They use [proxy variables](client.md#tokens-certificates-proxies),
   except for a node on this machine.
-* `--url`, `--token-file` and `--json` can also come before the command.
+* For [TLS](deployment/tls.md#tls-on-the-node), they have `--ca-file`, `--client-cert-file` and `--client-key-file`.
+* These options and `--json` can also come before the command.
 * A URL needs no scheme. `db1:9000` is `http://db1:9000`, `db1` is `http://db1:8000`, and `:9000` is on this machine.
   Only port 443 implies `https`.
 * Commands that delete more than the keys that you name ask for confirmation. Without a terminal, they need `--yes`.

@@ -9,6 +9,8 @@ from ipaddress import ip_address
 from typing import Final
 
 __all__ = (
+    "CLIENT_CERT_VARIABLE",
+    "CLIENT_KEY_VARIABLE",
     "CONFIG_VARIABLE",
     "LOCAL_URL",
     "NOT_SETTINGS",
@@ -29,6 +31,10 @@ URL_VARIABLE: Final = "KVCORE_URL"
 """The URL of the node that `kvctl` uses."""
 TOKEN_VARIABLE: Final = "KVCORE_TOKEN"  # noqa: S105 - the name of a variable, not a token
 """The token that `kvctl` sends."""
+CLIENT_CERT_VARIABLE: Final = "KVCORE_CLIENT_CERT_FILE"
+"""The file with the client certificate of `kvctl`."""
+CLIENT_KEY_VARIABLE: Final = "KVCORE_CLIENT_KEY_FILE"
+"""The file with its key."""
 _COMPOSE_VARIABLES: Final = (
     "ADDRESS",
     "DATABASE",
@@ -44,6 +50,8 @@ NOT_SETTINGS: Final = (
     CONFIG_VARIABLE,
     URL_VARIABLE,
     TOKEN_VARIABLE,
+    CLIENT_CERT_VARIABLE,
+    CLIENT_KEY_VARIABLE,
     *(SETTING_PREFIX + name for name in _COMPOSE_VARIABLES),
 )
 

@@ -47,6 +47,21 @@ def main(
         ),
     ] = None,
     key: Annotated[str | None, typer.Option(metavar="FILE", help="PEM file with the private key.")] = None,
+    node_ca: Annotated[
+        str | None,
+        typer.Option(
+            metavar="FILE", help="PEM file with the CA of the nodes, to reach them over TLS. Default: plain HTTP."
+        ),
+    ] = None,
+    node_name: Annotated[
+        str | None,
+        typer.Option(metavar="NAME", help="DNS name that is in the certificate of every node. Needed with --node-ca."),
+    ] = None,
+    node_certificate: Annotated[
+        str | None,
+        typer.Option(metavar="FILE", help="PEM file with a client certificate, if the nodes require one."),
+    ] = None,
+    node_key: Annotated[str | None, typer.Option(metavar="FILE", help="PEM file with its private key.")] = None,
     redirect_from: Annotated[
         list[str] | None,
         typer.Option(
@@ -117,6 +132,10 @@ def main(
         "server_names": server_names,
         "certificate": certificate,
         "key": key,
+        "node_ca": node_ca,
+        "node_name": node_name,
+        "node_certificate": node_certificate,
+        "node_key": node_key,
         "redirect_from": redirect_from,
         "internal": internal,
         "trusted_proxies": trusted_proxies,

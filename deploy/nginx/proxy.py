@@ -17,6 +17,7 @@ __all__ = ("Proxy",)
 # A value must not be able to add directives to the configuration.
 _HOST: Final = re.compile(r"\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9._-]+")
 _NAME: Final = re.compile(r"(?:\*\.)?[A-Za-z0-9_.-]+")
+_DNS_NAME: Final = re.compile(r"(?![0-9.]+$)[A-Za-z0-9_.-]+")
 _FILE: Final = re.compile(r"[A-Za-z0-9_./@+-]+")
 
 
@@ -26,6 +27,10 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     Attributes:
         nodes: Addresses of the nodes, such as `10.0.0.1:8000`, `[fd00::1]:8000` or `node-1:8000`. NGINX resolves names
             once, when it starts.
+        node_ca: PEM file with the authorities of the nodes. With it, NGINX reaches them over TLS. Needs `node_name`.
+        node_name: A DNS name that is in the certificate of every node. NGINX checks this name, not the addresses.
+        node_certificate: PEM file with the client certificate of NGINX for the nodes. Needs `node_key`.
+        node_key: PEM file with its private key.
         listen: Ports, or addresses with ports. Default: 443 with a certificate, otherwise 80.
         server_names: Host names to serve. Default: any name that no other server block matches.
         certificate: PEM file with the certificate and its intermediate certificates. Needs `key`. Default: plain HTTP.
@@ -47,6 +52,10 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """
 
     nodes: tuple[str, ...]
+    node_ca: str | None = None
+    node_name: str | None = None
+    node_certificate: str | None = None
+    node_key: str | None = None
     listen: tuple[str, ...] = ()
     server_names: tuple[str, ...] = ()
     certificate: str | None = None
@@ -73,13 +82,25 @@ class Proxy(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
             _check_network(network)
         if not all(map(is_origin, self.cors_origins)):
             raise SettingsError(f"each CORS origin {ORIGIN_RULE}")
-        for file in (self.certificate, self.key, self.access_log, self.maintenance_file):
+        node_files = (self.node_ca, self.node_certificate, self.node_key)
+        for file in (self.certificate, self.key, *node_files, self.access_log, self.maintenance_file):
             if file is not None and not _FILE.fullmatch(file):
                 raise SettingsError(f"the path {file!r} may only contain A-Z a-z 0-9 _ . / @ + -")
         for number in (self.rate_per_s, self.burst, self.connections):
             if number is not None and number < 1:
                 raise SettingsError(f"{number} must be at least 1")
         self._check_combinations()
+        self._check_node_tls()
+
+    def _check_node_tls(self) -> None:
+        if self.node_name is not None and not _DNS_NAME.fullmatch(self.node_name):
+            raise SettingsError(f"{self.node_name!r} must be a DNS name: NGINX cannot check an address")
+        if (self.node_ca is None) != (self.node_name is None):
+            raise SettingsError("TLS to the nodes needs both their CA and a name that is in their certificates")
+        if (self.node_certificate is None) != (self.node_key is None):
+            raise SettingsError("a client certificate for the nodes and its key must be set together")
+        if self.node_certificate is not None and self.node_ca is None:
+            raise SettingsError("a client certificate for the nodes needs the CA of the nodes")
 
     def _check_combinations(self) -> None:
         if (self.certificate is None) != (self.key is None):

@@ -19,13 +19,14 @@ from kvcore.cli._arguments import FreeTextCommand
 from kvcore.cli._habits import COMMAND_HINTS, OPTION_HINTS, SYNONYMS, refuse_host_option, translate_command
 from kvcore.cli._output import AsJson, ExitCode, print_message, show
 from kvcore.cli._status import status
+from kvcore.cli._tls import TLS_OPTIONS, add_tls_options
 from kvcore.environment import get_kvcore_variables
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, copy_error
 from kvcore.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
 
-_LEADING_OPTIONS: Final = {"--url": 2, "--token-file": 2, "--json": 1}
+_LEADING_OPTIONS: Final = {"--url": 2, "--token-file": 2, "--json": 1} | {option.opts[0]: 2 for option in TLS_OPTIONS}
 """The options that can also come before their command, with the number of words that each has."""
 
 
@@ -59,6 +60,10 @@ class RootGroup(TyperGroup):
     It loads plugins only to list all commands, or to find one that is not its own. So a broken or slow plugin does not
     affect the other commands.
     """
+
+    def __init__(self, **kwargs: Any) -> None:
+        super().__init__(**kwargs)
+        add_tls_options(self)
 
     def main(self, *args: Any, **kwargs: Any) -> Any:
         """Run a command. Errors of kvcore are printed as one line."""

@@ -81,6 +81,10 @@ def check(
     check_exposure(resolved)
     asyncio.run(_open_authenticator(resolved, plugins))
     settings = resolved.settings
+    if settings.http.tls_cert_file is not None:
+        from kvcore.http.server.tls import load_tls
+
+        load_tls(settings.http)
     tiers = {"cache": settings.cache.backend, "queue": settings.queue.backend, "store": settings.store.backend}
     text = f"valid: profile {settings.profile}, {', '.join(f'{kind} {name}' for kind, name in tiers.items())}"
     show({"valid": True, "profile": settings.profile, **tiers}, text, as_json=as_json)

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import typer
 
+from kvcore.cli._tls import load_ssl_context
 from kvcore.environment import LOCAL_URL, TOKEN_VARIABLE, URL_VARIABLE, decode_text
 from kvcore.errors import (
     AccessError,
@@ -86,7 +87,7 @@ def open_client(
     from kvcore.client import Client
 
     token = read_token(token_file)
-    with Client(url, token=token, retries=retries) as client:
+    with Client(url, token=token, retries=retries, ssl_context=load_ssl_context(url)) as client:
         try:
             yield client
         except KvcoreError as error:

@@ -46,7 +46,7 @@ def diagnose(snapshots: Sequence[NodeSnapshot]) -> list[NodeFindings]:
     others = {
         url: process
         for process in find_processes(snapshot.cluster for snapshot in snapshots).values()
-        if process.id not in asked and (url := f"http://{process.address}") not in urls
+        if process.id not in asked and (url := f"{process.scheme}://{process.address}") not in urls
     }
     sections = [NodeFindings(snapshot.url, list(_check_node(snapshot))) for snapshot in snapshots]
     max_ahead_s = min(snapshot.max_ahead_s for snapshot in snapshots)

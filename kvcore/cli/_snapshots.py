@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from kvcore.cli._connection import format_error
+from kvcore.cli._tls import load_ssl_context
 from kvcore.client import (
     AsyncClient,
     Cluster,
@@ -96,12 +97,14 @@ async def take_snapshots(urls: Sequence[str], token: str | None) -> list[NodeSna
 
     Raises:
         RequestError: a URL or the token is not valid.
+        SettingsError: a file for TLS cannot be used.
     """
     return await asyncio.gather(*(_take_snapshot(url, token) for url in dict.fromkeys(urls)))
 
 
 async def _take_snapshot(url: str, token: str | None) -> NodeSnapshot:
-    async with AsyncClient(url, token=token, retries=no_retries(_REQUEST_TIMEOUT_S)) as client:
+    retries = no_retries(_REQUEST_TIMEOUT_S)
+    async with AsyncClient(url, token=token, retries=retries, ssl_context=load_ssl_context(url)) as client:
         (health, metrics, cluster), (settings, plugins, queue, lag_s) = await asyncio.gather(
             asyncio.gather(  # in two parts, because gather keeps the types of six results at most
                 result_or_error(client.health()),

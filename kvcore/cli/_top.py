@@ -12,6 +12,7 @@ import typer
 
 from kvcore.cli._connection import TokenFile, complete_urls, read_token
 from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, show
+from kvcore.cli._tls import load_ssl_context
 from kvcore.environment import LOCAL_URL, URL_VARIABLE
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.wire.cluster import ClusterProcess, ProcessMetrics, quantile
@@ -103,7 +104,7 @@ async def _collect(urls: Sequence[str], token: str | None, interval_s: float | N
     from kvcore.client import AsyncClient
 
     def connect(url: str) -> AsyncClient:
-        return AsyncClient(url, token=token, retries=no_retries(_TIMEOUT_S))
+        return AsyncClient(url, token=token, retries=no_retries(_TIMEOUT_S), ssl_context=load_ssl_context(url))
 
     async def read_view(url: str) -> Cluster | KvcoreError:
         async with connect(url) as client:
@@ -154,7 +155,7 @@ def compute_stats(url: str, health: Health | KvcoreError, metrics: ProcessMetric
 
 
 def _describe_reported(process: ClusterProcess) -> NodeStats:
-    url = f"http://{process.address}"
+    url = f"{process.scheme}://{process.address}"
     stats = NodeStats(url=url, kind=process.role, status=process.status, detail=process.detail, version=process.version)
     return stats if process.metrics is None else _add_figures(stats, process.metrics)
 

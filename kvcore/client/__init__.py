@@ -30,6 +30,7 @@ from kvcore.client._batch_operations import (
 from kvcore.client._clients import AsyncClient, Client
 from kvcore.client._locks import AsyncLock, Lock
 from kvcore.client._retry import Retries
+from kvcore.client._tls import TlsContext
 from kvcore.model import Ack, Limits
 from kvcore.wire.admin import Backend, BrokenPlugin, Channel, DeadLetter, Plugin, Plugins, QueueStats, Setting
 from kvcore.wire.changes import Change, ChangePage
@@ -83,6 +84,7 @@ __all__ = (
     "Retries",
     "Setting",
     "Tier",
+    "TlsContext",
     "Value",
     "Written",
 )

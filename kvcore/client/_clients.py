@@ -133,7 +133,7 @@ class Client(_BaseClient[Connections]):
 
     `token`: a token from `kvctl token create`. It does not appear in errors and logs.
     `max_connections`: the most requests in progress. Further calls wait. Each watch has a connection of its own.
-    `ssl_context`: your own TLS settings, such as a client certificate.
+    `ssl_context`: a `TlsContext` with your CA and client certificate, or any other `ssl.SSLContext`.
     `headers`: more headers for every request.
     `transport`, `sleep` and `clock` (in seconds) are for kvcore's tests.
 

@@ -2,23 +2,21 @@
 
 from __future__ import annotations
 
-import os
 import re
 import ssl
 from base64 import b64encode
 from collections.abc import Mapping
-from functools import cache
 from importlib.util import find_spec
 from ipaddress import ip_address, ip_network
 from typing import Final, Self
 from urllib.parse import quote, unquote, urlsplit
 from urllib.request import getproxies_environment
 
-import certifi
 import msgspec
 
 from kvcore import __version__
 from kvcore.client._arguments import build_headers, to_str
+from kvcore.client._tls import get_default_context
 from kvcore.environment import is_loopback
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.secret import Secret, has_password
@@ -31,6 +29,8 @@ _MAX_CONNECT_TIMEOUT_S: Final = 5.0
 _TOKEN: Final = re.compile(r"[!-~]+")
 _HOST: Final = re.compile(r"[\w.:%-]+")
 _DEFAULT_PORTS: Final = {"http": 80, "https": 443, "socks5": 1080, "socks5h": 1080}
+_CERTIFICATE_ALERT: Final = re.compile(r"ALERT_(?:\w*CERTIFICATE|UNKNOWN_CA|DECRYPT_ERROR)")
+"""OpenSSL's names for the ways in which a server refuses a client certificate."""
 
 
 class Url(msgspec.Struct, frozen=True):
@@ -113,7 +113,7 @@ class Endpoint:
                 f" to reach the node directly, add {self.base.host} to NO_PROXY"
             )
         uses_tls = self.base.scheme == "https" or (self.proxy is not None and self.proxy.scheme == "https")
-        self.ssl_context = (ssl_context or _get_default_ssl_context()) if uses_tls else None
+        self.ssl_context = (ssl_context or get_default_context()) if uses_tls else None
 
     def connect_error(self, reason: str) -> UnavailableError:
         """Return the error for a request that was not sent. An empty `reason` stands for a timeout."""
@@ -121,19 +121,38 @@ class Endpoint:
         if self.proxy_hint:
             message = f"{self.url} cannot be reached ({reason}); {self.proxy_hint}"
         elif "CERTIFICATE_VERIFY_FAILED" in reason:
+            message = f"{self.url} cannot be trusted ({reason}); {_suggest_trust(reason)}"
+        elif "CERTIFICATE_REQUIRED" in reason:
             message = (
-                f"{self.url} cannot be trusted ({reason}); set SSL_CERT_FILE to a file with the certificate of its CA"
+                f"{self.url} requires a client certificate: pass `ssl_context=TlsContext(cert_file=…, key_file=…)`,"
+                " or give kvctl --client-cert-file and --client-key-file"
+            )
+        elif _CERTIFICATE_ALERT.search(reason):
+            message = (
+                f"{self.url} does not accept the client certificate ({reason});"
+                " use one that has not expired, from a CA in http.tls_client_ca_file of the node"
             )
         elif "WRONG_VERSION_NUMBER" in reason or "RECORD_LAYER_FAILURE" in reason:
-            message = f"no node responds at {self.url} (the server speaks http, not https)"
+            message = f"no node responds at {self.url} (the server speaks http, not https: begin the URL with http://)"
         else:
             message = f"no node responds at {self.url} ({reason})"
         return UnavailableError(message, outcome="not-applied", retry_after_s=0)
 
     def response_error(self, reason: str) -> UnavailableError:
         """Return the error for a request that may have been sent. An empty `reason` stands for a timeout."""
+        if _CERTIFICATE_ALERT.search(reason):  # in TLS 1.3, the client learns only now that the handshake has failed
+            return self.connect_error(reason)
         hint = f"; {self.proxy_hint}" if self.proxy_hint else ""
         return UnavailableError(f"{self.url}: {reason or 'no response in time'}{hint}", retry_after_s=0)
+
+
+def _suggest_trust(reason: str) -> str:
+    """Return what to do about a certificate that OpenSSL has refused."""
+    if "mismatch" in reason:
+        return "use a name or an address that is in its certificate"
+    if "expired" in reason:
+        return "renew its certificate"
+    return "name the certificate of its CA in SSL_CERT_FILE, in `TlsContext(ca_file=…)`, or with --ca-file of kvctl"
 
 
 def get_connect_timeout_s(timeout_s: float) -> float:
@@ -154,7 +173,7 @@ def _parse_node_url(text: str) -> Url:
     return url
 
 
-# --- proxies and certificates -----------------------------------------------------------------------------------------
+# --- proxies ----------------------------------------------------------------------------------------------------------
 
 
 def get_proxy(url: Url, socks_package: tuple[str, str]) -> Url | None:
@@ -196,19 +215,3 @@ def _is_in_network(host: str, network: str) -> bool:
         return ip_address(host) in ip_network(network, strict=False)
     except ValueError:  # one of them is a name
         return False
-
-
-def _get_default_ssl_context() -> ssl.SSLContext:
-    """Return a context that trusts SSL_CERT_FILE, or else SSL_CERT_DIR, or else certifi's list."""
-    file, folder = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
-    try:
-        return _load_certificates(None, folder) if folder and not file else _load_certificates(file or certifi.where())
-    except OSError as error:
-        raise SettingsError(
-            f"the certificates in SSL_CERT_FILE or SSL_CERT_DIR cannot be read: {error}; correct or unset it"
-        ) from None
-
-
-@cache  # loading them takes longer than many requests
-def _load_certificates(file: str | None, folder: str | None = None) -> ssl.SSLContext:
-    return ssl.create_default_context(cafile=file, capath=folder)

@@ -99,3 +99,6 @@ def _find_value_conflicts(settings: Settings) -> Iterator[Conflict]:
         if getattr(limits, rate) is None and getattr(limits, burst) is not None:
             reason = "a burst needs a rate"
             yield reason, (f"limits.{burst}", f"limits.{rate}")
+    for name in ("tls_key_file", "tls_client_ca_file"):
+        if settings.http.tls_cert_file is None and getattr(settings.http, name) is not None:
+            yield f"http.{name} needs the certificate of the node", ("http.tls_cert_file",)

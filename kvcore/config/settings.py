@@ -168,6 +168,24 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     host: Annotated[str, Meta(min_length=1, description="Address to listen on.")] = "127.0.0.1"
     port: Annotated[int, Meta(ge=0, le=65_535, description="Port to listen on. 0: any free port.")] = 8000
+    tls_cert_file: Annotated[
+        str | None,
+        Meta(
+            description="PEM file with the certificate and its intermediate certificates. With it, the port of a node or"
+            " worker takes only [TLS](deployment/tls.md#tls-on-the-node). Not set: plain HTTP."
+        ),
+    ] = None
+    tls_key_file: Annotated[
+        str | None,
+        Meta(description="PEM file with the private key, without a password. Not set: it is in `http.tls_cert_file`."),
+    ] = None
+    tls_client_ca_file: Annotated[
+        str | None,
+        Meta(
+            description="PEM file with authorities. Each client needs a certificate from one of them. Not set: clients"
+            " need no certificate."
+        ),
+    ] = None
     hosts: Annotated[
         tuple[str, ...],
         Meta(

@@ -7,6 +7,7 @@ import pickle
 from collections.abc import Hashable, Iterable, Mapping
 from contextlib import suppress
 from functools import cache
+from ssl import SSLContext
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
@@ -30,7 +31,7 @@ __all__ = ("KvcoreCache",)
 _PICKLE: Final = "application/x-python-pickle"
 _PICKLE_PROTOCOL: Final = 5
 """Fixed, so that processes on different versions of Python can share a cache."""
-_OPTIONS: Final = frozenset({"token", "retries", "MAX_ENTRIES", "CULL_FREQUENCY"})
+_OPTIONS: Final = frozenset({"token", "retries", "ssl_context", "MAX_ENTRIES", "CULL_FREQUENCY"})
 """Django allows the last two for every backend. They have no effect here."""
 
 _logger: Final = logging.getLogger(__name__)
@@ -39,8 +40,8 @@ _logger: Final = logging.getLogger(__name__)
 class KvcoreCache(BaseCache):
     """A Django cache in the keys that begin with `django/<KEY_PREFIX>/`.
 
-    `LOCATION` is the URL of a node or a load balancer. `OPTIONS` can have the `token` and the `retries` of a `Client`.
-    Timeouts are in seconds, and are rounded up to whole ones. All methods can raise the errors of `Client`.
+    `LOCATION` is the URL of a node or a load balancer. `OPTIONS` can have the `token`, `retries` and `ssl_context` of a
+    `Client`. Timeouts are in seconds, and are rounded up to whole ones. All methods can raise the errors of `Client`.
 
     Values are pickled. Anyone who can write these keys can run code in the application.
 
@@ -55,11 +56,13 @@ class KvcoreCache(BaseCache):
         if not location or not isinstance(location, str):
             raise ImproperlyConfigured("set the LOCATION of the cache to one URL, such as http://127.0.0.1:8000")
         if unknown := sorted(options.keys() - _OPTIONS):
-            raise ImproperlyConfigured(f"remove {', '.join(unknown)} from OPTIONS: kvcore takes token and retries")
-        token, retries = options.get("token"), options.get("retries")
+            raise ImproperlyConfigured(
+                f"remove {', '.join(unknown)} from OPTIONS: kvcore takes token, retries and ssl_context"
+            )
+        arguments = (location, options.get("token"), options.get("retries"), options.get("ssl_context"))
         # The cache would refuse a dict as "unhashable", before the client can say what to pass.
-        is_hashable = isinstance(token, Hashable) and isinstance(retries, Hashable)
-        self._client = (_get_shared_client if is_hashable else _get_shared_client.__wrapped__)(location, token, retries)
+        is_hashable = all(isinstance(argument, Hashable) for argument in arguments)
+        self._client = (_get_shared_client if is_hashable else _get_shared_client.__wrapped__)(*arguments)
         self._prefix = f"django/{escape(str(self.key_prefix))}/"
 
     def get_backend_timeout(self, timeout: float | None = DEFAULT_TIMEOUT) -> int | None:
@@ -212,9 +215,9 @@ class KvcoreCache(BaseCache):
 
 
 @cache
-def _get_shared_client(url: str, token: str | None, retries: Retries | None) -> Client:
+def _get_shared_client(url: str, token: str | None, retries: Retries | None, ssl_context: SSLContext | None) -> Client:
     """Return a client that lives as long as the process. Django creates a backend for each thread or async request."""
-    return Client(url, token=token, retries=retries)
+    return Client(url, token=token, retries=retries, ssl_context=ssl_context)
 
 
 def _encode(value: Any) -> tuple[Any, str | None]:

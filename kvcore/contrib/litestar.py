@@ -6,6 +6,7 @@ from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
 from functools import cache, partial
+from ssl import SSLContext
 from types import TracebackType
 from typing import Self
 
@@ -21,8 +22,8 @@ __all__ = ("KvcoreStore",)
 class KvcoreStore(NamespacedStore):
     """A Litestar store in the keys that begin with `<namespace>/`.
 
-    `url`, `token` and `retries` are those of `AsyncClient`, and all methods can raise its errors. Durations are seconds
-    or a `timedelta`, and are rounded up to whole seconds.
+    `url`, `token`, `retries` and `ssl_context` are those of `AsyncClient`, and all methods can raise its errors.
+    Durations are seconds or a `timedelta`, and are rounded up to whole seconds.
 
     Leaving the store as a context manager closes its connections, which its children share. The next call opens new
     ones.
@@ -37,12 +38,18 @@ class KvcoreStore(NamespacedStore):
     namespace: str
 
     def __init__(
-        self, url: str, *, token: str | None = None, retries: Retries | None = None, namespace: str = "litestar"
+        self,
+        url: str,
+        *,
+        token: str | None = None,
+        retries: Retries | None = None,
+        ssl_context: SSLContext | None = None,
+        namespace: str = "litestar",
     ) -> None:
         if not namespace:
             raise ValueError("namespace must not be empty: it keeps delete_all from deleting other keys")
         self.namespace = namespace
-        self._get_client = cache(partial(AsyncClient, url, token=token, retries=retries))
+        self._get_client = cache(partial(AsyncClient, url, token=token, retries=retries, ssl_context=ssl_context))
         self._get_client()  # report an invalid URL when the application starts
 
     def with_namespace(self, namespace: str) -> Self:

@@ -114,6 +114,7 @@ class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
     role: Annotated[str, _enum("node", "worker")]
     host: str
     address: str
+    scheme: Annotated[str, _enum("http", "https")] = "http"
     version: str
     status: Annotated[
         str, _enum("healthy", "degraded", "unhealthy", "starting", "draining", "stopped", "gone", "unknown")

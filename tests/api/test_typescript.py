@@ -20,6 +20,7 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
 from tests.api.calls import Endpoint
+from tests.support.certificates import Authority, node_settings
 from tests.support.typescript import ENVIRONMENT, copy_sources, install_client, run
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -32,6 +33,11 @@ const client = new Client(process.argv[1], { retries: { maxDelayMs: 200 } });
 const { cursor } = await client.changes();
 console.log("started");
 for await (const { key, value } of client.watch("", { after: cursor, values: true })) console.log(key, value?.json());
+"""
+REFUSED: Final = """
+import { Client } from "kvcore";
+const client = new Client(process.argv[2], { retries: { tries: 1 } });
+await client.put("a", 1).catch((error) => console.log(error.outcome, error.message));
 """
 
 
@@ -85,6 +91,25 @@ def test_the_documented_commands_and_programs_work(embedded: NodeProcess, tmp_pa
     run("npx tsc --strict --skipLibCheck --target es2022 --module nodenext *.mts", folder)
     for number, program in enumerate(programs):
         assert run(f"node {number}.mjs", folder).splitlines() == re.findall(r"console\.log.*; // (.*)", program)
+
+
+def test_the_documented_certificates_work(tmp_path: Path) -> None:
+    """The program reaches a node that requires a client certificate. Without certificates, errors say what to do."""
+    folder = tmp_path / "application"
+    folder.mkdir()
+    run("npm init --yes; npm install undici@6.21.3", folder)
+    install_client(folder)
+    authority = Authority(folder / "ca.crt")
+    authority.issue(folder / "client")
+    (program,) = re.findall(r"## Certificates\n.*?```js\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
+    with running_node(node_settings(folder, authority, clients=authority)) as node:
+        url = f"https://{node.address}"
+        (folder / "documented.mjs").write_text(program.replace("https://kv-1:8000", url))
+        assert run("node documented.mjs", folder) == "undefined\n"
+        (folder / "refused.mjs").write_text(REFUSED)
+        assert re.match(r"not-applied .*NODE_EXTRA_CA_CERTS", run(f"node refused.mjs {url}", folder))
+        output = run(f"node refused.mjs {url}", folder, NODE_EXTRA_CA_CERTS="ca.crt")
+        assert re.match(r"unknown .*client certificate", output)  # Node.js does not say why the connection has ended
 
 
 @pytest.mark.parametrize("end", [NodeProcess.stop, NodeProcess.kill])

@@ -24,6 +24,13 @@ const LARGE_BODY_BYTES = 4 * 2 ** 20;
 const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
 // Node.js gives these before it has sent anything. Browsers do not say why a request failed.
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"];
+// The codes of Node.js for a failed TLS handshake, and what to do. The node has read no request then.
+const TLS_HINTS: [RegExp, string][] = [
+  [/^UNABLE_TO_(VERIFY_LEAF|GET_ISSUER)|SELF_SIGNED_CERT/, "name the certificate of its CA in NODE_EXTRA_CA_CERTS"],
+  [/^ERR_TLS_CERT_ALTNAME_INVALID$/, "use a name or an address that is in its certificate"],
+];
+// Node.js reports a refused client certificate like any other closed connection.
+const CLOSED_HINT = "if the node requires a client certificate, pass a `fetch` that sends one";
 
 /** Sends requests to one URL. */
 export class Transport {
@@ -107,9 +114,12 @@ export class Transport {
         throw new UnavailableError(`${this.#url} did not respond in time`, { outcome: "unknown" });
       }
       const { cause } = Object(error) as { cause?: { code?: string; message?: string } };
-      const outcome = NOT_CONNECTED.includes(cause?.code ?? "") ? "not-applied" : "unknown";
-      const reason = cause?.message || cause?.code || error;
-      throw new UnavailableError(`no response from ${this.#url}: ${reason}`, { outcome, cause: error });
+      const hint = TLS_HINTS.find(([pattern]) => pattern.test(cause?.code ?? ""))?.[1];
+      const outcome = hint || NOT_CONNECTED.includes(cause?.code ?? "") ? "not-applied" : "unknown";
+      let message = `no response from ${this.#url}: ${cause?.message || cause?.code || error}`;
+      if (hint) message += `; ${hint}`;
+      else if (cause?.code === "UND_ERR_SOCKET" && this.#url.startsWith("https:")) message += `; ${CLOSED_HINT}`;
+      throw new UnavailableError(message, { outcome, cause: error });
     } finally {
       cancel();
     }

@@ -21,7 +21,7 @@ from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
 from kvcore.node.metrics.families import Limit
 
-__all__ = ("MAX_HEAD_BYTES", "HttpProtocol")
+__all__ = ("LONG_READ_BYTES", "MAX_HEAD_BYTES", "HttpProtocol")
 
 MAX_HEAD_BYTES: Final = 256 * 1024
 """Request line and headers: enough for a key of 64 KiB with every byte percent-encoded."""
@@ -37,7 +37,7 @@ _SHORT_READ_BYTES: Final = 16 << 10
 _COSTLY_READ_S: Final = 0.005
 _COSTLY_READ_LINES: Final = 4000
 """It takes thousands of tiny chunks or headers to need this much CPU time."""
-_LONG_READ_BYTES: Final = 200_000
+LONG_READ_BYTES: Final = 200_000
 """After a longer read, other connections get a turn. uvloop would read up to 32 full buffers of 256,000 bytes."""
 # The memory of a parsed head is far more than its bytes on the wire.
 _REQUEST_BYTES: Final = 3072
@@ -124,7 +124,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         if (work_s := time.thread_time() - started_s) > _COSTLY_READ_S and data.count(b"\n") > _COSTLY_READ_LINES:
             self.flow.hold()
             self.loop.call_later(self.manager.schedule_costly_read(work_s, self.loop.time()), self.flow.release)
-        elif len(data) > _LONG_READ_BYTES:
+        elif len(data) > LONG_READ_BYTES:
             self.flow.hold()
             self.loop.call_soon(self.flow.release)
 

@@ -7,9 +7,11 @@ import gc
 import os
 import signal
 import socket
+import ssl
 import time
 from collections.abc import Coroutine
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import Any, Final
 
@@ -23,11 +25,12 @@ from kvcore.http.server.connections import ConnectionManager
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.system import bind_socket, ignore_new_connections, notify_ready, use_one_heap
+from kvcore.http.server.tls import HttpsProtocol, load_tls
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.logs import announce, set_node_name
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
 from kvcore.plugins import PluginRegistry
-from kvcore.reloading import reload_all
+from kvcore.reloading import ReloadedFiles, reload_all
 from kvcore.signals import signal_handler
 
 __all__ = ("run_node", "run_worker")
@@ -44,7 +47,7 @@ def run_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     """Open a node and serve it until SIGTERM or SIGINT; then finish what is in progress and close it.
 
     Raises:
-        SettingsError: the port is in use, or a backend cannot work with its settings.
+        SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
     _run(_serve_node(resolved, plugins))
@@ -55,7 +58,7 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
 
     Raises:
         KvcoreError: the worker crashed.
-        SettingsError: the port is in use, or a backend cannot work with its settings.
+        SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
     _run(_serve_worker(resolved, plugins))
@@ -100,22 +103,24 @@ def _reload_files() -> None:
 
 async def _serve_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.http
+    tls = load_tls(settings)
     with bind_socket("http", settings.host, settings.port) as listener:
         async with open_node(resolved, plugins) as node:
             set_node_name(node.tag)
-            await NodeServer(node, plugins).serve([listener])
+            await NodeServer(node, plugins, tls).serve([listener])
             _ignore_sigterm()
     announce(f"kvcore has stopped, process {os.getpid()}")
 
 
 async def _serve_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
     settings = resolved.settings.worker
+    tls = load_tls(resolved.settings.http)  # tokens reach this port too
     with bind_socket("worker", settings.host, settings.port) as listener:
         async with open_worker(resolved, plugins) as instance:
             set_node_name(instance.tag)
             task = asyncio.create_task(instance.worker.run(), name="worker")
             try:
-                await WorkerServer(build_worker_app(instance), instance, task).serve([listener])
+                await WorkerServer(build_worker_app(instance), instance, task, tls).serve([listener])
             finally:
                 _ignore_sigterm()
                 task.cancel()
@@ -134,9 +139,13 @@ class InstanceServer(UvicornServer):
     title = "kvcore"
     pages: tuple[tuple[str, str], ...] = (("health", "/health"), ("metrics", "/metrics"))
 
-    def __init__(self, app: ASGIApp, instance: Instance, shutdown_s: float) -> None:
+    def __init__(
+        self, app: ASGIApp, instance: Instance, shutdown_s: float, tls: ReloadedFiles[ssl.SSLContext] | None
+    ) -> None:
         self.connections = ConnectionManager(instance.settings, instance.metrics, instance.memory)
-        super().__init__(app, HttpProtocol, self.connections, shutdown_s)
+        protocol = HttpProtocol if tls is None else partial(HttpsProtocol, tls=tls)
+        super().__init__(app, protocol, self.connections, shutdown_s)
+        self._scheme = "http" if tls is None else "https"
         self._instance = instance
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
@@ -155,9 +164,9 @@ class InstanceServer(UvicornServer):
             for warning in tier.warnings:
                 announce(f"{kind:8} warning: {warning}")
         host, port = self.address
-        self._instance.reporter.set_address(host, port)
+        self._instance.reporter.set_address(host, port, self._scheme)
         for name, path in self.pages:
-            announce(f"{name:8} http://{f'[{host}]' if ':' in host else host}:{port}{path}")
+            announce(f"{name:8} {self._scheme}://{f'[{host}]' if ':' in host else host}:{port}{path}")
         announce(f"{self.title} is ready, process {os.getpid()}; Ctrl-C stops it")
         notify_ready()
 
@@ -182,9 +191,9 @@ class NodeServer(InstanceServer):
 
     pages = (("console", "/"), ("docs", "/docs"), *InstanceServer.pages)
 
-    def __init__(self, node: Node, plugins: PluginRegistry) -> None:
+    def __init__(self, node: Node, plugins: PluginRegistry, tls: ReloadedFiles[ssl.SSLContext] | None = None) -> None:
         app = build_app(node, plugins)
-        super().__init__(app, node, node.settings.http.shutdown_s)
+        super().__init__(app, node, node.settings.http.shutdown_s, tls)
         self._feed = node.feed
         self.connections.fast_path = FastPath(app, node, self.connections.tasks)
 
@@ -227,8 +236,14 @@ class WorkerServer(InstanceServer):
 
     title = "the worker"
 
-    def __init__(self, app: ASGIApp, instance: WorkerInstance, task: asyncio.Task[None]) -> None:
-        super().__init__(app, instance, shutdown_s=1)
+    def __init__(
+        self,
+        app: ASGIApp,
+        instance: WorkerInstance,
+        task: asyncio.Task[None],
+        tls: ReloadedFiles[ssl.SSLContext] | None,
+    ) -> None:
+        super().__init__(app, instance, shutdown_s=1, tls=tls)
         self._worker = instance.worker
         self._task = task
         task.add_done_callback(self._stop)

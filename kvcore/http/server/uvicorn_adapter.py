@@ -10,6 +10,7 @@ import asyncio
 import logging
 import socket
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from types import FrameType
 from typing import Any, Final, cast, final
 
@@ -58,11 +59,13 @@ class UvicornServer(uvicorn.Server):
     force_exit: bool
     """The server stops without waiting for requests."""
 
-    def __init__(self, app: ASGIApp, protocol: type[UvicornProtocol], state: ServerState, shutdown_s: float) -> None:
+    def __init__(
+        self, app: ASGIApp, protocol: Callable[..., UvicornProtocol], state: ServerState, shutdown_s: float
+    ) -> None:
         _UVICORN_LOG.setLevel(logging.ERROR)
         config = uvicorn.Config(
             app,
-            http=protocol,
+            http=cast("type[asyncio.Protocol]", protocol),  # uvicorn only calls it
             ws="none",
             lifespan="off",  # the node is opened before the server, and closed after it
             interface="asgi3",
@@ -105,6 +108,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
     flow: HoldingFlowControl
     """Tells whether reading or writing is paused."""
     client: tuple[str, int] | None
+    scheme = "http"
 
     def __init__(
         self,
@@ -166,7 +170,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
             "asgi": {"version": "3.0", "spec_version": "2.3"},
             "http_version": http_version,
             "method": method,
-            "scheme": "http",
+            "scheme": self.scheme,
             "root_path": "",
             "headers": headers,
             "client": self.client,

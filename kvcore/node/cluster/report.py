@@ -51,6 +51,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     metrics: ProcessMetrics = ProcessMetrics(duration_s=0.0)
     cache_staleness_s: float | None = None
     has_queue: bool = False
+    scheme: str = "http"
 
 
 def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]) -> ProcessMetrics:

@@ -84,13 +84,15 @@ class Reporter:
         self._metrics = metrics
         self._get_phase = get_phase
         self._host = self._address = socket.gethostname()
+        self._scheme = "http"
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
         self._samples = deque([self.read_metrics()], _WINDOW_SAMPLES)
         self._saving_since = dict.fromkeys(self.report_tiers, -math.inf)  # infinity while saving fails
 
-    def set_address(self, host: str, port: int) -> None:
+    def set_address(self, host: str, port: int, scheme: str = "http") -> None:
         """Set where the process listens."""
+        self._scheme = scheme
         host = self._host if host in _ALL_INTERFACES else host
         self._address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -174,6 +176,7 @@ class Reporter:
             role=self._role,
             host=self._host,
             address=self._address,
+            scheme=self._scheme,
             version=__version__,
             status=status,
             detail=detail,

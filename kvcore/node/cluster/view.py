@@ -248,6 +248,7 @@ def _describe_process(process: _Process) -> ClusterProcess:
         role=report.role,
         host=report.host,
         address=report.address,
+        scheme=report.scheme,
         version=report.version,
         status=status,
         detail=redact(report.detail) if is_running else silence,

@@ -1,0 +1,217 @@
+"""TLS for the port of a node or worker.
+
+The event loop's own TLS does not fit the limits of a node. It hides a connection until its handshake ends, keeps 256 KB
+for each one, and cannot close only one direction. It also does not tell a client why its handshake has failed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from kvcore.certificates import load_authorities, load_certificate
+from kvcore.config.settings import HttpSettings
+from kvcore.errors import SettingsError
+from kvcore.http.problems import problem
+from kvcore.http.responses import Response
+from kvcore.http.server.connections import WaitState
+from kvcore.http.server.protocol import LONG_READ_BYTES, HttpProtocol
+from kvcore.node.metrics.families import Limit
+from kvcore.reloading import ReloadedFiles
+
+__all__ = ("HttpsProtocol", "load_tls")
+
+logger = logging.getLogger(__name__)
+
+_HANDSHAKE_RECORD: Final = b"\x16"
+"""The first byte of a TLS connection (RFC 8446, section 5.1)."""
+_HANDSHAKE_BYTES: Final = 256 << 10
+"""The most memory of a handshake. OpenSSL allocates about 170 KiB as soon as a client announces a long message."""
+_PART_BYTES: Final = 8 << 10
+"""Data passes through OpenSSL in parts of this size, because its buffers never shrink."""
+_PLAIN_HTTP: Final = problem("malformed-http", "this port takes TLS: begin the address with https://")
+
+
+def load_tls(settings: HttpSettings) -> ReloadedFiles[ssl.SSLContext] | None:
+    """Return the context for new connections, or None without TLS.
+
+    Raises:
+        SettingsError: a file cannot be used.
+    """
+    if settings.tls_cert_file is None:
+        return None
+    files = (settings.tls_cert_file, settings.tls_key_file, settings.tls_client_ca_file)
+    return ReloadedFiles(filter(None, files), partial(_create_context, *files))
+
+
+def _create_context(cert_file: str, key_file: str | None, client_ca_file: str | None) -> ssl.SSLContext:
+    # A new context cannot resume the sessions of an earlier one. So no client gets in with a CA that was removed.
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.options |= ssl.OP_NO_RENEGOTIATION  # a second handshake would escape the limits of the first
+    context.set_alpn_protocols(["http/1.1"])
+    settings = "http.tls_cert_file, http.tls_key_file"
+    try:
+        load_certificate(context, cert_file, key_file)
+        if client_ca_file is not None:
+            settings = "http.tls_client_ca_file"
+            load_authorities(context, client_ca_file)
+            context.verify_mode = ssl.CERT_REQUIRED
+    except SettingsError as error:
+        raise SettingsError(f"{settings}: {error}") from None
+    return context
+
+
+class HttpsProtocol(HttpProtocol):
+    """One connection with TLS. It counts from the moment it is accepted, and its handshake is limited like a head."""
+
+    scheme = "https"
+
+    def __init__(self, *args: Any, tls: ReloadedFiles[ssl.SSLContext], **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self._context = tls
+        self._tls: _TlsTransport | None = None  # until the client sends something
+
+    @property
+    def _is_established(self) -> bool:
+        return self._tls is not None and self._tls.is_established
+
+    def data_received(self, data: bytes) -> None:
+        """Continue the handshake, or read the requests in what has arrived."""
+        if self._ignores_input or self._has_eof:
+            return
+        if self._tls is None:
+            if not data.startswith(_HANDSHAKE_RECORD):
+                super().refuse(_PLAIN_HTTP)
+                return
+            self.transport = self._tls = _TlsTransport(self.transport, self._context.content())
+        try:
+            plain = self._tls.decrypt(data)
+        except ssl.SSLError as error:
+            logger.debug("TLS with %s has failed: %s", self.client, error)  # anybody could fill the log with this
+            self.close()
+            return
+        if not plain and self._parse_state == "body":
+            self.record_progress(len(data))  # a slow client can need longer for one record than a body may pause
+        super().data_received(plain)
+        if self._tls.has_eof and not self.eof_received():
+            self.transport.close()
+        elif len(data) > LONG_READ_BYTES and not (self.flow.is_held or self.transport.is_closing()):
+            self.flow.hold()  # tiny records are much work, however little they hold
+            self.loop.call_soon(self.flow.release)
+
+    def refuse(self, response: Response, limit: Limit | None = None) -> None:
+        """Respond with a problem, and close. Before the handshake has ended, the client could not read a response."""
+        if self._is_established:
+            super().refuse(response, limit)
+        elif not self._ignores_input:
+            if limit is not None:
+                self.manager.metrics.count_limit_hit(limit)
+            self.abort()
+
+    def wait_state(self) -> WaitState | None:
+        """Return "head" until the handshake has ended."""
+        state = super().wait_state()
+        return "head" if state == "request" and not self._is_established else state
+
+    def _count_input(self) -> None:
+        if self._tls is None or self._tls.is_established or self._ignores_input:
+            super()._count_input()
+        else:
+            self.manager.memory.input_bytes += _HANDSHAKE_BYTES - self.received_bytes
+            self.received_bytes = _HANDSHAKE_BYTES
+
+
+class _TlsTransport(asyncio.Transport):
+    """Encrypts each write at once. So the socket's transport has all unread bytes, and the limits see them there."""
+
+    def __init__(self, transport: asyncio.Transport, context: ssl.SSLContext) -> None:
+        self._transport = transport
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        # None once the node has ended its side.
+        self._ssl: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
+        self.is_established = False
+        self.has_eof = False  # the client has ended its side
+
+    def decrypt(self, data: bytes) -> bytes:
+        """Return the content of all records that are complete now.
+
+        Raises:
+            ssl.SSLError: the handshake has failed, or a record is invalid. The client has been told why.
+        """
+        parts: list[bytes] = []
+        view = memoryview(data)
+        try:
+            for start in range(0, len(view), _PART_BYTES):
+                if self._ssl is None or self.has_eof:
+                    break
+                self._incoming.write(view[start : start + _PART_BYTES])
+                try:
+                    if not self.is_established:
+                        self._ssl.do_handshake()
+                        self.is_established = True
+                    while part := self._ssl.read(2 * _PART_BYTES):
+                        parts.append(part)
+                    self.has_eof = True
+                except ssl.SSLWantReadError:
+                    pass
+                except ssl.SSLZeroReturnError:
+                    self.has_eof = True
+        finally:
+            self._flush()
+        return b"".join(parts)
+
+    def write(self, data: bytes | bytearray | memoryview[Any]) -> None:
+        self.writelines((data,))
+
+    def writelines(self, list_of_data: Iterable[bytes | bytearray | memoryview[Any]]) -> None:
+        if self._ssl is None:
+            return
+        records = []
+        for view in map(memoryview, list_of_data):
+            start = 0
+            while start < len(view):
+                start += self._ssl.write(view[start : start + _PART_BYTES])  # a client can ask for shorter records
+                records.append(self._outgoing.read())
+        self._transport.writelines(records)
+
+    def write_eof(self) -> None:
+        self._end_tls()
+        self._transport.write_eof()
+
+    def close(self) -> None:
+        self._end_tls()
+        self._transport.close()
+
+    def abort(self) -> None:
+        self._ssl = None
+        self._transport.abort()
+
+    def _end_tls(self) -> None:
+        """Tell the client that nothing was cut off. Do not wait for its reply."""
+        if self._ssl is not None and self.is_established:
+            with suppress(ssl.SSLError):
+                self._ssl.unwrap()
+            self._flush()
+        self._ssl = None
+
+    def _flush(self) -> None:
+        if self._outgoing.pending and not self._transport.is_closing():
+            self._transport.write(self._outgoing.read())
+
+    def is_closing(self) -> bool:
+        return self._transport.is_closing()
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._transport.get_extra_info(name, default)
+
+    def get_write_buffer_size(self) -> int:
+        return self._transport.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._transport.set_write_buffer_limits(high, low)

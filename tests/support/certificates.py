@@ -1,0 +1,46 @@
+"""Private authorities, and the files of their certificates."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trustme
+
+from deploy.servers.ports import HOST
+
+__all__ = ("Authority", "node_settings", "replace_file")
+
+
+def replace_file(file: Path, content: bytes) -> None:
+    """Write a file as the documentation says: by renaming a new one."""
+    new = file.with_name(f"{file.name}.new")
+    new.write_bytes(content)
+    new.replace(file)
+
+
+class Authority:
+    """A CA whose own certificate is in `file`. It signs through an intermediate one."""
+
+    def __init__(self, file: Path) -> None:
+        root = trustme.CA()
+        self._intermediate = root.create_child_ca()
+        self.file, self.pem = file, root.cert_pem.bytes()
+        file.write_bytes(self.pem)
+
+    def issue(self, stem: Path) -> tuple[Path, Path]:
+        """Write a certificate for this machine and for the name `kvcore`. Return its file and that of its key."""
+        certificate = self._intermediate.issue_cert(HOST, "kvcore")
+        cert_file, key_file = stem.with_suffix(".crt"), stem.with_suffix(".key")
+        replace_file(cert_file, b"".join(pem.bytes() for pem in certificate.cert_chain_pems))
+        replace_file(key_file, certificate.private_key_pem.bytes())
+        return cert_file, key_file
+
+
+def node_settings(folder: Path, authority: Authority, *, clients: Authority | None = None) -> dict[str, str]:
+    """Write `node.crt`, `node.key` and `clients.crt`. Return the settings of a node in memory that uses them."""
+    cert_file, key_file = authority.issue(folder / "node")
+    settings = {"profile": "memory", "http.tls_cert_file": str(cert_file), "http.tls_key_file": str(key_file)}
+    if clients is not None:
+        replace_file(folder / "clients.crt", clients.pem)
+        settings["http.tls_client_ca_file"] = str(folder / "clients.crt")
+    return settings
