@@ -11,7 +11,7 @@ from weakref import WeakSet
 
 from kvcore.errors import SettingsError
 
-__all__ = ("ReloadedFile", "ReloadedFiles", "reload_all")
+__all__ = ("ReloadedFile", "ReloadedFiles", "count_broken_files", "reload_all")
 
 logger = logging.getLogger(__name__)
 
@@ -63,6 +63,11 @@ class ReloadedFiles(Generic[T]):
                 logger.info("read the new %s", ", ".join(self.paths))
         return self._content
 
+    def is_broken(self) -> bool:
+        """Return True if the files cannot be used now."""
+        self.content()
+        return bool(self._problem)
+
     def reload(self, *, is_retry: bool = False) -> bool:
         """Read the files now. Return False if the old content stays valid. A retry does not report that again."""
         self._signatures, self._problem = list(map(_read_signature, self.paths)), ""
@@ -101,6 +106,11 @@ def reload_all() -> dict[str, bool]:
     return dict(sorted(results.items()))
 
 
+def count_broken_files() -> int:
+    """Return how many of the secrets and certificates of this process have files that cannot be used."""
+    return sum(files.is_broken() for files in list(_in_use))
+
+
 def _read(path: str) -> bytes:
     try:
         return Path(path).read_bytes()
@@ -111,7 +121,7 @@ def _read(path: str) -> bytes:
 def _is_pipe(path: str) -> bool:
     """Return True for a file that can be read only once. Another read would wait forever."""
     try:
-        return Path(path).is_fifo()
+        return Path(path).is_fifo() or Path(path).is_char_device()
     except OSError:
         return False
 

@@ -97,6 +97,14 @@ groups:
           summary: Versions are {{ $value | humanizeDuration }} ahead of the clock of {{ $labels.instance }}
           runbook_url: docs/operations.md#kvcoreclockahead
 
+      - alert: KvcoreFileBroken
+        expr: kvcore_broken_files > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot use a replaced certificate or secret, and still uses the old one"
+          runbook_url: docs/operations.md#kvcorefilebroken
+
       - alert: KvcoreAuthFileBroken
         expr: increase(kvcore_auth_file_errors_total[1h]) > 0
         labels: {severity: warning}

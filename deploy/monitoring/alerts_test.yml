@@ -182,6 +182,22 @@ tests:
               summary: Versions are 5.5s ahead of the clock of node-1:8000
               runbook_url: docs/operations.md#kvcoreclockahead
 
+  # A certificate and its key are not replaced at the same moment.
+  - interval: 1m
+    input_series:
+      - series: 'kvcore_broken_files{job="kvcore-node", instance="node-1:8000"}'
+        values: '0 1 0x8 1x10 0x5'
+    alert_rule_test:
+      - {eval_time: 14m, alertname: KvcoreFileBroken, exp_alerts: []}
+      - eval_time: 17m
+        alertname: KvcoreFileBroken
+        exp_alerts:
+          - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
+            exp_annotations:
+              summary: node-1:8000 cannot use a replaced certificate or secret, and still uses the old one
+              runbook_url: docs/operations.md#kvcorefilebroken
+      - {eval_time: 23m, alertname: KvcoreFileBroken, exp_alerts: []}
+
   # Ends when the warning is gone.
   - interval: 1m
     input_series:

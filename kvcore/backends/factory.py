@@ -60,7 +60,7 @@ class BackendFactory(msgspec.Struct, Generic[B], frozen=True, kw_only=True):
         migrate: Takes the settings, updates the schema of the server, and returns the names of the migrations that it
             has applied. Several may run at once.
         accept: Takes the settings and an `IdentityTracker`, for `kvctl store accept`, and says what it has done. A
-            store raises its `accepted_at_ms` and tells the tracker. A queue then goes to that store.
+            store raises its `accepted_at_ms`, if it has one, and tells the tracker. A queue then goes to that store.
         schemes: The URL schemes that choose this backend in `--cache`, `--queue` or `--store`. The URL becomes its
             setting `url`, a `Secret`.
     """

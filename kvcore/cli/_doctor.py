@@ -130,7 +130,7 @@ def accept(
     """Make nodes and workers use this database, although it is older than the one that they know, or another one.
 
     Run this after you have restored a backup or moved the database, with the same settings as `kvctl serve`. Running
-    nodes and workers follow within seconds. The cache starts empty, and the queue's writes go to this database.
+    nodes and workers follow within 15 seconds, and the queue's writes go to this database.
 
     \b
     kvctl store accept --config /etc/kvcore.toml

@@ -8,6 +8,7 @@ import typer
 from typer.main import get_command
 
 from kvcore.environment import CLIENT_CERT_VARIABLE, CLIENT_KEY_VARIABLE
+from kvcore.errors import SettingsError
 
 if TYPE_CHECKING:
     from kvcore.client import TlsContext
@@ -53,11 +54,14 @@ def load_ssl_context(url: str) -> TlsContext | None:
     """Return the context that the options name, or None if there are none, or the URL has no TLS.
 
     Raises:
-        SettingsError: a file cannot be used.
+        SettingsError: a file cannot be used, or there is `--ca-file` for a URL without TLS.
     """
     from kvcore.client import TlsContext
 
-    if not (url.lower().startswith("https:") and any(_files.values())):
+    has_tls = url.lower().startswith("https:")
+    if _files.get("ca_file") and not has_tls:  # the token would go out in clear text
+        raise SettingsError("--ca-file needs a URL that begins with https://")
+    if not (has_tls and any(_files.values())):
         return None
     return TlsContext(
         ca_file=_files["ca_file"], cert_file=_files["client_cert_file"], key_file=_files["client_key_file"]

@@ -68,6 +68,8 @@ def _check_replacement(setting: str, first: str, text: str) -> None:
     if not setting.endswith(".url_file"):
         return
     if _CREDENTIALS.sub("", text).strip() != _CREDENTIALS.sub("", first).strip():
-        raise SettingsError(f"{setting}: only the user and the password of a URL can change without a restart")
+        raise SettingsError(
+            f"{setting}: only the user and the password of a URL can change without a restart; percent-encode their @ and /"
+        )
     if not all(map(_VALID_CREDENTIALS.fullmatch, _CREDENTIALS.findall(text.strip()))):
         raise SettingsError(f"{setting}: percent-encode the special characters of the user and the password")

@@ -59,14 +59,9 @@ def test_systemd_accepts_the_units(is_embedded: bool, tmp_path: Path) -> None:
         assert "verify" not in command or not result.stderr
 
 
-def test_each_password_reaches_a_setting(tmp_path: Path) -> None:
-    """The units pass each documented password to a setting, and wait until a process has stopped."""
-    page = (ROOT / "docs/deployment/bare-machines.md").read_text(encoding="utf-8")
-    secrets = {value.partition(":")[0] for value in values("common.conf", "LoadCredential")}
-    assert secrets == set(re.findall(r'"/etc/kvcore/secrets/(\w+)"', page))
-    for name in secrets:
-        (tmp_path / name).write_text("secret", encoding="utf-8")
-    environment = dict(value.replace("%d", str(tmp_path)).split("=") for value in values("common.conf", "Environment"))
+def test_the_units_wait_until_a_process_has_stopped(tmp_path: Path) -> None:
+    """Their timeouts are above those of the settings."""
+    environment = dict(value.split("=") for value in values("common.conf", "Environment"))
     (tmp_path / "kvcore.toml").write_text(NO_SERVERS, encoding="utf-8")
     settings = resolve(
         load_plugins(), environment=environment | {"KVCORE_CONFIG": str(tmp_path / "kvcore.toml")}

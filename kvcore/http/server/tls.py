@@ -74,7 +74,7 @@ class HttpsProtocol(HttpProtocol):
 
     def __init__(self, *args: Any, tls: ReloadedFiles[ssl.SSLContext], **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._context = tls
+        self._contexts = tls
         self._tls: _TlsTransport | None = None  # until the client sends something
 
     @property
@@ -89,7 +89,7 @@ class HttpsProtocol(HttpProtocol):
             if not data.startswith(_HANDSHAKE_RECORD):
                 super().refuse(_PLAIN_HTTP)
                 return
-            self.transport = self._tls = _TlsTransport(self.transport, self._context.content())
+            self.transport = self._tls = _TlsTransport(self.transport, self._contexts.content())
         try:
             plain = self._tls.decrypt(data)
         except ssl.SSLError as error:
@@ -173,8 +173,8 @@ class _TlsTransport(asyncio.Transport):
         if self._ssl is None:
             return
         records = []
-        for view in map(memoryview, list_of_data):
-            start = 0
+        for data in list_of_data:
+            view, start = memoryview(data), 0
             while start < len(view):
                 start += self._ssl.write(view[start : start + _PART_BYTES])  # a client can ask for shorter records
                 records.append(self._outgoing.read())

@@ -32,8 +32,8 @@ from kvcore.wire.admin import MAX_DEAD_LETTERS
 __all__ = ("Administration",)
 
 _SLOW_OPERATION_TIMEOUT_S: Final = 30.0
-_STATS_TIMEOUT_S: Final = 5.0
 """The deadline of operations whose duration depends on the amount of data."""
+_STATS_TIMEOUT_S: Final = 5.0
 _NO_CACHE_MESSAGE: Final = "this node has no cache (cache.backend): it reads straight from the store"
 _PROBE_TIMEOUT_S: Final = 5.0
 

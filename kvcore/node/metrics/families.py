@@ -23,6 +23,7 @@ from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
 from kvcore.node.metrics.types import Counter, MetricFamilies, MetricInfo
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
+from kvcore.reloading import count_broken_files
 
 __all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 
@@ -60,6 +61,9 @@ class Metrics:
             "kvcore_auth_file_errors_total",
             "Changes of a file of tokens or keys (auth.file, auth.jwt.keys) that could not be read. The old content stays valid.",
         ).labels()
+        families.gauge(
+            "kvcore_broken_files", "Replaced certificates and secrets that cannot be used. The old content stays valid."
+        ).labels().set_function(count_broken_files)
         self.purged = families.counter(
             "kvcore_purged_total",
             "Expired values that this process has freed in the store, and old deletes and responses that it has removed.",

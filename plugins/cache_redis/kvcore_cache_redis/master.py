@@ -227,7 +227,8 @@ class Master:
                 return await execute(*command)
 
         awaited_generation = self._generation if asyncio.get_running_loop().time() >= self.usable_at else ""
-        command = ("EVAL", _GENERATION.text, 2, *self._generation_keys, awaited_generation, str(self._store or ""))
+        command: list[Argument] = ["EVAL", _GENERATION.text, 2, *self._generation_keys]
+        command += (awaited_generation, str(self._store or ""))
         generation, is_new, needs_marker, store = await ask(*command)
         if needs_marker:
             try:
@@ -251,7 +252,7 @@ class Master:
         try:
             with translate_errors(str(self), "not-applied"):
                 async with asyncio.timeout(self._timeout_s):
-                    await connection.connect()
+                    await connection.connect()  # type: ignore[no-untyped-call]  # of redis-py
                 generation, _ = await self._current_generation(partial(_execute, connection))
             self._check_generation(generation)
         except BaseException:  # also a cancellation; raised again

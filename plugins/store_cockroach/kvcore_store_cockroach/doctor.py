@@ -18,7 +18,7 @@ from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error
 from kvcore_store_cockroach.schema import tables
-from kvcore_store_cockroach.servers import compare, describe_mismatch, identify
+from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Address, Target
 
@@ -191,12 +191,12 @@ class _Doctor:
         ((server_ms,),) = await connection.run("now")
         self._ahead_ms[connection.address.host] = int(server_ms - (started_at + time.time()) / 2 * 1000)
         await identify(connection)
-        await compare(connection, self._tracker)
+        observe(connection, self._tracker)
         self._reached[connection.address] = connection
         if missing := await connection.run("privileges"):
             privileges = ", ".join(f"{privilege} on {table}" for table, privilege in missing)
             raise psycopg.errors.InsufficientPrivilege(f"missing: {privileges}")
-        ((_, names),) = await connection.run("ping")
+        ((_, names, _),) = await connection.run("ping")
         for danger in describe_dangers(self._settings, names):
             self._add_finding(danger.level, danger.subject, danger.summary, danger.evidence, danger.remedy)
         if connection.server.kind == "PostgreSQL":

@@ -70,7 +70,7 @@ class Database:
         self.server: Server | None = None
         """The server of the newest connection; None before the first one."""
         self._settings = settings
-        self._servers = Servers(settings, tracker or IdentityTracker(), self._get_addresses)
+        self.servers = Servers(settings, tracker or IdentityTracker(), self._get_addresses)
         self._reply_timeout_s = _REPLY_SHARE * Target.from_settings(settings).timeout_s
         self._turns = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
         self._tasks: set[asyncio.Task[None]] = set()
@@ -100,7 +100,7 @@ class Database:
         # The pool logs each use of a connection, and the failures, which the calls report anyway.
         logging.getLogger("psycopg.pool").setLevel(logging.ERROR)
         await self._pool.open()
-        self._start_task(self._servers.run())
+        self._start_task(self.servers.run())
 
     async def aclose(self) -> None:
         """Close all connections. Those in use are closed after their statement."""
@@ -113,13 +113,9 @@ class Database:
         in_use = sum(connection.is_busy for connection in connections)
         return PoolStats(open=len(connections), in_use=in_use, limit=self._pool.max_size, retries=self._retries)
 
-    def warnings(self) -> Sequence[str]:
-        """Return what is wrong with the servers, as last seen."""
-        return self._servers.warnings()
-
     async def states(self) -> Sequence[ServerState]:
         """Return the state of each server now."""
-        if states := await self._servers.states():
+        if states := await self.servers.states():
             return states
         target = Target.from_settings(self._settings)
         host = target.hosts[0]
@@ -199,7 +195,7 @@ class Database:
             if task and task.cancelling() > cancellations:
                 raise asyncio.CancelledError  # `asyncio.wait_for`, which the pool uses, can lose it on Python 3.11
             yield connection
-            if not self._servers.is_current(connection):  # its reply must not get into the cache of the new timeline
+            if not self.servers.is_current(connection):  # its reply must not get into the cache of the new timeline
                 raise WrongServerError("another server has replaced this one")
             if connection.skipped_standby:
                 raise psycopg.OperationalError("a commit has not waited for the synchronous standby")
@@ -238,7 +234,7 @@ class Database:
     async def _give_up(self, connection: Connection) -> None:
         """Close a connection whose server has failed."""
         self._failed_at[connection.address] = time.monotonic()
-        self._servers.expect_failover()
+        self.servers.expect_failover()
         await connection.close()
 
     def _start_task(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -266,7 +262,7 @@ class Database:
                 # After sending on a dropped connection, nothing would tell whether the statement ran.
                 if (
                     connection.opened_at > self._failed_at.get(connection.address, -math.inf)
-                    and self._servers.is_current(connection)
+                    and self.servers.is_current(connection)
                     and not connection.was_dropped
                 ):
                     return connection
@@ -286,7 +282,7 @@ class Database:
             )
 
         try:
-            connection = await connect_to_any(self._settings, addresses, self._servers.admit, should_retry)
+            connection = await connect_to_any(self._settings, addresses, self.servers.admit, should_retry)
         except UnavailableError as error:
             if self._succeeded_at > started_at and self.stats().open:
                 raise  # the server is only busy, so the calls wait for the connections that work
@@ -310,7 +306,7 @@ class Database:
         return sorted(
             addresses[first:] + addresses[:first],
             key=lambda address: (
-                self._servers.rank(address),
+                self.servers.rank(address),
                 self._failed_at.get(address, -math.inf) > now_s - _FAILURE_COOLDOWN_S,
             ),
         )

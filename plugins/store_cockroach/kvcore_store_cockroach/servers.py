@@ -26,7 +26,7 @@ from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.target import Address, Target
 
-__all__ = ("Servers", "accept", "compare", "describe_mismatch", "identify")
+__all__ = ("Servers", "accept", "describe_mismatch", "identify", "observe")
 
 logger = logging.getLogger(__name__)
 
@@ -79,6 +79,11 @@ class Servers:
             return 0
         return 2 if reply.state.status == "down" else 1
 
+    def observe_acceptance(self, accepted_at_ms: int) -> None:
+        """Note when the database in use was last accepted. Open connections would not show a change."""
+        if (newest := self._tracker.newest) is not None:
+            self._tracker.observe(replace(newest, accepted_at_ms=accepted_at_ms))
+
     def expect_failover(self) -> None:
         """Ask all servers now, because the one in use has failed."""
         if self._chosen and self._chosen.server.kind == "PostgreSQL" and not self._is_closed:
@@ -104,7 +109,7 @@ class Servers:
                 await asyncio.wait([self._start_survey()], timeout=timeout_s)
             self._check_rivals(connection)
         async with time_limit(self._settings):
-            await compare(connection, self._tracker)
+            await _observe_and_mark(connection, self._tracker)
         await self._tracker.compared.wait()
         if problem := describe_mismatch(connection.identity, self._tracker):
             raise WrongServerError(problem)
@@ -187,7 +192,7 @@ class Servers:
             async with await connect(self._settings, address) as connection, time_limit(self._settings):
                 await identify(connection)
                 if self._tracker.newest is not None:  # the first identity is chosen when all have replied
-                    await compare(connection, self._tracker)
+                    await _observe_and_mark(connection, self._tracker)
         except StandbyError as error:
             reply = _Reply(ServerState(address=str(address), role="standby", status="up", version=error.version))
         except psycopg.Error as error:
@@ -214,17 +219,21 @@ async def identify(connection: Connection) -> None:
     connection.replaced_by = replaced_by if replaced_by.startswith(store_id) else ""
 
 
-async def compare(connection: Connection, tracker: IdentityTracker) -> None:
-    """Tell the tracker what `identify` has found. Leave a mark in the server if another has replaced it."""
+def observe(connection: Connection, tracker: IdentityTracker) -> None:
+    """Tell the tracker what `identify` has found."""
     tracker.observe(connection.identity)
     if connection.replaced_by:
         tracker.observe(StoreIdentity.parse(connection.replaced_by))
+    if not connection.timeline and tracker.newest and tracker.newest.id == connection.identity.id:
+        connection.identity = replace(connection.identity, timeline=tracker.newest.timeline)  # other users may read it
+
+
+async def _observe_and_mark(connection: Connection, tracker: IdentityTracker) -> None:
+    """Call `observe`, and leave a mark in a server that another has replaced."""
+    observe(connection, tracker)
     newest = tracker.newest or connection.identity
-    if newest.id != connection.identity.id or connection.server.kind == "CockroachDB":
-        return
-    if not connection.timeline:  # only other users may read it
-        connection.identity = replace(connection.identity, timeline=newest.timeline)
-    if str(newest) > max(str(connection.identity), connection.replaced_by):
+    is_unmarked = str(newest) > max(str(connection.identity), connection.replaced_by)
+    if newest.id == connection.identity.id and is_unmarked and connection.server.kind == "PostgreSQL":
         with suppress(psycopg.Error):  # it may be read-only
             await connection.run("mark_replaced", {"newest": str(newest), "id": newest.id}, prepare=False)
 
@@ -258,7 +267,7 @@ async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
             )
         try:
             await identify(connection)
-            await compare(connection, tracker)
+            observe(connection, tracker)
             seen_ms = Int8((tracker.newest or connection.identity).accepted_at_ms)
             ((accepted_at_ms,),) = await connection.run("accept", {"seen_ms": seen_ms})
         except psycopg.Error as error:

@@ -154,8 +154,9 @@ class PgwireStore(Store, Status):
 
     def warnings(self) -> Sequence[str]:
         dangers = describe_dangers(self._settings, self._dangers)
-        return [*self._database.warnings(), *(f"{danger.summary}: see `kvctl doctor`" for danger in dangers)]
+        return [*self._database.servers.warnings(), *(f"{danger.summary}: see `kvctl doctor`" for danger in dangers)]
 
     async def ping(self) -> str:
-        ((version, self._dangers),) = await self._database.run("ping")
+        ((version, self._dangers, accepted_at_ms),) = await self._database.run("ping")
+        self._database.servers.observe_acceptance(accepted_at_ms)
         return str(Server.parse(version))

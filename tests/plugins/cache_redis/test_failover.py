@@ -185,17 +185,17 @@ async def test_one_slow_check_does_not_lose_the_master(
     """A node that copies a large value can miss the time limit of a check, although the reply is there."""
     async with open_redis(make_settings(private_server)) as cache:
         master, checked_again = cache._monitor.master(), asyncio.Event()
-        read_generation, calls = master._current_generation, itertools.count()
+        execute, calls = master.client.execute_command, itertools.count()
 
-        async def hang_once(execute: Any) -> tuple[str, bool]:
+        async def hang_once(*command: Any) -> Any:
             if not next(calls):
                 await asyncio.Future()
             checked_again.set()
-            return await read_generation(execute)
+            return await execute(*command)  # type: ignore[no-untyped-call]  # of redis-py
 
         await master.check()
-        monkeypatch.setattr(master, "_current_generation", hang_once)
-        monkeypatch.setattr(master, "_timeout_s", 0.3)  # the default
+        monkeypatch.setattr(master.client, "execute_command", hang_once)
+        monkeypatch.setattr(master, "_timeout_s", RedisSettings().connect_timeout_s)
         master.check_requested.set()
         await asyncio.wait_for(checked_again.wait(), 10)
         assert cache._monitor.master() is master

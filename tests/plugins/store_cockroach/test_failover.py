@@ -192,8 +192,8 @@ async def test_unrelated_primaries_are_refused(
         await migrate(at(settings, host))
     async with open_store(at(settings, *hosts)) as store:
         await assert_unavailable(store, "is a primary too")
-        for server in pair.nodes:
-            server.kill()
+        for node in pair.nodes:
+            node.kill()
         await store.servers()
         await store.ping()
 
@@ -310,3 +310,14 @@ async def test_a_call_that_gives_up_early_leaves_its_connection_usable(test_db: 
         await holder.execute("COMMIT")
         assert await store.get(["key"]) == [None]
         assert await query(test_db, f"SELECT state FROM pg_stat_activity WHERE pid = {pid}") == [("idle",)]  # noqa: S608 - a number
+
+
+async def test_open_connections_notice_an_acceptance(test_db: CockroachSettings) -> None:
+    """The cache must start empty after a restore in place."""
+    tracker, accepted = IdentityTracker(), IdentityTracker()
+    async with open_store(test_db, tracker) as store:
+        await store.ping()
+        await servers.accept(test_db, accepted)
+        await store.ping()
+        assert tracker.newest == accepted.newest
+        await store.apply([put("key")])

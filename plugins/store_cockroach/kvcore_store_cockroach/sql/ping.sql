@@ -1,4 +1,4 @@
 UPDATE kvcore_migrations
 SET pinged_at = clock_timestamp()
 WHERE name = '0001_initial'
-RETURNING version(), {dangers};
+RETURNING version(), {dangers}, (SELECT accepted_at_ms FROM kvcore_store WHERE id = 0);
