@@ -84,6 +84,9 @@ Names = Annotated[
 def up(
     nodes: Annotated[int, typer.Option(min=1, help="API nodes.")] = 3,
     workers: Annotated[int, typer.Option(min=1, help="Workers.")] = 2,
+    standby: Annotated[
+        bool, typer.Option("--standby", help="Use PostgreSQL with a synchronous standby, for `promote`.")
+    ] = False,
     port: Annotated[int | None, typer.Option(min=1, max=65535, help="Port of NGINX. Default: a free one.")] = None,
     assignments: Annotated[
         list[str] | None,
@@ -116,7 +119,11 @@ def up(
         finish_detach(workdir / "supervisor.log")
         return False
 
-    raise typer.Exit(supervise(workdir, nodes=nodes, workers=workers, port=port, settings=settings, on_ready=on_ready))
+    raise typer.Exit(
+        supervise(
+            workdir, nodes=nodes, workers=workers, standby=standby, port=port, settings=settings, on_ready=on_ready
+        )
+    )
 
 
 def _parse_assignment(assignment: str) -> tuple[str, SettingValue]:
@@ -220,6 +227,26 @@ def restart(names: Names, folder: Folder = None) -> None:
     python -m deploy.local restart nodes workers
     """  # noqa: D301 - \b tells Typer to keep the lines of an example
     _run_command("restart", names, folder)
+
+
+@app.command()
+def promote(folder: Folder = None) -> None:
+    """Kill the primary of the database, and promote its standby. Needs `up --standby`.
+
+    The new primary has no standby until you run `rejoin`.
+
+    \b
+    python -m deploy.local promote
+    python -m deploy.local restart postgresql-1    the former primary returns
+    python -m deploy.local rejoin                  it becomes the standby
+    """  # noqa: D301 - \b tells Typer to keep the lines of an example
+    _run_command("promote", [], folder)
+
+
+@app.command()
+def rejoin(folder: Folder = None) -> None:
+    """Make the former primary the synchronous standby. Replaces its data with a copy of the primary."""
+    _run_command("rejoin", [], folder)
 
 
 def _resolve_workdir(folder: Path | None) -> Path:

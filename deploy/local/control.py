@@ -22,7 +22,7 @@ from deploy.local.workdir import PID_FILE, open_workdir
 
 __all__ = ("Command", "CommandError", "NotRunningError", "Request", "send_command", "serve_commands")
 
-Command = Literal["status", "down", "kill", "pause", "resume", "restart"]
+Command = Literal["status", "down", "kill", "pause", "resume", "restart", "promote", "rejoin"]
 
 _SOCKET: Final = PID_FILE.with_name("socket")
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import signal
 import threading
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import msgspec
 
 from deploy.local.topology import Topology
-from deploy.servers import ServerError, ServerProcess
+from deploy.servers import ReplicatedPostgres, ServerError, ServerProcess
 
 __all__ = ("ProcessInfo", "ProcessManager", "ProgressCallback", "UnknownNameError", "get_state", "resolve_names")
 
@@ -41,7 +41,8 @@ def resolve_names(kinds: Mapping[str, Sequence[str]], names: Sequence[str]) -> l
 class ProcessInfo(msgspec.Struct, frozen=True, kw_only=True):
     """A process.
 
-    `role` is "master" or "replica" for Redis, according to Sentinel, and otherwise "". `log` is its log file.
+    `role` is "master" or "replica" for Redis, according to Sentinel. It is "primary", "standby" or "former primary" for
+    PostgreSQL with a standby, and otherwise "". `log` is its log file.
     """
 
     name: str
@@ -93,7 +94,7 @@ class ProcessManager:
                 address=process.address,
                 pid=process.pid if process.is_running else None,
                 state=get_state(process),
-                role=_role(process, master) if kind == "redis" else "",
+                role=_role(process, master) if kind == "redis" else self._database_role(process),
                 log=str(self._log_path(process)),
             )
             for kind, processes in self._topology.kinds.items()
@@ -139,6 +140,47 @@ class ProcessManager:
                 self._start(process)
                 self._wait_until_ready(process, on_progress)
 
+    def promote(self, on_progress: ProgressCallback) -> None:
+        """Kill the primary of the database, and promote its standby.
+
+        Raises:
+            ServerError: there is no running standby. In that case, the primary is not killed.
+        """
+        postgres = self._replicated_database()
+        with self._delaying_shutdown():
+            if not postgres.has_standby:
+                raise ServerError(f"{postgres.standby.name} is a former primary: run `rejoin` first")
+            if (state := get_state(postgres.standby)) != "running":
+                raise ServerError(f"{postgres.standby.name} is {state}: restart it first")
+            postgres.primary.kill()  # otherwise it would serve old values to nodes that are still connected
+            postgres.promote()
+        on_progress(f"{postgres.standby.name} is {get_state(postgres.standby)}")
+        on_progress(f"{postgres.primary.name} is the primary")
+
+    def rejoin(self, on_progress: ProgressCallback) -> None:
+        """Make the former primary of the database the synchronous standby.
+
+        Raises:
+            ServerError: there is no former primary, or the primary does not respond.
+        """
+        postgres = self._replicated_database()
+        with self._delaying_shutdown():
+            if postgres.has_standby:
+                raise ServerError(f"{postgres.standby.name} is already the standby")
+            postgres.rejoin()
+        on_progress(f"{postgres.standby.name} is the standby")
+
+    def _replicated_database(self) -> ReplicatedPostgres:
+        if not isinstance(database := self._topology.database, ReplicatedPostgres):
+            raise ServerError("the database has no standby: start with `up --standby`")
+        return database
+
+    def _database_role(self, process: ServerProcess) -> str:
+        database = self._topology.database
+        if not isinstance(database, ReplicatedPostgres) or process not in database.nodes:
+            return ""
+        return "primary" if process is database.primary else "standby" if database.has_standby else "former primary"
+
     def _select(self, names: Sequence[str]) -> list[ServerProcess]:
         kinds = {kind: [process.name for process in processes] for kind, processes in self._topology.kinds.items()}
         return [self._topology.processes[name] for name in resolve_names(kinds, names)]
@@ -150,10 +192,15 @@ class ProcessManager:
             action(process)
             on_progress(f"{process.name} is {get_state(process)}")
 
-    def _start(self, process: ServerProcess) -> None:
+    @contextmanager
+    def _delaying_shutdown(self) -> Iterator[None]:
         with self._start_lock:
             if self._is_closed:
                 raise ServerError("shutdown is in progress")
+            yield
+
+    def _start(self, process: ServerProcess) -> None:
+        with self._delaying_shutdown():
             process.start(wait=False)
 
     def _wait_until_ready(self, process: ServerProcess, on_progress: ProgressCallback) -> None:

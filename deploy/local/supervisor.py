@@ -35,6 +35,7 @@ def supervise(
     *,
     nodes: int,
     workers: int,
+    standby: bool,
     port: int | None,
     settings: Mapping[str, SettingValue],
     on_ready: Callable[[Status], bool],
@@ -49,7 +50,9 @@ def supervise(
         ServerError: a process did not start, or the port is in use.
     """
     with _interruptible() as interruptible, claim_workdir(folder) as lock:
-        topology = Topology(nodes=nodes, workers=workers, folder=folder, port=port, settings=settings, keep_fds=(lock,))
+        topology = Topology(
+            nodes=nodes, workers=workers, standby=standby, folder=folder, port=port, settings=settings, keep_fds=(lock,)
+        )
         supervisor = _Supervisor(topology)
         try:
             with interruptible(), serve_commands(folder, supervisor.handle_command):
@@ -96,6 +99,10 @@ class _Supervisor:
                 manager.resume(request.names, on_progress)
             case "restart":
                 manager.restart(request.names, on_progress)
+            case "promote":
+                manager.promote(on_progress)
+            case "rejoin":
+                manager.rejoin(on_progress)
         return None
 
     def start(self) -> None:

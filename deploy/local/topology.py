@@ -17,6 +17,7 @@ from deploy.servers import (
     NginxProxy,
     RabbitCluster,
     RedisServers,
+    ReplicatedPostgres,
     ServerError,
     ServerProcess,
     Service,
@@ -54,6 +55,7 @@ class Topology:
     Args:
         nodes: Number of API nodes.
         workers: Number of workers.
+        standby: Whether the database is PostgreSQL with a synchronous standby.
         folder: A new or empty working folder. Default: a temporary folder.
         port: The NGINX port. Default: a free port.
         settings: Additional node and worker settings, keyed by path. NGINX gets the same limits.
@@ -74,6 +76,7 @@ class Topology:
         *,
         nodes: int = 3,
         workers: int = 2,
+        standby: bool = False,
         folder: Path | None = None,
         port: int | None = None,
         settings: Mapping[str, SettingValue] | None = None,
@@ -89,6 +92,7 @@ class Topology:
         self.folder.chmod(0o711)  # the database may run as another user; secrets have their own permissions
         self._reaper = Reaper(self.folder, keep_fds=keep_fds)
         try:
+            self.database = (ReplicatedPostgres if standby else database_class())(self._folder("database"))
             self._create_servers(nodes, workers, free_port() if port is None else port, settings or {})
         except BaseException:  # clean up after Ctrl-C too; raised again
             self._reaper.close()
@@ -155,7 +159,6 @@ class Topology:
     def _create_servers(self, nodes: int, workers: int, port: int, extra_settings: Mapping[str, SettingValue]) -> None:
         self.redis = RedisServers(self._folder("redis"))
         self.rabbit = RabbitCluster(self._folder("rabbitmq"))
-        self.database = database_class()(self._folder("database"))
         settings = connection_settings(
             self.redis, self.rabbit, self.database, name="kvcore", database_name=self.database.database
         )

@@ -81,6 +81,42 @@ def test_processes_can_be_killed_paused_and_restarted(running_folder: Path) -> N
         assert httpx.put(f"{initial_status.url}/kv/greeting", json=command, timeout=60).is_success
     assert "node-9" in run(running_folder, "kill", "node-9").stderr
     assert "node-1" in run(running_folder, "logs").stdout
+    assert "--standby" in run(running_folder, "promote").stderr
+
+
+def test_a_standby_can_be_promoted_again_and_again(folder: Path) -> None:
+    """`status` shows the roles, and a counter goes on from its last value."""
+
+    def roles() -> list[str]:
+        return [process.role for process in status(folder).processes if process.kind == "database"]
+
+    def count_to(value: int) -> None:
+        def increment() -> bool:
+            headers = {"Idempotency-Key": f"increment-{value}"}
+            response = httpx.patch(url, json={"data": {"key": "counter", "increment": 1}}, headers=headers, timeout=60)
+            if response.status_code != 503:
+                assert response.json()["data"]["value"] == value
+            return response.status_code != 503
+
+        wait_until(increment, timeout_s=60, what="the counter grows")
+
+    try:
+        assert run(folder, "up", "--detach", "--standby", "--nodes=1", "--workers=1").returncode == 0
+        url = f"{status(folder).url}/kv"
+        assert roles() == ["primary", "standby"]
+        count_to(1)
+        assert run(folder, "promote").returncode == 0
+        count_to(2)
+        assert run(folder, "restart", "postgresql-1").returncode == 0
+        assert run(folder, "promote").returncode == 1
+        assert roles() == ["former primary", "primary"]
+        count_to(3)
+        assert run(folder, "rejoin").returncode == 0
+        assert roles() == ["standby", "primary"]
+        assert run(folder, "promote").returncode == 0
+        count_to(4)
+    finally:
+        run(folder, "down")
 
 
 def test_down_leaves_nothing(running_folder: Path) -> None:
