@@ -38,6 +38,7 @@ class Link:
         self._ports = {server.port: free_port() for server in servers}
         self._sentinels = {sentinel.port for sentinel in sentinels}
         self._cut = Direction.NONE
+        self._cut_port: int | None = None
         self._drops = 0
         self.delay_s = 0.0
         """How long each piece of a request takes."""
@@ -46,8 +47,9 @@ class Link:
         """Return the addresses of the relays for these servers, as the value of a setting."""
         return json.dumps([f"{HOST}:{self._ports[server.port]}" for server in servers])
 
-    def cut(self, direction: Direction = Direction.BOTH) -> None:
-        """Hold back traffic. Connections stay open, as when packets are lost."""
+    def cut(self, direction: Direction = Direction.BOTH, *, server: ServerProcess | None = None) -> None:
+        """Hold back the traffic of one server, or of all. Connections stay open, as when packets are lost."""
+        self._cut_port = None if server is None else server.port
         self._cut = direction
 
     def heal(self, *, drop: bool = False) -> None:
@@ -81,18 +83,19 @@ class Link:
             responses, server = await asyncio.open_connection(HOST, port)
             stack.callback(server.transport.abort)
             await asyncio.gather(
-                self._forward(requests, server, Direction.REQUESTS),
-                self._forward(responses, client, Direction.RESPONSES, redirect=port in self._sentinels),
+                self._forward(requests, server, Direction.REQUESTS, port),
+                self._forward(responses, client, Direction.RESPONSES, port),
             )
 
     async def _forward(
-        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: Direction, *, redirect: bool = False
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter, direction: Direction, port: int
     ) -> None:
+        redirect = direction is Direction.RESPONSES and port in self._sentinels
         with suppress(OSError):
             while True:
                 data = await source.read(1 << 18)
                 drops = self._drops
-                while direction in self._cut:
+                while direction in self._cut and self._cut_port in (None, port):
                     await asyncio.sleep(0.05)
                 if not data or drops != self._drops:
                     break

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 import httpx
 
@@ -12,9 +13,10 @@ from tests.cluster.fault_runner import Fault
 from tests.consistency.feed.faults import FAULTS
 from tests.support.links import Direction, LinkedTopology
 
-__all__ = ("MakeFault", "partition", "schedule")
+__all__ = ("MakeFault", "mostly", "partition", "schedule")
 
 MakeFault = Callable[[LinkedTopology], Fault]
+T = TypeVar("T", bound=LinkedTopology)
 
 _CUTS: Final = (
     *((f"{process} {tier}",) for process in ("node-1", "worker-1") for tier in ("cache", "queue", "store")),
@@ -67,14 +69,22 @@ def cache_cleared_during_backlog(topology: LinkedTopology) -> Fault:
     return Fault(inject=inject, has_recovered=topology.service.workers[0].is_ready, repair=clear)
 
 
-def schedule(random: Random) -> Iterator[MakeFault]:
-    """Yield all faults in a random order, again and again."""
+def schedule(random: Random, more: Sequence[Callable[[T], Fault]]) -> Iterator[Callable[[T], Fault]]:
+    """Yield all faults and `more` in a random order, again and again."""
     directions = (Direction.BOTH, Direction.REQUESTS, Direction.RESPONSES)
     while True:
-        faults: list[MakeFault] = [*FAULTS, cache_cleared_during_backlog]
+        faults: list[Callable[[T], Fault]] = [*FAULTS, cache_cleared_during_backlog, *more]
         faults += [
             partition(*cuts, direction=direction, ending=random.choice(["delivered", "dropped", "killed"]))
             for cuts in _CUTS
             for direction in random.sample(directions, 2)
         ]
+        yield from random.sample(faults, len(faults))
+
+
+def mostly(random: Random, main: Sequence[Callable[[T], Fault]]) -> Iterator[Callable[[T], Fault]]:
+    """Yield the `main` faults and two others in a random order, again and again."""
+    others: Iterator[Callable[[T], Fault]] = schedule(random, ())
+    while True:
+        faults = [*main, *islice(others, 2)]
         yield from random.sample(faults, len(faults))

@@ -14,6 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
 from functools import partial
+from itertools import pairwise
 from random import Random
 from typing import Final
 
@@ -58,7 +59,7 @@ class Round:
         self._random = random
         self._name = f"consistency/{secrets.token_hex(4)}"
         self._history: list[Operation] = []
-        self._started_at = 0.0
+        self._started_at = self._stopped_at = 0.0
         self._stopped = False
 
     async def record(self, fault: Callable[[], Awaitable[None]] | None, *, operations: int = 200) -> list[Operation]:
@@ -81,7 +82,7 @@ class Round:
             if fault:
                 await fault()
                 await self._wait_for_operations(operations)
-            self._stopped = True
+            self._stopped, self._stopped_at = True, time.monotonic()
         await self._drain(wait_ms=10_000 if fault else 1000)
         keys = sorted({operation.key for operation in self._history})
         await asyncio.gather(*(self._read_final_state(node, keys[part::4]) for node in nodes for part in range(4)))
@@ -89,6 +90,13 @@ class Round:
             self.violations += await workload.violations()
         self.violations += self.transactions.violations
         return self._history
+
+    def longest_outage_s(self, *, since: float = 0.0) -> float:
+        """Return the longest time in which no node acknowledged a stored write, from a monotonic time on."""
+        start = max(since, self._started_at)
+        writes = (item for item in self._history if isinstance(item, Write) and not item.accepted)
+        times = sorted(write.end for write in writes if write.result == "ok" and start < write.end < self._stopped_at)
+        return max(later - earlier for earlier, later in pairwise([start, *times, self._stopped_at]))
 
     def _client(self, node: int) -> closing[Recorder]:
         return closing(Recorder(f"node-{node + 1}", self._urls[node], self._history))
