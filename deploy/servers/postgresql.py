@@ -15,7 +15,7 @@ from deploy.servers.group import find_executable, start_together
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import ServerError, ServerProcess, clean_environment, get_group_id, run_tool, wait_until
 
-__all__ = ("PostgresServer", "ReplicatedPostgres", "server_user")
+__all__ = ("PostgresServer", "ReplicatedPostgres", "find_postgres_executable", "server_user")
 
 _SETTINGS = {
     "listen_addresses": HOST,
@@ -126,14 +126,7 @@ class PostgresServer(Database):
         password.unlink()
 
     def _find_executables(self) -> None:
-        # Debian keeps the servers of all versions out of PATH.
-        versions = sorted(
-            Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True
-        )
-        search_path = os.pathsep.join(str(path) for path in versions)
-        self._postgres, self._initdb, self._psql = (
-            find_executable(name, package="postgresql", first=search_path) for name in ("postgres", "initdb", "psql")
-        )
+        self._postgres, self._initdb, self._psql = map(find_postgres_executable, ("postgres", "initdb", "psql"))
 
 
 class ReplicatedPostgres(PostgresServer):
@@ -236,9 +229,18 @@ class ReplicatedPostgres(PostgresServer):
 
     def _find_executables(self) -> None:
         super()._find_executables()
-        self._basebackup = find_executable(
-            "pg_basebackup", package="postgresql", first=str(Path(self._postgres).parent)
-        )
+        self._basebackup = find_postgres_executable("pg_basebackup")
+
+
+def find_postgres_executable(name: str) -> str:
+    """Return the path of a program of the newest PostgreSQL.
+
+    Raises:
+        MissingServerError: it is not installed.
+    """
+    # Debian keeps the servers of all versions out of PATH.
+    versions = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True)
+    return find_executable(name, package="postgresql", first=os.pathsep.join(map(str, versions)))
 
 
 def server_user() -> str | None:
