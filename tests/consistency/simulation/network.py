@@ -8,9 +8,10 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
+from types import MethodType
 from typing import Any, Literal, TypeVar
 
-from kvcore.backends import Capability, Channel, Commit, Delivery, Message, Snapshot, Transaction
+from kvcore.backends import Capability, Channel, Commit, Delivery, Message, Snapshot, Store, Transaction
 from kvcore.errors import OverloadedError, UnavailableError
 from kvcore.model import ApplyResult, Mutation
 
@@ -114,7 +115,7 @@ class StoreLink(Link):
     """A link to the store, which may also roll a transaction back and start it again."""
 
     async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
-        async def transact(keys: Sequence[str], ending: str) -> list[Commit]:
+        async def transact(store: Store, keys: Sequence[str], ending: str) -> list[Commit]:
             """Run one attempt. The arguments and the result are what a replay shows."""
             commits = []
 
@@ -122,12 +123,13 @@ class StoreLink(Link):
                 commits.append(decide(snapshot))
                 return commits[-1] if ending == "commit" else Commit()
 
-            await self.backend.transact(transaction, record)
+            await store.transact(transaction, record)
             return commits
 
+        attempt = MethodType(transact, self.backend)  # like the other calls, so that it can go to another server
         if self.network.rng.random() < 0.1:
-            await self.call(transact, transaction.keys, "rollback")
-        await self.call(transact, transaction.keys, "commit")
+            await self.call(attempt, transaction.keys, "rollback")
+        await self.call(attempt, transaction.keys, "commit")
 
 
 @dataclass

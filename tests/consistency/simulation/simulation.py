@@ -10,6 +10,8 @@ Beside the history, a run checks that an idempotency key serves one request, tha
 version, that no lease outlives its attempt while the cache is reachable, and that only a fault makes a transaction fail
 with 503.
 
+In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`.
+
 `retention` simulates expiry and the purge. Not simulated: HTTP, and a store or queue that loses confirmed data.
 """
 
@@ -21,7 +23,7 @@ import logging
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -30,7 +32,7 @@ from unittest.mock import patch
 
 from msgspec import structs
 
-from kvcore.backends import BackendFactory, Kind, RefreshRequest
+from kvcore.backends import BackendFactory, Capability, IdentityTracker, Kind, RefreshRequest
 from kvcore.backends.slots import Lease
 from kvcore.config import ResolvedSettings, resolve
 from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, UnavailableError
@@ -48,6 +50,7 @@ from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
 from tests.consistency.checker import Operation, Read, ReadMode, Result, Write, check
+from tests.consistency.simulation.failover import CacheServer, StoreServers, TimelineCacheLink, TimelineStoreLink
 from tests.consistency.simulation.network import (
     Link,
     Network,
@@ -73,6 +76,7 @@ EPOCH_MS = 1_800_000_000_000
 _BENIGN_FAULTS = ("backlog", "duplicate", "full queue", "skew", "full cache", "worker crash")
 """With only these, the checker runs in its strict mode."""
 _FAULTS = ("delay", "reset", "node crash", "partition", "eviction", "cache loss", "checkpoint loss")
+_FAILOVERS = ("failover", "former primary")
 _PROBABILITIES = {"full cache": 0.1, "partition": 0.7, "cache loss": 0.25, "checkpoint loss": 0.25}
 _MAX_RATES = {"backlog": 1.0, "duplicate": 0.5, "full queue": 0.3, "delay": 0.1, "reset": 0.1}
 _OPERATIONS = ("accepted", "accepted", "stored", "match", "present", "absent", "reuse", "prefix", "cached", "no-cache")
@@ -86,13 +90,16 @@ def _factory(kind: Kind, backend: Any) -> list[BackendFactory[Any]]:
     def open_link(settings: object) -> nullcontext[Any]:
         return nullcontext(_LINKS.get()[kind])
 
+    def open_timeline(settings: object, tracker: IdentityTracker) -> AbstractAsyncContextManager[Any]:
+        link = _LINKS.get()[kind]
+        assert isinstance(link, TimelineCacheLink | TimelineStoreLink)
+        return link.open(tracker)
+
+    capabilities = server_capabilities(backend)
+    with_identity = capabilities | {Capability.IDENTITY}
     return [
-        BackendFactory(
-            name="link",
-            backend=server_capabilities(backend),
-            settings=MemoryStoreSettings,
-            open=open_link,
-        )
+        BackendFactory(name="link", backend=capabilities, settings=MemoryStoreSettings, open=open_link),
+        BackendFactory(name="timeline", backend=with_identity, settings=MemoryStoreSettings, open=open_timeline),
     ]
 
 
@@ -147,7 +154,7 @@ class Run:
     @property
     def has_faults(self) -> bool:
         """Whether a fault is more than benign."""
-        return any(fault in _FAULTS for fault in self.faults)
+        return any(fault in _FAULTS + _FAILOVERS for fault in self.faults)
 
 
 @dataclass
@@ -179,9 +186,7 @@ class SimulatedCluster:
         self.skew_ms = rng.choice((5, 50, 300)) if "skew" in run.faults else 0
         self.settings = resolve_settings()
         self.tuning = Tuning(worker_batch=rng.choice((1, 3, 1000)), ttl_jitter=0)
-        self.cache = MemoryCache(
-            MemoryCacheSettings(max_keys=0 if "full cache" in run.faults else 99), clock_s=self.now
-        )
+        self.cache = self._create_cache()
         self.queue = MemoryQueue(MemoryQueueSettings())
         self.store = MemoryStore(now_ms=self.build_clock("store"))
         self.network = Network(rng, {}, self._on_call)
@@ -193,6 +198,9 @@ class SimulatedCluster:
         self.outdated_hits: dict[tuple[str, str], float] = {}
         """When each node last got an outdated accepted write for each key: see `_track_outdated`."""
         self._can_release = {"delay", "reset", "node crash"}.isdisjoint(run.faults)
+
+    def _create_cache(self) -> MemoryCache:
+        return MemoryCache(MemoryCacheSettings(max_keys=0 if "full cache" in self.run.faults else 99), clock_s=self.now)
 
     def build_clock(self, name: str) -> Callable[[], int]:
         """Return the wall clock of a node, or of the store."""
@@ -210,7 +218,7 @@ class SimulatedCluster:
                     self.run.history.append(Read(key=key, start=now, end=now, value=entry.value, note="store"))
         elif method == "refresh":
             self.run.counts["released leases"] += sum(request.version == ZERO for request in arguments[0])
-        elif method in ("reserve", "install", "read"):
+        elif method in ("reserve", "install", "read") and not isinstance(result, UnavailableError):
             self._track_outdated(link, method, arguments[0], result)
         if self._can_release:
             self._check_leases(now)
@@ -244,13 +252,15 @@ class SimulatedCluster:
                 self.run.violations.append(f"{key}: {item.slot} was not released")
                 self._can_release = False
 
-    def start(self, name: str) -> _Process:
-        links: dict[Kind, Link] = {
+    def _create_links(self, name: str) -> dict[Kind, Link]:
+        return {
             "cache": Link(name, self.cache, self.network),
             "queue": QueueLink(name, self.queue, self.network),
             "store": StoreLink(name, self.store, self.network),
         }
-        process = self.processes[name] = _Process(name, links)
+
+    def start(self, name: str) -> _Process:
+        process = self.processes[name] = _Process(name, self._create_links(name))
         process.task = self.group.create_task(self._serve(process))
         return process
 
@@ -310,6 +320,60 @@ class SimulatedCluster:
         return [key for key, cached, stored in entries if cached and cached.value != (stored and stored.value)]
 
 
+class _FailoverCluster(SimulatedCluster):
+    """A cluster whose store fails over. `store` and `cache` are those of the newest timeline."""
+
+    def __init__(self, rng: random.Random, run: Run, group: asyncio.TaskGroup) -> None:
+        super().__init__(rng, run, group)
+        self._servers, self._cache_server = StoreServers(self.store), CacheServer(self._create_cache)
+        self.settings = resolve_settings(("cache.backend", "timeline"), ("store.backend", "timeline"))
+        self._failing_over = asyncio.Lock()
+        self.cache = self._cache_server.slots[self._servers.primary.identity]
+
+    def _create_links(self, name: str) -> dict[Kind, Link]:
+        return super()._create_links(name) | {
+            "cache": TimelineCacheLink(name, self._cache_server, self._servers, self.network),
+            "store": TimelineStoreLink(name, self._servers, self.network),
+        }
+
+    async def inject(self, fault: str, after_s: float) -> None:
+        """Inject one fault. A former primary stays until the next failover."""
+        if fault not in _FAILOVERS:
+            await super().inject(fault, after_s)
+            return
+        await asyncio.sleep(after_s)
+        async with self._failing_over:
+            await self._fail_over()
+            if fault == "former primary":
+                await self._start_former_primary()
+
+    async def _fail_over(self) -> None:
+        self.run.events.append((self.now(), "the primary dies"))
+        self._servers.kill()
+        await asyncio.sleep(self.rng.uniform(0, self.rng.choice((0.01, 0.3, 1.5))))
+        self._servers.promote()
+        primary = self._servers.primary
+        self.store, self.cache = primary.store, self._cache_server.slots[primary.identity]
+        self.run.events.append((self.now(), "promotion", primary.identity))
+        self.run.counts["failovers"] += 1
+
+    async def _start_former_primary(self) -> None:
+        newest = self._servers.primary.identity
+        while self._cache_server.newest != newest or any(
+            process.links["store"].is_behind for process in self.processes.values()
+        ):
+            await asyncio.sleep(0.02)
+        self.run.events.append((self.now(), "the former primary returns"))
+        self.run.counts["former primaries"] += 1
+        self._servers.start_former_primary()
+        if self.rng.random() < 0.5 and (nodes := self.running("node")):
+            node = self.rng.choice(nodes)
+            self.run.events.append((self.now(), "restart", node.name))
+            self._can_release = False
+            node.crash()
+            await self.start(node.name).ready.wait()
+
+
 class _Clients:
     """Sends requests to random nodes, and records them. A node that crashes meanwhile does not respond."""
 
@@ -340,6 +404,11 @@ class _Clients:
                     await self._update_lost_write(key, Version(write.etag))
             elif rng.random() < 0.4:
                 await self._delete_prefix(key[:2])
+
+    async def work_after(self, fault: Awaitable[None]) -> None:
+        """Send more requests after a fault that may outlast the other clients."""
+        await fault
+        await asyncio.gather(*(self.work(self.now() + 0.25) for _ in range(2)))
 
     async def repeat(self, workload: Workload, deadline_at: float) -> None:
         while self.now() < deadline_at:
@@ -556,7 +625,9 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
         activities += [clients.repeat(workload, cluster.now() + busy_s) for _ in range(3)]
     for fault in run.faults:
         count = rng.randint(1, 20 if fault == "eviction" else 2)
-        if fault not in (*_MAX_RATES, "skew", "full cache"):
+        if fault in _FAILOVERS:
+            activities += [clients.work_after(cluster.inject(fault, rng.uniform(0, busy_s))) for _ in range(count)]
+        elif fault not in (*_MAX_RATES, "skew", "full cache"):
             activities += [cluster.inject(fault, rng.uniform(0, busy_s)) for _ in range(count)]
     await asyncio.gather(*activities)
 
@@ -623,7 +694,10 @@ def simulate(
     if not operations and seed % 2 == 0:
         run.operations = [*run.operations, *["transaction"] * rng.randint(1, 4)]
         run.workload = workload or rng.choice(list(WORKLOADS))
-    return run_scenario(rng, run, SimulatedCluster, _check_histories)
+    if not faults and run.has_faults and seed % 5 < len(_FAILOVERS):
+        run.faults = [*run.faults, _FAILOVERS[seed % 5]]
+    cluster_type = SimulatedCluster if set(_FAILOVERS).isdisjoint(run.faults) else _FailoverCluster
+    return run_scenario(rng, run, cluster_type, _check_histories)
 
 
 def run_scenario(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> Run:

@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from kvcore.backends import IdentityTracker
 from kvcore.errors import ConditionFailedError
 from kvcore.node.cache.coordinator import Leases
 from kvcore.node.cache.invalidator import Invalidator
@@ -20,6 +21,7 @@ from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation
 from kvcore_cache_memory.cache import MemoryCache
 from kvcore_store_memory.store import MemoryStore
+from tests.consistency.simulation.failover import CacheServer
 from tests.consistency.simulation.simulation import simulate
 
 
@@ -150,6 +152,26 @@ def test_without_the_wait_for_a_lost_write(monkeypatch: pytest.MonkeyPatch) -> N
     """The run fails if a condition names a queued version that the cache has lost, and gets 412 at once."""
     monkeypatch.setattr(ReadPath, "wait_for_versions", do_nothing)
     assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "match"], ("did not wait",))
+
+
+@pytest.mark.slow
+def test_with_a_tracker_that_goes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checker fails if a process uses whichever primary it has reached last."""
+    observe = IdentityTracker.observe
+
+    def forget_and_observe(self: IdentityTracker, identity: Any) -> None:
+        self.newest = None
+        observe(self, identity)
+
+    monkeypatch.setattr(IdentityTracker, "observe", forget_and_observe)
+    assert_checker_fails(monkeypatch, ["former primary"], ["stored", "present", "no-cache"])
+
+
+@pytest.mark.slow
+def test_without_the_newest_timeline_in_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The checker fails if nothing tells a node that starts beside a former primary of the promotion."""
+    monkeypatch.setattr(CacheServer, "admit", lambda self, identity: setattr(self, "newest", identity))
+    assert_checker_fails(monkeypatch, ["former primary"], ["stored", "present", "no-cache"])
 
 
 async def do_nothing(*arguments: object) -> None:
