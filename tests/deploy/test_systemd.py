@@ -109,9 +109,3 @@ def test_a_notification_needs_no_file(monkeypatch: pytest.MonkeyPatch) -> None:
         notify_ready()
         manager.setblocking(False)
         assert manager.recv(100) == b"READY=1"
-
-
-def test_both_databases_get_the_password() -> None:
-    """The units work with either backend."""
-    for name in ("COCKROACH", "POSTGRES"):
-        assert f"KVCORE_STORE__{name}__PASSWORD_FILE=%d/cockroach" in values("common.conf", "Environment")

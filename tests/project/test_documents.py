@@ -87,7 +87,12 @@ def test_metrics_and_alerts_exist() -> None:
     """Whatever looks like a metric or an alert in the runbook is one."""
     names = {metric.name for metric in Metrics().list_metrics()}
     names |= {f"{name}_{suffix}" for name in names for suffix in ("bucket", "count", "sum")}
-    names |= {"kvcore_changes", "kvcore_migrations", *alerts()}  # the first two are tables of the store
+    names |= {
+        "kvcore_changes",
+        "kvcore_migrations",
+        "kvcore_store",
+        *alerts(),
+    }  # the first three are tables of the store
     matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operations.md")
     assert [match for match in matches if match[1] not in names] == []
 

@@ -25,7 +25,7 @@ from kvcore.backends import MAX_KEY_BYTES, Limits, StoreIdentity
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement
-from kvcore_store_cockroach.target import Address, Target
+from kvcore_store_cockroach.target import ServerAddress, Target
 
 __all__ = ("INITIAL_LIMITS", "Connection", "Server", "connect", "connect_to_any", "connect_to_primaries", "time_limit")
 
@@ -104,7 +104,7 @@ class Connection(AsyncConnection[TupleRow]):
     nothing is prepared, and each statement is sent in one message with settings that end with its transaction.
     """
 
-    address: Address
+    address: ServerAddress
     server: Server
     opened_at: float
     waiting_since = 0.0
@@ -263,7 +263,10 @@ def _number_parameters(text: str, names: list[str]) -> str:
 
 
 async def connect_to_any(
-    settings: PgwireSettings, addresses: Sequence[Address], check: ConnectionCheck, should_retry: Callable[[], bool]
+    settings: PgwireSettings,
+    addresses: Sequence[ServerAddress],
+    check: ConnectionCheck,
+    should_retry: Callable[[], bool],
 ) -> Connection:
     """Connect to the first of the servers that works, and for which `check` raises no `psycopg.Error`.
 
@@ -306,14 +309,14 @@ async def connect_to_primaries(settings: PgwireSettings) -> AsyncIterator[list[C
         yield sorted(primaries.values(), key=lambda connection: -connection.timeline)
 
 
-async def connect(settings: PgwireSettings, address: Address | str, check: ConnectionCheck = None) -> Connection:
+async def connect(settings: PgwireSettings, address: ServerAddress | str, check: ConnectionCheck = None) -> Connection:
     """Connect to one server.
 
     Raises:
         psycopg.Error: The server does not reply in time, refuses the connection, or is a standby; the database does not
             exist, or is not in UTF-8; or `check` has raised this error.
     """
-    address = Address(address) if isinstance(address, str) else address
+    address = ServerAddress(address) if isinstance(address, str) else address
     parameters = Target.from_settings(settings).parameters_for(*address)
     try:
         async with time_limit(settings):

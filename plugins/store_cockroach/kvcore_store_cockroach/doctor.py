@@ -20,7 +20,7 @@ from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, clas
 from kvcore_store_cockroach.schema import tables
 from kvcore_store_cockroach.servers import describe_mismatch, identify, observe
 from kvcore_store_cockroach.settings import PgwireSettings
-from kvcore_store_cockroach.target import Address, Target
+from kvcore_store_cockroach.target import ServerAddress, Target
 
 __all__ = ("diagnose",)
 
@@ -88,7 +88,7 @@ async def diagnose(settings: PgwireSettings) -> Diagnosis:
     return await _Doctor(settings, target).run()
 
 
-def _by_host(servers: Mapping[Address, Finding]) -> Iterator[Finding]:
+def _by_host(servers: Mapping[ServerAddress, Finding]) -> Iterator[Finding]:
     """Yield the findings, without the addresses of a name that nothing listens on, unless that holds for all."""
     for host in dict.fromkeys(address.host for address in servers):
         findings = [finding for address, finding in servers.items() if address.host == host]
@@ -105,9 +105,9 @@ class _Doctor:
         self._settings = settings
         self._target = target
         self._tracker = IdentityTracker()
-        self._reached: dict[Address, Connection] = {}
+        self._reached: dict[ServerAddress, Connection] = {}
         self._ahead_ms: dict[str, int] = {}
-        self._standbys: set[Address] = set()
+        self._standbys: set[ServerAddress] = set()
         self._primaries: dict[str, str] = {}  # by start time, because a server may have several addresses
         self._findings: list[Finding] = []  # about the database as a whole
         table = f"store.{settings.backend}"
@@ -157,7 +157,7 @@ class _Doctor:
         remedy = remedy.format_map(self._placeholders)
         self._findings.append(Finding(level=level, subject=subject, summary=summary, evidence=evidence, remedy=remedy))
 
-    async def _check_server(self, address: Address) -> Finding:
+    async def _check_server(self, address: ServerAddress) -> Finding:
         subject = f"database server {address}"
         try:
             async with await connect(self._settings, address) as connection, asyncio.timeout(_CHECK_TIMEOUT_S):

@@ -35,7 +35,7 @@ from kvcore_store_cockroach.errors import Retry, WrongServerError, classify_erro
 from kvcore_store_cockroach.servers import Servers
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import is_write
-from kvcore_store_cockroach.target import Address, Target
+from kvcore_store_cockroach.target import ServerAddress, Target
 
 __all__ = ("Database",)
 
@@ -75,7 +75,7 @@ class Database:
         self._turns = count(random.randrange(1 << 16))  # noqa: S311 - spreads the processes over the servers
         self._tasks: set[asyncio.Task[None]] = set()
         self._commits_may_wait = False
-        self._failed_at: dict[Address, float] = {}  # when a server last failed a call
+        self._failed_at: dict[ServerAddress, float] = {}  # when a server last failed a call
         self._connect_failure = (0.0, "")  # when the last failed attempt to connect began, and why it failed
         self._succeeded_at = 0.0  # when a statement last succeeded
         self._waiters: set[asyncio.Timeout] = set()  # one for each call that waits for a connection
@@ -241,7 +241,7 @@ class Database:
         self._tasks.add(task := asyncio.create_task(coroutine))
         task.add_done_callback(self._tasks.discard)
 
-    def _get_addresses(self) -> list[Address]:
+    def _get_addresses(self) -> list[ServerAddress]:
         return [connection.address for connection in self._connections if not connection.closed]
 
     async def _acquire(self) -> Connection:
@@ -298,7 +298,7 @@ class Database:
         await self._pool.resize(1, min(share, self._settings.max_connections))
         return connection
 
-    async def _order_addresses(self) -> list[Address]:
+    async def _order_addresses(self) -> list[ServerAddress]:
         """Return all addresses, those first that are likely to work. Equal ones take turns."""
         addresses = await Target.from_settings(self._settings).resolve()
         now_s, first = time.monotonic(), next(self._turns) % len(addresses)

@@ -24,7 +24,7 @@ from kvcore_store_cockroach.connection import Connection, connect, connect_to_pr
 from kvcore_store_cockroach.errors import StandbyError, WrongServerError, classify_error, format_error
 from kvcore_store_cockroach.schema import check
 from kvcore_store_cockroach.settings import PgwireSettings
-from kvcore_store_cockroach.target import Address, Target
+from kvcore_store_cockroach.target import ServerAddress, Target
 
 __all__ = ("Servers", "accept", "describe_mismatch", "identify", "observe")
 
@@ -48,14 +48,14 @@ class Servers:
     """The servers in the settings. `in_use` returns the addresses that the process has connections to."""
 
     def __init__(
-        self, settings: PgwireSettings, tracker: IdentityTracker, in_use: Callable[[], Iterable[Address]]
+        self, settings: PgwireSettings, tracker: IdentityTracker, in_use: Callable[[], Iterable[ServerAddress]]
     ) -> None:
         self._settings = settings
         self._tracker = tracker
         self._in_use = in_use
         self._is_closed = False
         self._chosen: Connection | None = None  # the last one that was admitted
-        self._replies: dict[Address, _Reply] = {}
+        self._replies: dict[ServerAddress, _Reply] = {}
         self._survey: asyncio.Task[None] | None = None
 
     async def run(self) -> None:
@@ -70,7 +70,7 @@ class Servers:
             if self._survey is not None and self._survey.cancel():
                 await asyncio.wait([self._survey])
 
-    def rank(self, address: Address) -> int:
+    def rank(self, address: ServerAddress) -> int:
         """Return 0 if an address is likely to have the primary, 1 if it may after a failover, and 2 if it is down."""
         reply = self._replies.get(address)
         if reply is None or (self._chosen and self._chosen.server.kind == "CockroachDB"):
@@ -187,7 +187,7 @@ class Servers:
             if warning not in warnings:
                 logger.warning("%s", warning)
 
-    async def _ask(self, address: Address) -> None:
+    async def _ask(self, address: ServerAddress) -> None:
         try:
             async with await connect(self._settings, address) as connection, time_limit(self._settings):
                 await identify(connection)

@@ -19,7 +19,7 @@ from psycopg.conninfo import conninfo_to_dict
 from kvcore.errors import SettingsError
 from kvcore_store_cockroach.settings import CockroachSettings, PgwireSettings, PostgresSettings
 
-__all__ = ("Address", "Target")
+__all__ = ("ServerAddress", "Target")
 
 _PORTS: Final = {scheme: kind.port for kind in (CockroachSettings, PostgresSettings) for scheme in kind.schemes}
 _DEFAULTS: Final = {
@@ -37,7 +37,7 @@ _HINTS: Final = re.compile(r"(?<=[?&])(?:(?:pgbouncer|supa)=[^&]*|schema=public)
 """Parameters that providers add for other clients."""
 
 
-class Address(NamedTuple):
+class ServerAddress(NamedTuple):
     """A server: its `host` in the settings, and one IP address of that name. Empty: it is not a name, or unknown."""
 
     host: str
@@ -100,18 +100,18 @@ class Target(msgspec.Struct, frozen=True):
             name, port = host, self.parameters["port"]
         return self.parameters | {"host": name.strip("[]"), "port": port} | ({"hostaddr": ip} if ip else {})
 
-    async def resolve(self) -> list[Address]:
+    async def resolve(self) -> list[ServerAddress]:
         """Return all addresses of the hosts. The driver would stop at the first that replies, even a standby."""
         return [address for found in await asyncio.gather(*map(self._resolve, self.hosts)) for address in found]
 
-    async def _resolve(self, host: str) -> list[Address]:
+    async def _resolve(self, host: str) -> list[ServerAddress]:
         name = self.parameters_for(host)["host"]
         if not ("hostaddr" in self.parameters or name.startswith(("/", "@")) or _is_ip_address(name)):
             with suppress(OSError, UnicodeError):  # connecting reports it
                 async with asyncio.timeout(self.timeout_s):
                     found = await asyncio.get_running_loop().getaddrinfo(name, None, type=socket.SOCK_STREAM)
-                return list(dict.fromkeys(Address(host, str(address[0])) for *_, address in found))
-        return [Address(host)]
+                return list(dict.fromkeys(ServerAddress(host, str(address[0])) for *_, address in found))
+        return [ServerAddress(host)]
 
     def __repr__(self) -> str:
         return f"Target({self.hosts})"  # without the password

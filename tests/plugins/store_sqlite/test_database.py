@@ -185,7 +185,7 @@ def make_foreign(path: Path) -> None:
 def make_newer(path: Path) -> None:
     """Make a database of a later schema."""
     with closing(DatabaseFile(path)) as database:
-        database.writer.execute("INSERT INTO kvcore_migrations VALUES (1000, '')")
+        database.writer.execute("INSERT INTO kvcore_migrations VALUES (1000, '', '99.0.0')")
 
 
 @pytest.mark.parametrize("prepare", [Path.mkdir, make_text, make_foreign, make_newer])

@@ -111,7 +111,7 @@ def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPa
         for backend in plugin["backends"]
         if backend["kind"] == "store"
     }
-    assert capabilities["sqlite"] == ["changes", "durable", "fences", "listing"]
+    assert capabilities["sqlite"] == ["changes", "durable", "fences", "identity", "listing"]
     monkeypatch.setattr(plugins, "entry_points", lambda group: [EntryPoint("broken", "kvcore_missing", plugins.GROUP)])
     result = kvctl("plugins", "--json")
     [broken] = json.loads(result.stdout)["broken"]
