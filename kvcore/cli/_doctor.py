@@ -129,8 +129,9 @@ def accept(
 ) -> None:
     """Make nodes and workers use this database, although it is older than the one that they know, or another one.
 
-    Run this after you have restored a backup or moved the database, with the same settings as `kvctl serve`. Running
-    nodes and workers follow within 15 seconds, and the queue's writes go to this database.
+    Run this after you have restored a backup or moved the database, with the same settings as `kvctl serve`. Writes
+    that only the previous database has are lost, and the queue's writes go to this one. Running nodes and workers
+    follow within 15 seconds if their settings lead to this database. Stop all others first.
 
     \b
     kvctl store accept --config /etc/kvcore.toml

@@ -150,7 +150,9 @@ class Master:
         """Raise `UnavailableError` if the store has another identity than this generation."""
         if self._store is not self._tracker.newest:
             self.check_requested.set()
-            raise UnavailableError("the database was replaced, so the cache starts empty", outcome="not-applied")
+            raise UnavailableError(
+                "the store has failed over or was replaced, so the cache starts empty", outcome="not-applied"
+            )
 
     def is_checked(self, now_s: float) -> bool:
         """Return True if the last successful check is still valid."""

@@ -26,6 +26,7 @@ __all__ = ("diagnose",)
 
 _CHECK_TIMEOUT_S: Final = 3.0
 """How long the checks of one server may take."""
+_STOP_ONE: Final = "stop the server that was replaced, or make it a standby"
 _CONNECTION_ERRORS: Final = (
     # Why a connection failed, by the message: the driver has no code for it. The first pattern that matches counts.
     ("no reply", "the server does not reply: check it and the network, or raise store.{backend}.connect_timeout_s"),
@@ -132,6 +133,7 @@ class _Doctor:
         for address, connection in self._reached.items():
             if problem := describe_mismatch(connection.identity, self._tracker):
                 summary, _, remedy = problem.partition(": ")
+                remedy = _STOP_ONE if len(self._primaries) > 1 else remedy
                 evidence = f"its identity is {connection.identity}, and the newest is {self._tracker.newest}"
                 subject = servers[address].subject
                 servers[address] = Finding(
@@ -139,7 +141,7 @@ class _Doctor:
                 )
         if len(self._primaries) > 1:
             summary, hosts = "several servers are primaries, so their data diverges", sorted(self._primaries.values())
-            self._add_finding("error", "database", summary, ", ".join(hosts), "keep only one of them in {hosts}")
+            self._add_finding("error", "database", summary, ", ".join(hosts), _STOP_ONE)
         return Diagnosis(findings=[*_by_host(servers), *dict.fromkeys(self._findings)], ahead_ms=self._ahead_ms)
 
     def _set_table_placeholders(self, schema: str, server: Server) -> None:

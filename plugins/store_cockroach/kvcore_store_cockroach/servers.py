@@ -113,6 +113,8 @@ class Servers:
         await self._tracker.compared.wait()
         if problem := describe_mismatch(connection.identity, self._tracker):
             raise WrongServerError(problem)
+        if self._chosen is not None and self._chosen.identity != connection.identity:
+            logger.info("the store is now %s, on timeline %d", connection.address, connection.timeline)
         self._chosen = connection
 
     def warnings(self) -> list[str]:
@@ -146,7 +148,7 @@ class Servers:
 
     def _describe(self, reply: _Reply) -> ServerState:
         if reply.connection and (problem := describe_mismatch(reply.connection.identity, self._tracker)):
-            return replace(reply.state, role="second primary", status="degraded", detail=problem)
+            return replace(reply.state, role="second primary", status="degraded", detail=problem.partition(": ")[0])
         return reply.state
 
     def _find_primaries(self) -> dict[str, Connection]:
@@ -241,7 +243,7 @@ async def _observe_and_mark(connection: Connection, tracker: IdentityTracker) ->
 def describe_mismatch(identity: StoreIdentity, tracker: IdentityTracker) -> str:
     """Return why a server with this identity must not be used, and what to do; or an empty string."""
     newest = tracker.newest or identity
-    remedy = "or run `kvctl store accept` to use it on purpose"
+    remedy = "or run `kvctl store accept` to use it without the writes that it lacks"
     if identity.id != newest.id:
         return f"this is another database than the one in use: check the address, {remedy}"
     if identity.accepted_at_ms < newest.accepted_at_ms:
@@ -273,4 +275,7 @@ async def accept(settings: PgwireSettings, tracker: IdentityTracker) -> str:
         except psycopg.Error as error:
             raise UnavailableError(f"cannot accept the database: {classify_error(error)}") from error
     tracker.observe(replace(connection.identity, accepted_at_ms=accepted_at_ms))
-    return f"nodes and workers now use the database {connection.database} at {connection.address}"
+    return (
+        f"accepted the database {connection.database} at {connection.address}. Nodes and workers whose settings lead"
+        " there will use it. Stop all others now, and give them its address"
+    )
