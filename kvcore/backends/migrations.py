@@ -1,4 +1,4 @@
-"""Which releases may use a schema. A store records this with each migration, so that a release can be taken back."""
+"""Which releases may use a schema. A store records this with each migration, so that users can go back a release."""
 
 from __future__ import annotations
 

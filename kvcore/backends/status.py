@@ -46,7 +46,7 @@ class Status(Protocol):
         return None
 
     def warnings(self) -> Sequence[str]:
-        """Return the states of servers that endanger data, as last seen, each with a remedy. Do no I/O.
+        """Return what endangers data on the servers, as last seen, each with a remedy. Do no I/O.
 
         `/health` calls this after `ping`. With any warning, the node is degraded.
         """

@@ -26,6 +26,7 @@ from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
 from deploy.servers.redis import redis_command
 from tests.plugins.queue_rabbitmq.test_doctor import TlsNode
+from tests.support.certificates import replace_file
 from tests.support.fixtures import required
 
 pytestmark = [pytest.mark.slow, pytest.mark.servers]
@@ -88,7 +89,7 @@ class Servers:
         self._rabbit.ctl("change_password", self._rabbit.username, password)
         self._redis("ACL", "SETUSER", "shop", "on", "resetpass", f">{password}", "~*", "+@all")
         self._postgres.execute(f"ALTER USER shop PASSWORD '{password}'")
-        replace(self.folder / "password", password.encode())
+        replace_file(self.folder / "password", password.encode())
 
     def disconnect(self) -> None:
         """Close all connections of the node."""
@@ -97,20 +98,12 @@ class Servers:
         self._rabbit.ctl("close_all_connections", "rotation")
 
 
-def replace(file: Path, content: bytes) -> None:
-    """Write a private file by renaming a new one."""
-    new = file.with_suffix(".new")
-    new.touch(mode=0o600)
-    new.write_bytes(content)
-    new.replace(file)
-
-
 def issue(folder: Path, authority: trustme.CA) -> None:
     """Write the certificates of the servers and of the node."""
     server, node = (authority.issue_cert(HOST, f"{name}.test", common_name=name) for name in ("server", "node"))
-    replace(folder / "server.crt", server.cert_chain_pems[0].bytes())
-    replace(folder / "server.key", server.private_key_pem.bytes())
-    replace(folder / "node.pem", node.private_key_and_cert_chain_pem.bytes())
+    replace_file(folder / "server.crt", server.cert_chain_pems[0].bytes())
+    replace_file(folder / "server.key", server.private_key_pem.bytes())
+    replace_file(folder / "node.pem", node.private_key_and_cert_chain_pem.bytes())
 
 
 def send_requests(node: NodeProcess, folder: Path) -> list[httpx.Response]:
@@ -130,7 +123,7 @@ def send_requests(node: NodeProcess, folder: Path) -> list[httpx.Response]:
 def test_no_request_fails_while_all_secrets_are_replaced(tmp_path: Path) -> None:
     """Afterwards the servers close all connections, and take only the new password and certificates."""
     old, new = trustme.CA(), trustme.CA()
-    replace(tmp_path / "ca.crt", old.cert_pem.bytes())
+    replace_file(tmp_path / "ca.crt", old.cert_pem.bytes())
     issue(tmp_path, old)
     with ExitStack() as stack:
         servers = Servers(tmp_path, stack)
@@ -157,12 +150,12 @@ def test_no_request_fails_while_all_secrets_are_replaced(tmp_path: Path) -> None
         stopped, statuses = Event(), list[list[int]]()
         load = stack.enter_context(ThreadPoolExecutor(1)).submit(run_load)
         stack.callback(stopped.set)
-        replace(tmp_path / "ca.crt", old.cert_pem.bytes() + new.cert_pem.bytes())
+        replace_file(tmp_path / "ca.crt", old.cert_pem.bytes() + new.cert_pem.bytes())
         reload_all()
         issue(tmp_path, new)
         servers.set_password("second-4711")
         reload_all()
-        replace(tmp_path / "ca.crt", new.cert_pem.bytes())
+        replace_file(tmp_path / "ca.crt", new.cert_pem.bytes())
         reload_all()
         stopped.set()
         load.result()

@@ -93,7 +93,7 @@ def test_everything_works_and_recovers_from_a_hiccup(
         stack.callback(stopped.set)
         clients = [pool.submit(work) for _ in range(CLIENTS)]
         link.cut()
-        time.sleep(HICCUP_S)
+        time.sleep(HICCUP_S)  # the length of the fault
         link.heal()
         recovered_at = time.monotonic() + RECOVERY_S
         time.sleep(RECOVERY_S + 6)  # the time in which nothing may fail any more

@@ -14,6 +14,7 @@ __all__ = ("Authority", "node_settings", "replace_file")
 def replace_file(file: Path, content: bytes) -> None:
     """Write a file as the documentation says: by renaming a new one."""
     new = file.with_name(f"{file.name}.new")
+    new.touch(mode=0o600)  # PostgreSQL refuses a key that others can read
     new.write_bytes(content)
     new.replace(file)
 

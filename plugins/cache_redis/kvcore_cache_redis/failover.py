@@ -94,7 +94,7 @@ class MasterMonitor:
             self._reason = STORE_UNKNOWN
             self.initialized.set()
             await self._tracker.known.wait()
-            self._awaits_store, self._reason = False, "it is being looked for"
+            self._awaits_store, self._reason = False, "the search has just begun"
         while True:
             requested_at = asyncio.get_running_loop().time()
             try:

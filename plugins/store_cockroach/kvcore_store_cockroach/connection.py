@@ -224,7 +224,7 @@ class Connection(AsyncConnection[TupleRow]):
     async def _add_templates(self, first: str) -> None:
         """Prepare all statements of transactions in one round trip. One for each could exceed a deadline."""
         script = ""
-        for name in dict.fromkeys((first, *_SCRIPT_PARTS)).keys() - self.templates.keys():
+        for name in {first, *_SCRIPT_PARTS} - self.templates.keys():
             text = statement(name, self.server.kind)
             types = dict(_PARAMETER.findall(text))
             names = list(types)
@@ -358,9 +358,8 @@ async def _prepare(connection: Connection, schema: str | None) -> None:
     query = statement("server_info")
     if not connection.info.parameter_status("crdb_version"):
         query = f"{_BEGIN} SET LOCAL search_path TO DEFAULT; {query}"  # another client of a pooler may have set it
-    [
-        [(version, connection.database, database_count, encoding, pid, path, migrated_schemas)]
-    ] = await connection.run_script(query)
+    [[row]] = await connection.run_script(query)
+    version, connection.database, database_count, encoding, pid, path, migrated_schemas = row
     database = connection.info.dbname
     if not database_count:  # CockroachDB accepts connections to a database that does not exist
         raise psycopg.errors.InvalidCatalogName(f'database "{database}" does not exist')
@@ -403,7 +402,7 @@ async def _ask_if_allowed(connection: Connection, name: str) -> int:
     try:
         ((number,),) = await connection.run(name, prepare=False)
     except psycopg.Error as error:
-        # These may pass: a lost connection, a lack of resources, a cancellation, or a pooler that changed the server.
+        # Temporary: a lost connection, a lack of resources, a cancellation, or a pooler that changed the server.
         if connection.closed or (error.sqlstate or "08").startswith(("08", "53", "57", "58", "42704")):
             raise
         return 0

@@ -93,9 +93,8 @@ def _by_host(servers: Mapping[ServerAddress, Finding]) -> Iterator[Finding]:
     """Yield the findings, without the addresses of a name that nothing listens on, unless that holds for all."""
     for host in dict.fromkeys(address.host for address in servers):
         findings = [finding for address, finding in servers.items() if address.host == host]
-        first, *others = [each for each in findings if "connection refused" not in each.evidence.lower()] or findings[
-            :1
-        ]
+        listening = [each for each in findings if "connection refused" not in each.evidence.lower()]
+        first, *others = listening or findings[:1]
         yield from (first, *others) if others else [replace(first, subject=f"database server {host}")]
 
 
