@@ -21,6 +21,7 @@ from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 from deploy.servers.service import SettingValue
+from kvcore.decoding import convert
 
 _STOP_TIMEOUT_S: Final = 30.0
 _EXPECTED_ERRORS: Final = (
@@ -258,7 +259,7 @@ def _command(command: str, folder: Path | None) -> str:
 
 
 def _status(workdir: Path) -> Status:
-    return msgspec.convert(send_command(workdir, Request("status")), Status)
+    return convert(send_command(workdir, Request("status")), Status)
 
 
 def _run_command(command: Command, names: list[str], folder: Path | None) -> None:

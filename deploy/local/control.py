@@ -19,6 +19,7 @@ import msgspec
 
 from deploy.local.processes import ProgressCallback
 from deploy.local.workdir import PID_FILE, open_workdir
+from kvcore.decoding import json_decoder
 
 __all__ = ("Command", "CommandError", "NotRunningError", "Request", "send_command", "serve_commands")
 
@@ -96,7 +97,7 @@ def send_command(folder: Path, request: Request, on_progress: ProgressCallback =
                 stream.write(msgspec.json.encode(request) + b"\n")
                 stream.flush()
                 for line in stream:
-                    match msgspec.json.decode(line, type=Reply):
+                    match json_decoder(Reply).decode(line):
                         case ProgressMessage(text):
                             on_progress(text)
                         case Result(value):
@@ -120,7 +121,7 @@ class _Handler(socketserver.StreamRequestHandler):
 
     def handle(self) -> None:
         try:
-            request = msgspec.json.decode(self.rfile.readline(), type=Request)
+            request = json_decoder(Request).decode(self.rfile.readline())
             self._send(Result(self.server.handle_command(request, lambda text: self._send(ProgressMessage(text)))))
         except ConnectionError:
             pass  # the client disconnected

@@ -7,13 +7,13 @@ import tomllib
 from pathlib import Path
 from typing import Annotated
 
-import msgspec
 import typer
 
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from kvcore.config import build_limits
 from kvcore.config.settings import LimitSettings
+from kvcore.decoding import convert
 from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
 
@@ -147,7 +147,7 @@ def main(
         "maintenance_file": maintenance_file,
     }
     try:
-        proxy = msgspec.convert(
+        proxy = convert(
             {name: value for name, value in options.items() if value is not None} | {"limits": _load_limits(limits)},
             Proxy,
         )

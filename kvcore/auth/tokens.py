@@ -15,6 +15,7 @@ import msgspec
 
 from kvcore.access import Grant
 from kvcore.config.settings import Token
+from kvcore.decoding import convert
 from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
 from kvcore.reloading import ReloadedFile
@@ -99,7 +100,7 @@ def parse_tokens(content: bytes, name: str) -> tuple[Token, ...]:
     """
     try:
         tree: dict[str, Any] = tomllib.loads(decode_text(content))
-        return msgspec.convert(tree, _File, dec_hook=as_secret).tokens
+        return convert(tree, _File, dec_hook=as_secret).tokens
     except msgspec.ValidationError as error:
         raise SettingsError(f"the token file {name}: {format_without_value(error)}") from None
     except (ValueError, RecursionError):  # not every error is a TOMLDecodeError

@@ -14,6 +14,7 @@ from msgspec import UNSET
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
 from kvcore.cli._keys import Ack, IdempotencyKey, NoCache, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
+from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError
 
@@ -123,7 +124,7 @@ def _parse_operation(record: Record) -> Operation:
     try:
         if record.problem:
             raise RequestError(record.problem)
-        operation = msgspec.json.decode(record.text, type=wire.Operation)
+        operation = json_decoder(wire.Operation).decode(record.text)
         if isinstance(operation, wire.GetOperation):
             return client.Get(operation.key)
         if isinstance(operation, wire.DeleteOperation):

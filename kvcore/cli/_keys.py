@@ -31,6 +31,7 @@ from kvcore.cli._output import (
     value_to_dict,
     write_value,
 )
+from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import KvcoreError
 from kvcore.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
@@ -457,7 +458,7 @@ def _exit_if_failed(failed: list[dict[str, str]]) -> None:
 def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
     import msgspec
 
-    return {**msgspec.json.decode(msgspec.json.encode(entry), type=dict[str, msgspec.Raw]), "cursor": cursor}
+    return {**json_decoder(dict[str, msgspec.Raw]).decode(msgspec.json.encode(entry)), "cursor": cursor}
 
 
 def _show_write_result(result: Written, stored_label: str, *, as_json: bool) -> None:
@@ -521,7 +522,7 @@ def _format_value(value: Value) -> str:
     import msgspec
 
     try:
-        return msgspec.json.decode(value.data, type=str)
+        return json_decoder(str).decode(value.data)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return value.data.decode(errors="backslashreplace")
 
@@ -545,7 +546,7 @@ def _parse_value(text: str, *, json_value: bool) -> Any:
     data = sys.stdin.buffer.read() if text == "-" else text.encode()
     try:
         if json_value:
-            msgspec.json.decode(data)
+            json_decoder().decode(data)
             return msgspec.Raw(data)
         return data.decode()
     except UnicodeDecodeError as error:

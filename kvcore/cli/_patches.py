@@ -13,6 +13,7 @@ import typer
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._keys import IdempotencyKey, IfMatch, IfNoneMatch, Key, parse_ttl, resolve_idempotency_key
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
+from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import ValueGoneError
 
@@ -73,7 +74,7 @@ def merge(
     kvctl merge user/1 '{"name": "Ada", "nickname": null}'
     """
     try:
-        document = msgspec.json.decode(sys.stdin.buffer.read() if patch == "-" else patch, type=msgspec.Raw)
+        document = json_decoder(msgspec.Raw).decode(sys.stdin.buffer.read() if patch == "-" else patch)
     except (msgspec.DecodeError, RecursionError) as error:
         raise typer.BadParameter(str(error), param_hint="PATCH") from None
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)

@@ -14,6 +14,7 @@ import typer
 from kvcore.cli._arguments import parse_duration
 from kvcore.cli._output import AsJson, format_table, print_message, show
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
+from kvcore.decoding import convert
 from kvcore.errors import SettingsError
 
 if TYPE_CHECKING:
@@ -167,7 +168,7 @@ def _parse_token(entry: dict[str, Any]) -> Token:
             message = f"{scope!r} is not a scope: use {', '.join(get_args(Scope))}"
             raise typer.BadParameter(message, param_hint="--scope")
     try:
-        return msgspec.convert(entry, Token, dec_hook=as_secret)
+        return convert(entry, Token, dec_hook=as_secret)
     except msgspec.ValidationError as error:
         raise typer.BadParameter(str(error)) from None
 

@@ -20,6 +20,7 @@ from kvcore.client._responses import (
     unexpected_response_error,
 )
 from kvcore.client._retry import Call, Retrier, Steps, async_method, sync_method
+from kvcore.decoding import json_decoder
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON
 from kvcore.wire import admin as wire
@@ -261,7 +262,7 @@ def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) ->
 
 def _parse_restore_result(item: wire.RestoreResult, response: ReceivedResponse) -> RestoreOutcome | KvcoreError:
     if item.problem:
-        return build_error(msgspec.json.decode(item.problem, type=Problem))
+        return build_error(json_decoder(Problem).decode(item.problem))
     if not item.detail or not item.version:
         raise unexpected_response_error(response)
     return RestoreOutcome(item.key, item.version, item.detail)

@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from kvcore.decoding import json_decoder
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
 from kvcore.wire.kv import embed_value
@@ -216,7 +217,7 @@ def build_embedded_value(key: str, value: bytes, media_type: str) -> dict[str, A
     return embed_value(value, as_json=media_type == JSON and value.strip(b" \t\r\n") == value)
 
 
-_skip_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
+_skip_json: Final = json_decoder(msgspec.Raw).decode
 
 
 # --- queries and headers ----------------------------------------------------------------------------------------------

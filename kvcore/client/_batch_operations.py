@@ -19,6 +19,7 @@ from kvcore.client._arguments import (
 )
 from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, unexpected_response_error
 from kvcore.client._retry import Call
+from kvcore.decoding import json_decoder
 from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError, ValueGoneError
 from kvcore.model import JSON, Ack
 from kvcore.wire import batch as wire
@@ -253,7 +254,7 @@ def _parse_result(operation: Operation, item: wire.BatchResult) -> Result:
     if isinstance(operation, Check):
         return None
     if item.problem:
-        problem = msgspec.json.decode(item.problem, type=Problem)
+        problem = json_decoder(Problem).decode(item.problem)
         if problem.type == "/problems/key-not-found" and isinstance(operation, Get):
             return None
         return build_error(problem)

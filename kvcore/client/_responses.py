@@ -13,6 +13,7 @@ import msgspec
 
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._per_process import PerProcess
+from kvcore.decoding import json_decoder
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import VERSION_PATTERN
 from kvcore.wire.problems import Problem, build_error
@@ -85,7 +86,7 @@ def parse_json(response: ReceivedResponse, type_: type[T]) -> T:
         RequestError, UnavailableError: the response is not from a node.
     """
     try:
-        return msgspec.json.decode(response.body, type=type_)
+        return json_decoder(type_).decode(response.body)
     except (msgspec.MsgspecError, UnicodeDecodeError):
         raise unexpected_response_error(response) from None
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-import msgspec
-
 from kvcore.config.settings import CacheSettings, LimitSettings, StoreSettings
+from kvcore.decoding import convert
 from kvcore.model import LARGE_VALUE_BYTES
 
 __all__ = ("add_large_value_defaults", "build_limits")
@@ -50,7 +49,7 @@ def build_limits(table: Mapping[str, Any]) -> LimitSettings:
     Raises:
         ValueError: a setting is unknown or wrong.
     """
-    msgspec.convert(table, LimitSettings)  # the defaults need checked values
+    convert(table, LimitSettings)  # the defaults need checked values
     tree = {"limits": dict(table)}
     add_large_value_defaults(tree, {})
-    return msgspec.convert(tree["limits"], LimitSettings)
+    return convert(tree["limits"], LimitSettings)

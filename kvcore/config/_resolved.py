@@ -10,6 +10,7 @@ from kvcore.backends import Kind
 from kvcore.config._layers import leaves
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, AuthSettings, Settings
+from kvcore.decoding import convert
 from kvcore.errors import SettingsError
 from kvcore.plugins import KINDS, PluginRegistry
 from kvcore.secret import HIDDEN, as_secret, redact_all
@@ -60,7 +61,7 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
         SettingsError: a required setting is missing, or one would have no effect.
         PluginError: a chosen plugin is not installed.
     """
-    settings = msgspec.convert(_extract_core(tree), Settings, dec_hook=as_secret)
+    settings = convert(_extract_core(tree), Settings, dec_hook=as_secret)
     return ResolvedSettings(
         settings,
         _backends(plugins, tree, settings),
@@ -112,6 +113,6 @@ def _convert_plugin_settings(
 ) -> msgspec.Struct:
     """Return the settings in a plugin's table. `reason` says who needs them."""
     try:
-        return msgspec.convert(tree.get(table, {}).get(name, {}), struct, dec_hook=as_secret)
+        return convert(tree.get(table, {}).get(name, {}), struct, dec_hook=as_secret)
     except msgspec.ValidationError as error:
         raise SettingsError(f"{table}.{name}: {error}; set it, {reason}") from None

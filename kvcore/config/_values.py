@@ -12,6 +12,7 @@ import msgspec
 from kvcore.config._layers import SourcedValue, leaves
 from kvcore.config._schema import SettingPath, allows_type, get_secret_path
 from kvcore.config._secret_files import FileSecret
+from kvcore.decoding import convert, json_decoder
 from kvcore.environment import get_variable_name
 from kvcore.errors import SettingsError
 from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
@@ -93,8 +94,8 @@ def _convert(schema: dict[str, Any], path: SettingPath, value: SourcedValue) -> 
     try:
         if value.text and not allows_type(str, node.type) and not is_secret and raw[:1] in ("[", "{"):
             # A string setting may begin with a bracket, such as an IPv6 address.
-            return msgspec.json.decode(raw, type=node.type, dec_hook=as_secret)
-        return msgspec.convert(raw, node.type, strict=not value.text, dec_hook=as_secret)
+            return json_decoder(node.type, dec_hook=as_secret).decode(raw)
+        return convert(raw, node.type, strict=not value.text, dec_hook=as_secret)
     except msgspec.MsgspecError as error:
         display, reason = (
             (HIDDEN, format_without_value(error)) if _may_contain_secret(node.type) else (repr(value.raw), str(error))

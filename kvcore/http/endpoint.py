@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cache
 from types import UnionType
 from typing import Any, Final, Generic, TypeAlias, TypeVar, get_args, get_type_hints
 
@@ -26,6 +25,7 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.types import ASGIApp, Method
 
 from kvcore.config.settings import LimitSettings
+from kvcore.decoding import json_decoder
 from kvcore.http.auth import AccessRule, OpenSetting
 from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers, get_dependency
 from kvcore.http.large_bodies import BodyParser
@@ -55,7 +55,6 @@ _Dependency: TypeAlias = NamedDependency[Any]
 _NOT_DEPENDENCIES: Final = frozenset(("path", "query", "data", "body", "request", "return"))
 _MAX_DATA_BYTES: Final = 512 << 10
 """For a body without values. It is parsed in the event loop, and then takes up to 15 times its size."""
-_get_decoder: Final[Callable[[Any], msgspec.json.Decoder[Any]]] = cache(msgspec.json.Decoder)
 
 
 class Body(Generic[T]):
@@ -76,7 +75,7 @@ class Body(Generic[T]):
         """Return the parsed JSON."""
         source = "limits.batch_bytes" if limits.batch_bytes <= _MAX_DATA_BYTES else "the limit of this route"
         body = await self.read(min(limits.batch_bytes, _MAX_DATA_BYTES), source=source)
-        data: T = parse_json(body, _get_decoder(self._schema))
+        data: T = parse_json(body, json_decoder(self._schema))
         return data
 
     async def read_many(self, limits: LimitSettings) -> bytes:
@@ -89,7 +88,7 @@ class Body(Generic[T]):
         self, parser: BodyParser, limits: LimitSettings, convert: Callable[[Any], Item]
     ) -> dict[str, Item]:
         """Return the converted entries by key."""
-        return await parser(parse_many, await self.read_many(limits), _get_decoder(self._schema), limits, convert)
+        return await parser(parse_many, await self.read_many(limits), json_decoder(self._schema), limits, convert)
 
 
 def endpoint(

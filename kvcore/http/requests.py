@@ -14,6 +14,7 @@ from litestar.types import Receive
 
 from kvcore.backends import Limits
 from kvcore.config.settings import LimitSettings
+from kvcore.decoding import JsonDecoder, convert, json_decoder
 from kvcore.http.headers import RawHeaders
 from kvcore.http.problems import BodyTooLargeError
 from kvcore.validation.errors import InvalidRequestError, truncate_message
@@ -79,7 +80,7 @@ def parse_query(raw: bytes, schema: type[Q]) -> Q:
             raise InvalidRequestError(f"the query parameter {_quote_truncated(name)} appears twice")
         parameters[name] = decode_query_component(raw_value)
     try:
-        query = msgspec.convert(parameters, schema, strict=False)
+        query = convert(parameters, schema, strict=False)
     except msgspec.ValidationError as error:
         raise InvalidRequestError(_describe_query_error(error, schema, parameters)) from None
     for name, text in parameters.items():
@@ -168,12 +169,12 @@ def _quote_truncated(text: str) -> str:
 # --- bodies -----------------------------------------------------------------------------------------------------------
 
 
-_PUT_DECODER: Final = msgspec.json.Decoder(PutBody)
-_PATCH_DECODER: Final = msgspec.json.Decoder(PatchBody)
+_PUT_DECODER: Final = json_decoder(PutBody)
+_PATCH_DECODER: Final = json_decoder(PatchBody)
 _SMALL_BODY_BYTES: Final = 4096
 """Shorter bodies are checked as a whole, which is faster."""
-_DATA_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, dict[str, msgspec.Raw]])
-_BATCH_PARTS_DECODER: Final = msgspec.json.Decoder(dict[str, list[dict[str, msgspec.Raw]] | bool])
+_DATA_PARTS_DECODER: Final = json_decoder(dict[str, dict[str, msgspec.Raw]])
+_BATCH_PARTS_DECODER: Final = json_decoder(dict[str, list[dict[str, msgspec.Raw]] | bool])
 _HINTS: Final = (
     (r"\.increment`$", "increment must be a signed 64-bit integer, such as 5 or -1, without quotes or a decimal point"),
     (r"\]\.op`$", 'op must be get, put, delete, check or patch, as in {"op": "patch", "key": "a", "increment": 1}'),
@@ -230,7 +231,7 @@ def parse_patch(body: bytes) -> PatchData:
     return _decode_data(body, _PATCH_DECODER).data
 
 
-def _decode_data(body: bytes, decoder: msgspec.json.Decoder[T]) -> T:
+def _decode_data(body: bytes, decoder: JsonDecoder[T]) -> T:
     try:
         document = decode_body(body, decoder, MAX_DEPTH)
     except InvalidRequestError as error:
@@ -255,7 +256,7 @@ def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
 
 
 def parse_many(
-    body: bytes, decoder: msgspec.json.Decoder[Any], limits: LimitSettings, convert: Callable[[Any], T]
+    body: bytes, decoder: JsonDecoder[Any], limits: LimitSettings, convert: Callable[[Any], T]
 ) -> dict[str, T]:
     """Parse a body whose only member is a list of entries, and convert each. Return the results by key.
 
@@ -266,7 +267,7 @@ def parse_many(
     return dict(zip((item.key for item in items), convert_many(name, items, convert, unique_keys=True), strict=True))
 
 
-def decode_many(body: bytes, decoder: msgspec.json.Decoder[Q], limits: LimitSettings) -> Q:
+def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> Q:
     """Decode a body into a Struct whose first field is a list of operations or entries.
 
     Raises:
@@ -297,8 +298,8 @@ class _AnyObject(msgspec.Struct, gc=False):
     pass
 
 
-_LISTS_DECODER: Final = msgspec.json.Decoder(_Lists)
-_OBJECTS_DECODER: Final = msgspec.json.Decoder(list[_AnyObject])
+_LISTS_DECODER: Final = json_decoder(_Lists)
+_OBJECTS_DECODER: Final = json_decoder(list[_AnyObject])
 
 
 def _count_items(body: bytes, name: str) -> int:

@@ -17,6 +17,7 @@ import msgspec
 
 from kvcore.backends import Capability, Kind, PurgeResult, Queue, QueueStats, Store, require
 from kvcore.config.settings import Settings
+from kvcore.decoding import json_decoder
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, version_at
 from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, TrimResult
@@ -179,7 +180,7 @@ class Retention:
             return self._queue.stored_before_ms
         for saved in await self._reports() if self._reports else ():
             with suppress(msgspec.DecodeError):
-                if msgspec.json.decode(saved.data, type=Report).has_queue:
+                if json_decoder(Report).decode(saved.data).has_queue:
                     return 0
         return now_ms
 

@@ -16,6 +16,7 @@ import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType
 
 from kvcore.client import Value
+from kvcore.decoding import convert, json_decoder
 from kvcore.errors import RequestError
 from kvcore.model import JSON
 
@@ -68,7 +69,7 @@ class ConsulEntry(msgspec.Struct, frozen=True):
 _ETCD_MEMBERS: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
 _CONSUL_MEMBERS: Final = frozenset(("key", "flags", "value"))
 _encode: Final = msgspec.json.Encoder().encode
-_decode: Final = msgspec.json.Decoder(ExportLine).decode
+_decode: Final = json_decoder(ExportLine).decode
 
 
 def encode_line(key: str, value: Value) -> bytes:
@@ -126,10 +127,10 @@ def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
         return None
     members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
     if members.keys() >= _ETCD_MEMBERS:
-        etcd = msgspec.convert(members, EtcdEntry)
+        etcd = convert(members, EtcdEntry)
         return Item(etcd.key.decode(), etcd.value, media_type, dropped="leases" if int(etcd.lease) else "")
     if members.keys() >= _CONSUL_MEMBERS:
-        consul = msgspec.convert(members, ConsulEntry)
+        consul = convert(members, ConsulEntry)
         return Item(consul.key, consul.value or b"", media_type, dropped="flags" if consul.flags else "")
     return None
 

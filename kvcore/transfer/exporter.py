@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 
 from kvcore.client import Client, ListedKey
+from kvcore.decoding import json_decoder
 from kvcore.errors import SettingsError
 from kvcore.transfer.entries import encode_line
 from kvcore.transfer.files import fsync_path, replace_file, translate_write_errors, zstd
@@ -110,7 +111,7 @@ def _export_line(client: Client, entry: ListedKey) -> bytes | None:
 
 def _load_progress(progress_path: Path, part_path: Path, prefix: str) -> _Progress:
     try:
-        progress = msgspec.json.decode(progress_path.read_bytes(), type=_Progress)
+        progress = json_decoder(_Progress).decode(progress_path.read_bytes())
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise SettingsError(
             f"cannot read the progress in {progress_path}: {error}. Start again without --resume"

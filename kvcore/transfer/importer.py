@@ -20,6 +20,7 @@ from typing import Final, Literal
 import msgspec
 
 from kvcore.client import Client, EntryToRestore, Put
+from kvcore.decoding import convert, json_decoder
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.transfer.entries import OCTET_STREAM, Item, parse_item
 from kvcore.transfer.files import fsync_path, replace_file, translate_write_errors
@@ -277,7 +278,7 @@ class Importer:
     def _load_progress(self, path: Path) -> Progress | None:
         """Return the progress of an interrupted import, or None if there is none."""
         try:
-            progress = msgspec.json.decode(path.read_bytes(), type=Progress)
+            progress = json_decoder(Progress).decode(path.read_bytes())
         except FileNotFoundError:
             return None
         except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -307,7 +308,7 @@ def _encode_failed_entry(record: Record, reason: str) -> bytes:
 def _unwrap_failed_entry(record: Record) -> Record:
     """Return the entry that a line of a file of failed entries contains."""
     try:
-        failed = msgspec.convert(json.loads(record.text), FailedEntry)
+        failed = convert(json.loads(record.text), FailedEntry)
     except (msgspec.MsgspecError, ValueError, RecursionError) as error:
         return Record(record.number, record.text, str(error))
     return Record(failed.failed_line, failed.line)

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 import msgspec
 
+from kvcore.decoding import JsonDecoder, json_decoder
 from kvcore.validation.errors import InvalidRequestError, truncate_message
 from kvcore.validation.json_errors import describe_duplicate_member, describe_json_error, describe_number_overflow
 
@@ -38,7 +39,7 @@ Args = TypeVarTuple("Args")
 
 MAX_DEPTH: Final = 64
 _ENVELOPE_DEPTH: Final = 2
-_RAW_DECODER: Final = msgspec.json.Decoder(msgspec.Raw)
+_RAW_DECODER: Final = json_decoder(msgspec.Raw)
 _encode: Final = msgspec.json.Encoder().encode
 
 _NOT_BRACKETS: Final = bytes(set(range(256)) - set(b'[]{}"'))
@@ -66,10 +67,10 @@ def _parse_finite_float(text: str) -> float:
     return number
 
 
-_decode: Final = msgspec.json.Decoder().decode
-_decode_extreme_floats: Final = msgspec.json.Decoder(float_hook=_parse_finite_float).decode
+_decode: Final = json_decoder().decode
+_decode_extreme_floats: Final = json_decoder(float_hook=_parse_finite_float).decode
 """For numbers near the limits of a double. Without a hook, msgspec needs 30 µs for each."""
-_decode_names: Final = msgspec.json.Decoder(float_hook=len).decode
+_decode_names: Final = json_decoder(float_hook=len).decode
 
 
 class _Piece(msgspec.Struct, frozen=True):
@@ -93,7 +94,7 @@ def check_json(value: bytes) -> None:
     parse_json(value, _RAW_DECODER, MAX_DEPTH - _ENVELOPE_DEPTH)
 
 
-def parse_json(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = MAX_DEPTH) -> T:
+def parse_json(body: bytes, decoder: JsonDecoder[T], max_depth: int = MAX_DEPTH) -> T:
     """Parse a JSON body. `max_depth` limits the depth of its arrays and objects.
 
     Raises:
@@ -104,7 +105,7 @@ def parse_json(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int = M
     return parsed
 
 
-def decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
+def decode_body(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     """Decode a body, without the checks of `check_content`."""
     is_large = len(body) > _MAX_WHOLE_BYTES
     if not is_large:
@@ -115,7 +116,7 @@ def decode_body(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -
     return decoded
 
 
-def decode_unchecked(body: bytes, decoder: msgspec.json.Decoder[T], max_depth: int) -> T:
+def decode_unchecked(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
     """Decode a body, and raise InvalidRequestError for the errors of the decoder. `max_depth` is for its message."""
     try:
         return decoder.decode(body)

@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar, overload
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
+from kvcore.decoding import json_decoder
 from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
 
 __all__ = (
@@ -123,7 +124,7 @@ class Value(msgspec.Struct, frozen=True, kw_only=True):
         Raises:
             msgspec.DecodeError: the value is not JSON, or does not match `type`.
         """
-        return msgspec.json.decode(self.data, type=type)
+        return json_decoder(type).decode(self.data)
 
 
 class EmbeddedValue(msgspec.Struct, frozen=True, kw_only=True):

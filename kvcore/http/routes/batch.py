@@ -15,6 +15,7 @@ from msgspec import UNSET, Raw
 
 from kvcore.access import Grant
 from kvcore.config.settings import LimitSettings
+from kvcore.decoding import json_decoder
 from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import RawHeaders, bypasses_cache, check_json_type, is_idempotency_key, parse_write_headers
@@ -58,7 +59,7 @@ from kvcore.wire.kv import WriteQuery
 
 __all__ = ("BatchController", "BatchRunner", "parse_batch")
 
-_DECODER: Final = msgspec.json.Decoder(Batch)
+_DECODER: Final = json_decoder(Batch)
 _NOT_FOUND: Final = problem("key-not-found", KEY_NOT_FOUND)
 _NAMES: Final = {Get: "get", Check: "check", Patch: "patch", Write: "put"}
 

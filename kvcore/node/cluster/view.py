@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerState
+from kvcore.decoding import json_decoder
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
@@ -147,7 +148,7 @@ class ClusterView:
             for saved in call.last or ():
                 if (age_s := max(0, saved.age_ms) / 1000 + now_s - call.last_at) < FORGET_AFTER_S:
                     with suppress(msgspec.DecodeError, UnicodeError, RecursionError):  # damaged, or in another format
-                        yield msgspec.json.decode(saved.data, type=Report), age_s
+                        yield json_decoder(Report).decode(saved.data), age_s
 
     async def _read_queue_stats(self) -> QueueStats | None:
         stats = None if self._queue_stats is None else await self._queue_stats.latest(_INTERVAL_S)

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvcore.decoding import json_decoder
 from kvcore.errors import CounterOverflowError, TooMuchWorkError, WrongTypeError
 from kvcore.validation.strict_json import call_without_gc
 
@@ -36,8 +37,8 @@ _ITEM_MARKS: Final = b"[{,:"
 _NULL: Final = msgspec.Raw(b"null")
 _DECODE_ERRORS: Final = (msgspec.DecodeError, ValueError, ArithmeticError, RecursionError)
 
-_decode_members: Final = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
-_decode_exact: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+_decode_members: Final = json_decoder(dict[str, msgspec.Raw]).decode
+_decode_exact: Final = json_decoder(float_hook=Decimal).decode
 _encode: Final = msgspec.json.Encoder().encode
 _encode_sorted: Final = msgspec.json.Encoder(order="sorted", decimal_format="number").encode
 

@@ -18,6 +18,7 @@ import msgspec
 from msgspec import UNSET
 
 from kvcore.backends import SavedResult
+from kvcore.decoding import msgpack_decoder
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -92,7 +93,7 @@ class _Failure(msgspec.Struct, array_like=True, tag=2):
 
 _Saved = _Success | _FailedConditions | _Failure | bytes
 """Bytes are one of the others, compressed."""
-_DECODER: Final[msgspec.msgpack.Decoder[_Saved]] = msgspec.msgpack.Decoder(_Saved)
+_DECODER: Final = msgpack_decoder(_Saved)
 
 
 def key_digest(request: TransactionRequest) -> bytes:

@@ -35,6 +35,7 @@ from kvcore.backends import (
     Status,
 )
 from kvcore.backends.slots import Reservation
+from kvcore.decoding import msgpack_decoder
 from kvcore.model import ZERO, Entry, Version
 from kvcore_cache_redis import CAPABILITIES
 from kvcore_cache_redis.errors import translate_errors
@@ -63,7 +64,7 @@ _LEASE: Final = ord("L")
 _GLOB_CHARACTER: Final = re.compile(r"[\\*?\[\]]")
 
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = msgspec.msgpack.Decoder(Entry).decode
+_decode: Final = msgpack_decoder(Entry).decode
 
 T = TypeVar("T")
 

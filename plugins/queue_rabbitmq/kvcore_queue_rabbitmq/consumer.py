@@ -20,6 +20,7 @@ from aiormq.abc import AbstractChannel as DriverChannel
 from aiormq.abc import DeliveredMessage
 
 from kvcore.backends import Channel, Message, oldest_write_ms
+from kvcore.decoding import msgpack_decoder
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
@@ -334,6 +335,6 @@ class UnackedCounter:
 
     async def _on_reply(self, reply: AbstractIncomingMessage) -> None:
         if reply.type == _WARNINGS:
-            self._reported_warnings |= msgspec.msgpack.decode(reply.body, type=set[str])
+            self._reported_warnings |= msgpack_decoder(set[str]).decode(reply.body)
         elif replies := self._replies.get(reply.correlation_id or ""):
-            replies.put_nowait(msgspec.msgpack.decode(reply.body, type=list[UnackedCount]))
+            replies.put_nowait(msgpack_decoder(list[UnackedCount]).decode(reply.body))

@@ -18,8 +18,9 @@ from aio_pika import DeliveryMode, Message
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 from aio_pika.exceptions import DeliveryError, PublishError
 from msgspec import DecodeError
-from msgspec.msgpack import Decoder, Encoder
+from msgspec.msgpack import Encoder
 
+from kvcore.decoding import msgpack_decoder
 from kvcore.errors import FailureOutcome, OverloadedError, UnavailableError
 from kvcore.model import Mutation
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
@@ -32,7 +33,7 @@ logger = logging.getLogger(__name__)
 
 _VERSION: Final = b"\x01"
 _encode = Encoder().encode
-_decode = Decoder(list[Mutation]).decode
+_decode = msgpack_decoder(list[Mutation]).decode
 
 REASON_HEADER: Final = "x-kvcore-reason"
 """The header that says why a message is a dead letter."""

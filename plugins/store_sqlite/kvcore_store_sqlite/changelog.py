@@ -9,11 +9,12 @@ import apsw
 import msgspec
 
 from kvcore.backends import ChangeRecord, ChangeRecordHeader
+from kvcore.decoding import json_decoder
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("append", "read_header", "read_record", "shorten")
 
-_RECORD_DECODER: Final = msgspec.json.Decoder(ChangeRecord)
+_RECORD_DECODER: Final = json_decoder(ChangeRecord)
 _SHORTEN_BYTES: Final = 64 << 10
 _KEPT_BYTES: Final = 256 << 10
 

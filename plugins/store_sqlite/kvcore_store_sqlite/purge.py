@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 import apsw
-import msgspec
 
 from kvcore.backends import MAX_KEY_BYTES, PurgeResult
+from kvcore.decoding import json_decoder
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES, TABLES
 from kvcore_store_sqlite.sql import statement
@@ -25,7 +25,7 @@ def purge(connection: apsw.Connection, *, now_ms: int, before_ms: int, limit: in
         # One row for all keys: each row would have to wait for the GIL.
         bindings = {"now": now_ms, "limit": limit - removed, "bytes": _MAX_PURGE_BYTES}
         record, size_bytes = connection.execute(statement("expired", table), bindings).get
-        if expired := msgspec.json.decode(record):
+        if expired := json_decoder().decode(record):
             connection.execute(statement("expire", table), (record,))
             changelog.append(connection, expired)
             removed += len(expired)
