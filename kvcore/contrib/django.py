@@ -1,18 +1,21 @@
-"""A cache backend for Django. See docs/adapters.md."""
+"""A cache backend and a session engine for Django. See docs/adapters.md."""
 
 from __future__ import annotations
 
-import logging
 import pickle
-from collections.abc import Hashable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Hashable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import cache
 from ssl import SSLContext
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
+from django.conf import settings
+from django.contrib.sessions.backends.base import VALID_KEY_CHARS, CreateError, SessionBase, UpdateError
+from django.core.cache import caches
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.crypto import get_random_string
 
 from kvcore.client import Client, Delete, Put, Retries, Value
 from kvcore.contrib._mapping import escape, to_ttl_s
@@ -26,15 +29,13 @@ from kvcore.errors import (
     WrongTypeError,
 )
 
-__all__ = ("KvcoreCache",)
+__all__ = ("KvcoreCache", "SessionStore")
 
 _PICKLE: Final = "application/x-python-pickle"
 _PICKLE_PROTOCOL: Final = 5
 """Fixed, so that processes on different versions of Python can share a cache."""
 _OPTIONS: Final = frozenset({"token", "retries", "ssl_context", "MAX_ENTRIES", "CULL_FREQUENCY"})
 """Django allows the last two for every backend. They have no effect here."""
-
-_logger: Final = logging.getLogger(__name__)
 
 
 class KvcoreCache(BaseCache):
@@ -72,59 +73,68 @@ class KvcoreCache(BaseCache):
         return None if timeout is None else to_ttl_s(timeout)
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
-        """Return the value of a key, or `default` if the key does not exist."""
+        """Return the value of a key, or `default` if the key does not exist.
+
+        Raises:
+            WrongTypeError: another program wrote the value, and it is not JSON.
+        """
         value = self._client.get(self._build_key(key, version))
-        return default if value is None else _decode(value)
+        return default if value is None else _decode(key, value)
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of the keys that exist."""
         names = {self._build_key(key, version): key for key in keys}
-        return {names[key]: _decode(value) for key, value in self._client.get_many(names).items()}
+        return {names[key]: _decode(names[key], value) for key, value in self._client.get_many(names).items()}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return True if a key exists."""
         return self._client.get(self._build_key(key, version)) is not None
 
     def set(self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> None:
-        """Write a value. If it is too large, log a warning and delete the key, so that no old value stays."""
+        """Write a value. If that fails, delete the key, so that no old value stays, and raise the error.
+
+        Raises:
+            ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
+        """
         full_key, ttl_s = self._build_key(key, version), self.get_backend_timeout(timeout)
-        data, media_type = _encode(value)
         if ttl_s == 0:
             self._client.delete(full_key)
             return
-        try:
+        with self._delete_on_error([full_key]):
+            data, media_type = _encode(value)
             self._client.put(full_key, data, media_type=media_type, ttl_s=ttl_s)
-        except ValueTooLargeError as error:
-            _log_too_large(error)
-            self._client.delete(full_key)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Write values as `set` does, and return the keys of those that are too large."""
+        """Write values, and delete the keys whose write fails.
+
+        Return the keys whose values are too large. Raise any other error.
+        """
         ttl_s = self.get_backend_timeout(timeout)
         if ttl_s == 0:
             self.delete_many(data, version)
             return []
-        puts = [Put(self._build_key(key, version), *_encode(value), ttl_s=ttl_s) for key, value in data.items()]
-        try:
-            results = self._client.batch(puts)
-        except ValueTooLargeError as error:  # a single value that exceeds the limit of a whole batch
-            results = [error]
-        too_large = []
-        for key, result in zip(data, results, strict=True):
-            if isinstance(result, ValueTooLargeError):
-                _log_too_large(result)
-                too_large.append(key)
-            elif isinstance(result, KvcoreError):
-                raise result
-        self.delete_many(too_large, version)
-        return too_large
+        full_keys = {key: self._build_key(key, version) for key in data}
+        with self._delete_on_error(full_keys.values()):
+            puts = [Put(full_keys[key], *_encode(value), ttl_s=ttl_s) for key, value in data.items()]
+            try:
+                results = self._client.batch(puts)
+            except ValueTooLargeError as error:  # a single value that exceeds the limit of a whole batch
+                results = [error]
+        errors = {key: result for key, result in zip(data, results, strict=True) if isinstance(result, KvcoreError)}
+        for failure in errors.values():
+            if not isinstance(failure, ValueTooLargeError):
+                with self._delete_on_error(full_keys[key] for key in errors):
+                    raise failure
+        self.delete_many(errors, version)
+        return list(errors)
 
     def add(self, key: Any, value: Any, timeout: float | None = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
-        """Write a value if the key does not exist, atomically.
+        """Write a value if the key does not exist, atomically. Return False if it exists.
 
-        Return False if it exists, or if the value is too large.
+        Raises:
+            ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
         full_key, ttl_s = self._build_key(key, version), self.get_backend_timeout(timeout)
         data, media_type = _encode(value)
@@ -133,9 +143,6 @@ class KvcoreCache(BaseCache):
         try:
             self._client.put(full_key, data, media_type=media_type, ttl_s=ttl_s, if_absent=True)
         except ConditionFailedError:
-            return False
-        except ValueTooLargeError as error:
-            _log_too_large(error)
             return False
         return True
 
@@ -213,6 +220,104 @@ class KvcoreCache(BaseCache):
     def _build_key(self, key: Any, version: int | None) -> str:
         return self._prefix + escape(self.make_and_validate_key(key, version))
 
+    @contextmanager
+    def _delete_on_error(self, full_keys: Iterable[str]) -> Iterator[None]:
+        try:
+            yield
+        except Exception as error:  # also a value that cannot be pickled; raised again
+            with suppress(type(error)):  # the same failure again says nothing new
+                self._client.delete_many(full_keys)
+            raise
+
+
+class SessionStore(SessionBase):
+    """The sessions of `SESSION_ENGINE = "kvcore.contrib.django"`, in the keys below `django-sessions/<KEY_PREFIX>/`.
+
+    It takes the client and `KEY_PREFIX` from the cache that `SESSION_CACHE_ALIAS` names. Each write waits until it is
+    stored. All methods can raise the errors of `Client`. Django runs the async ones in a thread.
+
+    Raises:
+        ImproperlyConfigured: that cache is not a `KvcoreCache`.
+    """
+
+    _session_key: str | None
+
+    def __init__(self, session_key: str | None = None) -> None:
+        super().__init__(session_key)
+        backend = caches[settings.SESSION_CACHE_ALIAS]
+        if not isinstance(backend, KvcoreCache):
+            raise ImproperlyConfigured(
+                "set SESSION_CACHE_ALIAS to a cache whose BACKEND is kvcore.contrib.django.KvcoreCache"
+            )
+        self._client = backend._client  # noqa: SLF001 - a class of this module
+        # Outside the prefix of the cache, so that clearing it logs nobody out.
+        self._prefix = f"django-sessions/{escape(str(backend.key_prefix))}/"
+
+    def load(self) -> dict[str, Any]:
+        """Return the data of the session. If the session does not exist, forget its key."""
+        value = self._read(self.session_key)
+        if value is None:
+            self._session_key = None
+            return {}
+        return self.decode(value.data.decode(errors="replace"))
+
+    def exists(self, session_key: str | None) -> bool:
+        """Return True if a session exists."""
+        return self._read(session_key) is not None
+
+    def create(self) -> None:
+        """Save the data under a new key. If that fails, the session keeps the key that it had."""
+        session_key = get_random_string(32, VALID_KEY_CHARS)  # too many to collide
+        self._write(session_key, self._get_data(no_load=True), must_create=True)
+        self._session_key = session_key
+        self.modified = True
+
+    def save(self, must_create: bool = False) -> None:
+        """Write the session. If that fails, the saved session stays, as with Django's database engine.
+
+        Raises:
+            UpdateError: the session was deleted or has expired.
+            CreateError: `must_create` is True, and the session exists.
+            ValueTooLargeError: the compressed session exceeds `limits.max_value_bytes`.
+        """
+        session_key = self.session_key  # loading a missing session forgets it
+        if session_key is None:
+            self.create()
+        else:
+            self._write(session_key, self._get_data(no_load=must_create), must_create=must_create)
+
+    def delete(self, session_key: str | None = None) -> None:
+        """Delete a session, by default this one."""
+        if session_key is None:
+            session_key = self.session_key
+        if session_key is not None:
+            # A cache loss could hide a logout that is only in the queue.
+            self._client.delete(self._prefix + escape(session_key), ack="stored")
+
+    @classmethod
+    def clear_expired(cls) -> None:
+        """Do nothing. The store removes expired sessions."""
+
+    def _get_data(self, *, no_load: bool) -> bytes:
+        return self.encode(self._get_session(no_load)).encode()  # type: ignore[attr-defined] # not in the stubs
+
+    def _read(self, session_key: str | None) -> Value | None:
+        return self._client.get(self._prefix + escape(session_key)) if session_key else None
+
+    def _write(self, session_key: str, data: bytes, *, must_create: bool) -> None:
+        full_key, ttl_s = self._prefix + escape(session_key), to_ttl_s(self.get_expiry_age())
+        # The node checks the condition. After a check by a read, a logout could come before the write, and be undone.
+        if_match = None if must_create else "*"
+        try:
+            if ttl_s:
+                self._client.put(
+                    full_key, data, media_type="text/plain", ttl_s=ttl_s, if_match=if_match, if_absent=must_create
+                )
+            elif not must_create:
+                self._client.delete(full_key, if_match=if_match)
+        except ConditionFailedError:
+            raise (CreateError if must_create else UpdateError) from None
+
 
 @cache
 def _get_shared_client(url: str, token: str | None, retries: Retries | None, ssl_context: SSLContext | None) -> Client:
@@ -227,9 +332,9 @@ def _encode(value: Any) -> tuple[Any, str | None]:
     return pickle.dumps(value, _PICKLE_PROTOCOL), _PICKLE
 
 
-def _decode(value: Value) -> Any:
-    return value.json() if value.is_json else pickle.loads(value.data)  # noqa: S301 - Django caches any object
-
-
-def _log_too_large(error: ValueTooLargeError) -> None:
-    _logger.warning("A value was not cached: %s. To cache it, raise limits.max_value_bytes on the nodes.", error)
+def _decode(key: Any, value: Value) -> Any:
+    if value.media_type == _PICKLE:
+        return pickle.loads(value.data)  # noqa: S301 - Django caches any object
+    if value.is_json:
+        return value.json()
+    raise WrongTypeError(f"another program wrote {key!r} as {value.media_type}: delete the key, or change KEY_PREFIX")

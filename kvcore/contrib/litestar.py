@@ -61,15 +61,22 @@ class KvcoreStore(NamespacedStore):
     async def set(self, key: str, value: str | bytes, expires_in: int | timedelta | None = None) -> None:
         """Write a value. Text is stored as UTF-8. The key does not expire if `expires_in` is None or 0.
 
+        If the write fails, delete the key, so that no old value stays, and raise the error.
+
         Raises:
             ValueTooLargeError: the value exceeds `limits.max_value_bytes`.
         """
         ttl_s = _to_ttl_s(expires_in) if expires_in else None
         if ttl_s == 0:
             await self.delete(key)
-        else:
+            return
+        try:
             data = value.encode() if isinstance(value, str) else value
             await self._get_client().put(self._build_key(key), data, ttl_s=ttl_s)
+        except Exception as error:  # also text that cannot be encoded; raised again
+            with suppress(type(error)):  # the same failure again says nothing new
+                await self.delete(key)
+            raise
 
     async def get(self, key: str, renew_for: int | timedelta | None = None) -> bytes | None:
         """Return the value of a key, or None. If the key has an expiry, move it to `renew_for` from now."""

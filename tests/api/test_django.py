@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import pickle
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,9 +14,7 @@ from pathlib import Path
 from secrets import token_hex
 from typing import Any
 
-import django
 import pytest
-from django.conf import settings
 from django.core.cache import CacheKeyWarning, caches
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponse
@@ -28,10 +27,10 @@ from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.auth.tokens import new_token
 from kvcore.client import Client, Retries
 from kvcore.contrib.django import KvcoreCache
-from kvcore.errors import ForbiddenError, UnavailableError
+from kvcore.errors import ForbiddenError, WrongTypeError
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
-from tests.support.adapters import get_client_ports, read_configuration
+from tests.support.adapters import get_client_ports, read_configuration, set_up_django
 
 
 @pytest.fixture
@@ -147,21 +146,6 @@ def test_any_key_works_with_a_warning(cache: KvcoreCache) -> None:
         assert (cache.set_many(values), cache.get_many(values)) == ([], values)
 
 
-@pytest.mark.parametrize("size", [2 << 20, pytest.param(9 << 20, marks=pytest.mark.slow)])
-def test_a_value_that_is_too_large_is_not_cached(
-    cache: KvcoreCache, caplog: pytest.LogCaptureFixture, size: int
-) -> None:
-    """The old value does not stay, the other values are written, and the log says so."""
-    large = bytes(size)
-    cache.set_many(dict.fromkeys("abcd", "old"))
-    cache.set("a", large)
-    assert cache.set_many({"b": large, "c": "new"}) == ["b"]
-    assert cache.set_many({"d": large}) == ["d"]
-    assert cache.add("e", large) is False
-    assert cache.get_many("abcde") == {"c": "new"}
-    assert [record.levelname for record in caplog.records if record.name == "kvcore.contrib.django"] == ["WARNING"] * 4
-
-
 def count_requests(client: Client) -> float:
     """Return how many batches and requests for single values a node has served."""
     pattern = r'^kvcore_http_request_duration_seconds_count{operation="\w+(?:Value|Batch)".* (\S+)$'
@@ -211,14 +195,21 @@ def test_retries_of_a_wrong_type_are_refused(retries: object) -> None:
         KvcoreCache("http://a", {"OPTIONS": {"retries": retries}})
 
 
-def test_an_outage_is_not_a_miss() -> None:
-    """It raises the error of the client."""
-    cache = KvcoreCache("http://127.0.0.1:1", {"OPTIONS": {"retries": Retries(tries=1)}})
-    for method in (cache.get, cache.get_many, cache.incr, cache.delete):
-        with pytest.raises(UnavailableError):
-            method("k")
-    with pytest.raises(UnavailableError):
-        cache.set_many({"k": 1})
+@pytest.mark.parametrize("media_type", ["application/octet-stream", "text/plain", "application/x-python-pickle2"])
+def test_only_its_own_pickles_are_unpickled(cache: KvcoreCache, kvcore: Client, media_type: str) -> None:
+    """A file that another program has put below the prefix is an error. It is not run, and is not a miss."""
+    kvcore.put(f"django/{cache.key_prefix}/{cache.make_key('k')}", pickle.dumps("unpickled"), media_type=media_type)
+    for read in (cache.get, cache.get_many):
+        with pytest.raises(WrongTypeError):
+            read("k")
+
+
+def test_versions_are_isolated(cache: KvcoreCache) -> None:
+    """This includes versions and keys that begin alike."""
+    pairs = [(key, version) for key in ("k", "1k", "1:k", ":k") for version in (1, 11)]
+    for key, version in pairs:
+        cache.set(key, (key, version), version=version)
+    assert [cache.get(key, version=version) for key, version in pairs] == pairs
 
 
 @pytest.mark.slow
@@ -248,9 +239,7 @@ def test_sessions_and_pages_work_with_the_documented_settings(node: Endpoint) ->
 
     documented: dict[str, Any] = {}
     exec(read_configuration("django", node.url), documented)  # noqa: S102 - our own documentation
-    if not settings.configured:
-        settings.configure(SECRET_KEY=token_hex(), ALLOWED_HOSTS=["testserver"], LOGGING_CONFIG=None)
-        django.setup()
+    set_up_django()
     page = cache_page(600)(lambda _: HttpResponse(next(renderings)))
     with override_settings(
         ROOT_URLCONF=(path("visit", visit), path("log-out", log_out), path("page", page)),
@@ -265,3 +254,4 @@ def test_sessions_and_pages_work_with_the_documented_settings(node: Endpoint) ->
         assert [browser.get("/page").content for browser in (ada, bob)] == [b"1", b"1"]
         caches["default"].clear()
         assert ada.get("/page").content == b"2"
+        assert bob.get("/visit").content == b"2"

@@ -1,4 +1,4 @@
-"""Django's own tests of cache backends, from the source distribution of the installed version."""
+"""Django's own tests of cache backends and session engines, from the source distribution of the installed version."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from tests.support.fixtures import skip_or_fail
 
 SETTINGS = """
 SECRET_KEY = "test"
-INSTALLED_APPS = ["cache"]
+INSTALLED_APPS = ["cache", "django.contrib.sessions", "sessions_tests"]
+DEFAULT_AUTO_FIELD = "django.db.models.AutoField"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}}
 USE_TZ = False
 """
@@ -33,13 +34,37 @@ from cache import tests
 class KvcoreCacheTests(tests.BaseCacheTests, TestCase):
     pass
 """
+# Django runs the tests of its middleware only with the default engine.
+SESSION_TESTS = """
+import os
+import unittest
+from django.test import TestCase, override_settings
+from kvcore.contrib.django import SessionStore
+from sessions_tests import tests
+
+on_kvcore = override_settings(
+    CACHES={"default": {"BACKEND": "kvcore.contrib.django.KvcoreCache", "LOCATION": os.environ["KVCORE_URL"]}},
+    SESSION_ENGINE="kvcore.contrib.django",
+)
+
+@on_kvcore
+class KvcoreSessionTests(tests.SessionTestsMixin, TestCase):
+    backend = SessionStore
+    test_load_overlong_key = tests.CacheSessionTests.test_load_overlong_key
+
+@on_kvcore
+class KvcoreMiddlewareTests(tests.SessionMiddlewareTests):
+    @unittest.skip("It reads the table of the database engine.")
+    def test_empty_session_saved(self):
+        pass
+"""
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Provide a folder with Django's package `cache`, and the modules that run it on kvcore."""
+    """Provide a folder with Django's packages `cache` and `sessions_tests`, and the modules that run them on kvcore."""
     folder = tmp_path_factory.mktemp("django")
     download = ["download", "--no-deps", "--no-binary=django", f"--dest={folder}", f"django=={version('django')}"]
     result = subprocess.run(
@@ -47,20 +72,23 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
     )
     if result.returncode:
         skip_or_fail(f"pip cannot fetch the source of Django: {result.stderr.strip()}")
-    (folder / "cache").mkdir()
     with tarfile.open(next(folder.glob("*.tar.gz"))) as archive:
         for member in archive:
-            if Path(member.name).match("*/tests/cache/*.py") and (file := archive.extractfile(member)):
-                (folder / "cache" / Path(member.name).name).write_bytes(file.read())
+            path = Path(member.name)
+            is_wanted = path.match("*/tests/cache/*.py") or path.match("*/tests/sessions_tests/*.py")
+            if is_wanted and (file := archive.extractfile(member)):
+                (folder / path.parent.name).mkdir(exist_ok=True)
+                (folder / path.parent.name / path.name).write_bytes(file.read())
     (folder / "suite_settings.py").write_text(SETTINGS)
     (folder / "suite_tests.py").write_text(TESTS)
+    (folder / "suite_session_tests.py").write_text(SESSION_TESTS)
     return folder
 
 
-def test_the_tests_of_django_pass(node: Endpoint, suite: Path) -> None:
-    """All of `BaseCacheTests` pass, except those of culling: kvcore never drops a key to make room."""
+def run_tests(module: str, node: Endpoint, suite: Path) -> list[str]:
+    """Run at least 50 tests, of which none may fail. Return the reasons of those that were skipped."""
     result = subprocess.run(
-        [sys.executable, "-m", "django", "test", "suite_tests", "--settings=suite_settings", "--verbosity=2"],
+        [sys.executable, "-m", "django", "test", module, "--settings=suite_settings", "--verbosity=2"],
         cwd=suite,
         env=os.environ | {"KVCORE_URL": node.url},
         capture_output=True,
@@ -71,4 +99,14 @@ def test_the_tests_of_django_pass(node: Endpoint, suite: Path) -> None:
     print(result.stderr)
     assert result.returncode == 0
     assert int(re.findall(r"^Ran (\d+) tests", result.stderr, re.MULTILINE)[0]) >= 50
-    assert re.findall(r"\.\.\. skipped (.*)", result.stderr) == ['"Culling isn\'t implemented."'] * 3
+    return re.findall(r"\.\.\. skipped (.*)", result.stderr)
+
+
+def test_the_cache_tests_of_django_pass(node: Endpoint, suite: Path) -> None:
+    """All of `BaseCacheTests` pass, except those of culling: kvcore never drops a key to make room."""
+    assert run_tests("suite_tests", node, suite) == ['"Culling isn\'t implemented."'] * 3
+
+
+def test_the_session_tests_of_django_pass(node: Endpoint, suite: Path) -> None:
+    """All tests that Django has for every engine pass, and those of its middleware."""
+    assert run_tests("suite_session_tests", node, suite) == ["'It reads the table of the database engine.'"]

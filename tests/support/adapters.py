@@ -4,10 +4,20 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
+from secrets import token_hex
 
+import django
 import psutil
+from django.conf import settings
 
-__all__ = ("get_client_ports", "read_configuration")
+__all__ = ("get_client_ports", "read_configuration", "set_up_django")
+
+
+def set_up_django() -> None:
+    """Give Django the settings that a test can then override. A process can do that only once."""
+    if not settings.configured:
+        settings.configure(SECRET_KEY=token_hex(), ALLOWED_HOSTS=["testserver"], LOGGING_CONFIG=None)
+        django.setup()
 
 
 def read_configuration(framework: str, url: str) -> str:
