@@ -23,7 +23,7 @@ from kvcore.cli._config import format_toml
 from kvcore.config import SettingDescription, describe
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.metrics.types import LabelValues
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from kvcore.secret import Secret
 from kvcore.wire.problems import PROBLEMS
 

@@ -1,7 +1,6 @@
 """A key-value service in front of servers you already run, and the framework under it.
 
-`import kvcore` imports nothing else: take what you need from its modules. What backends are written against is
-`kvcore.backends`, `kvcore.model`, `kvcore.backends.slots`, `kvcore.errors` and `kvcore.hookspecs`; their tests are
+`import kvcore` imports nothing else. Applications use `kvcore.client`. Plugins use `kvcore.plugin`, and their tests
 `kvcore.testing`.
 """
 

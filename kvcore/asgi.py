@@ -18,7 +18,7 @@ from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
 from kvcore.http.problems import problem_response
 from kvcore.node.runtime import open_node
-from kvcore.plugins import PluginRegistry, load_plugins
+from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.secret import redact
 
 __all__ = ("Application", "create_app")

@@ -4,22 +4,23 @@ A plugin is a module that an entry point in the group `kvcore.plugins` names. It
 when a process starts. They must return at once, and are never `async`. They can return None or an empty list. They can
 omit arguments. If one fails, kvcore reports the plugin and continues without that result.
 
-The argument `settings` is a `kvcore.config.settings.Settings`: the checked settings of the node or worker.
+The argument `settings` is the `Settings` of the node or worker. `plugin_settings` is an instance of the Struct that
+the same plugin returns from `kvcore_settings`, or None if it has none.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 import pluggy
 
 if TYPE_CHECKING:
+    import msgspec
     import typer
 
     from kvcore.access import AuthenticatorFactory
     from kvcore.backends import BackendFactory, Cache, Queue, Store
-    from kvcore.model import Mutation
     from kvcore.tracing import TracerFactory
 
 __all__ = ("PROJECT", "hookimpl")
@@ -28,6 +29,16 @@ PROJECT = "kvcore"
 
 hookspec = pluggy.HookspecMarker(PROJECT)
 hookimpl = pluggy.HookimplMarker(PROJECT)
+
+
+@hookspec
+def kvcore_settings() -> type[msgspec.Struct] | None:
+    """Return the class of the plugin's settings: a frozen Struct.
+
+    Their table is `[plugins.<name>]`, with the name of the entry point in lower case, and `_` in place of `-`. If the
+    Struct has a required field and the configuration has no such table, the plugin is off: kvcore calls none of its
+    hooks that can take `plugin_settings`.
+    """
 
 
 @hookspec
@@ -56,7 +67,7 @@ def kvcore_tracers() -> Iterable[TracerFactory]:  # type: ignore[empty-body]  # 
 
 
 @hookspec
-def kvcore_routes(settings: Any) -> Iterable[Any]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_routes(settings: Any, plugin_settings: Any) -> Iterable[Any] | None:
     """Return Litestar route handlers, controllers and routers.
 
     They can inject `service` and `grant`, and declare the token that they need in `opt["access"]`.
@@ -70,12 +81,3 @@ def kvcore_routes(settings: Any) -> Iterable[Any]:  # type: ignore[empty-body]  
 @hookspec
 def kvcore_commands() -> Iterable[typer.Typer]:  # type: ignore[empty-body]  # a specification has no body
     """Return command groups for `kvctl`: Typer apps with a `name` that no other command has."""
-
-
-@hookspec
-def kvcore_applied(settings: Any) -> Callable[[Sequence[Mutation]], None] | None:
-    """Return a function that is called with the mutations that this process has applied to the store, in order.
-
-    It gets each mutation at least once. It runs in the event loop, so it must return at once. Its exceptions are
-    logged.
-    """

@@ -10,7 +10,7 @@ from pathlib import Path
 from deploy.servers import Database, RabbitCluster, RedisServers
 from deploy.servers.service import SettingValue
 from kvcore.config import ResolvedSettings, resolve
-from kvcore.plugins import PluginRegistry, load_plugins
+from kvcore.registry import PluginRegistry, load_plugins
 
 __all__ = ("connection_settings", "migrate", "production_settings")
 

@@ -12,7 +12,7 @@ from kvcore.config import ResolvedSettings
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS
 from kvcore.environment import is_loopback
 from kvcore.errors import SettingsError
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 
 __all__ = ("build_token_authenticator", "check_exposure", "is_open_by_default", "open_authenticator")
 

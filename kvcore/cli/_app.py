@@ -137,7 +137,7 @@ class RootGroup(TyperGroup):
 
     @cached_property
     def _plugin_commands(self) -> dict[str, TyperGroup]:
-        from kvcore.plugins import load_plugins
+        from kvcore.registry import load_plugins
 
         registry = load_plugins()
         commands = _config.build_plugin_commands(registry, {*self.commands, *SYNONYMS})

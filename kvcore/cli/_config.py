@@ -22,7 +22,7 @@ from kvcore.extras import require_server
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings, SettingDescription
-    from kvcore.plugins import PluginRegistry
+    from kvcore.registry import PluginRegistry
 
 __all__ = ("app", "format_toml", "plugins")
 
@@ -131,13 +131,14 @@ _HEADER: Final = """\
 def _build_template(profile: str) -> str:
     """Return a TOML file with all settings of kvcore and the installed plugins."""
     from kvcore.config import describe, resolve
-    from kvcore.plugins import load_plugins
+    from kvcore.registry import load_plugins
 
     plugins = load_plugins()
     values = resolve(plugins, file=Path(os.devnull), environment={}, flags={"profile": profile}).flatten()
     lines = [_HEADER, f"profile = {format_toml(profile)}"]
     for section, settings in groupby(describe(plugins)[1:], lambda setting: setting.path.rpartition(".")[0]):
-        lines += ["", f"[{section}]"]
+        # The table of a plugin turns it on, even if it is empty.
+        lines += ["", f"# [{section}]" if section.startswith("plugins.") else f"[{section}]"]
         for setting in settings:
             lines += textwrap.wrap(setting.description, 110, initial_indent="# ", subsequent_indent="# ")
             lines.append(f"# {_format_assignment(setting, values.get(setting.path, setting.default))}")
@@ -154,7 +155,7 @@ def _format_assignment(setting: SettingDescription, value: Any) -> str:
         return f"{name} has a default that is not shown."
     if value is None or value is msgspec.NODEFAULT:
         return f"{name} has no default."
-    return f"{name} = {format_toml(msgspec.to_builtins(value))}"
+    return f"{name} = {format_toml(msgspec.to_builtins(value, enc_hook=str))}"
 
 
 def format_toml(value: Any) -> str:
@@ -191,18 +192,17 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     import msgspec
 
     from kvcore.config import resolve
-    from kvcore.plugins import load_plugins
+    from kvcore.registry import load_plugins
 
     registry = load_plugins()
     build_plugin_commands(registry, cast("TyperGroup", ctx.find_root().command).commands)
     try:
-        settings = resolve(registry).settings
-        registry.results("kvcore_applied", settings=settings)
+        resolved = resolve(registry)
         if any("kvcore_routes" in plugin.hooks for plugin in registry.listing()):
             require_server()
             from kvcore.http.app import build_routes
 
-            build_routes(registry, settings)
+            build_routes(registry, resolved)
     except KvcoreError as error:
         print_message(f"the hooks that take settings were not checked: {error}")
     installed = registry.listing()

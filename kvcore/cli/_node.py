@@ -16,7 +16,7 @@ from kvcore.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
-    from kvcore.plugins import PluginRegistry
+    from kvcore.registry import PluginRegistry
 
 __all__ = ("serve", "worker")
 

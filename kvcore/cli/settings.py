@@ -5,17 +5,29 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
 from kvcore.environment import CONFIG_VARIABLE
+from kvcore.errors import SettingsError
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
-    from kvcore.plugins import PluginRegistry
+    from kvcore.registry import PluginRegistry
 
-__all__ = ("CacheUrl", "ConfigFile", "Overrides", "Profile", "QueueUrl", "StoreUrl", "load_settings")
+__all__ = (
+    "CacheUrl",
+    "ConfigFile",
+    "Overrides",
+    "Profile",
+    "QueueUrl",
+    "StoreUrl",
+    "load_plugin_settings",
+    "load_settings",
+)
+
+T = TypeVar("T")
 
 Profile = Annotated[
     str | None, typer.Option("--profile", help="The profile: memory, embedded (default) or production.")
@@ -63,7 +75,7 @@ def load_settings(
     """
     from kvcore.config import resolve
     from kvcore.extras import require_server
-    from kvcore.plugins import load_plugins
+    from kvcore.registry import load_plugins
 
     flags = dict(map(_parse_override, overrides or ()))
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}
@@ -71,6 +83,23 @@ def load_settings(
     resolved = resolve(plugins, file=config, flags=flags)  # first, because a missing driver names the exact extra
     require_server(resolved.settings.profile)
     return resolved, plugins
+
+
+def load_plugin_settings(struct: type[T], config: Path | None = None) -> T:
+    """Return the settings of a plugin, for its commands. `struct` is the class that its `kvcore_settings` returns.
+
+    They come from the environment and from the file `config`, which has the same default as the option `--config`.
+
+    Raises:
+        SettingsError: a setting is not valid, or the plugin is off.
+        PluginError: a plugin in the settings is not installed, or the server is not.
+    """
+    resolved, plugins = load_settings(None, config, None)
+    table = next((name for name, candidate in plugins.settings_classes.items() if candidate is struct), "<name>")
+    settings = resolved.plugins.get(table)
+    if not isinstance(settings, struct):
+        raise SettingsError(f"the configuration has no table [plugins.{table}]: add it, or name the file with --config")
+    return settings
 
 
 def _parse_override(text: str) -> tuple[str, str]:

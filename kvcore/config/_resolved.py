@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
 from kvcore.backends import Kind
-from kvcore.config._layers import leaves
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, AuthSettings, Settings
 from kvcore.decoding import convert
 from kvcore.errors import SettingsError
-from kvcore.plugins import KINDS, PluginRegistry
+from kvcore.registry import KINDS, PluginRegistry
 from kvcore.secret import HIDDEN, as_secret, redact_all
 
 __all__ = ("ResolvedSettings", "build")
@@ -26,9 +26,10 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
     Attributes:
         settings: The settings of the core.
         backends: The settings of the chosen backends, by kind.
-        sources: SettingPath each value comes from, by path.
+        sources: Where each value comes from, by path.
         authentication: The settings of the plugin that authenticates, if any.
         tracing: The settings of the plugin that exports spans, if any.
+        plugins: The tables in `[plugins]`, by name. A plugin that is off has none.
     """
 
     settings: Settings
@@ -36,6 +37,7 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
     sources: dict[str, str]
     authentication: msgspec.Struct | None = None
     tracing: msgspec.Struct | None = None
+    plugins: dict[str, msgspec.Struct] = {}
 
     def flatten(self) -> dict[str, Any]:
         """Return all settings by path, including those of the chosen plugins. Secrets are hidden."""
@@ -45,9 +47,10 @@ class ResolvedSettings(msgspec.Struct, frozen=True):
         if self.tracing is not None:
             tables["tracing", str(self.settings.tracing.exporter)] = self.tracing
         tables |= {(kind, getattr(self.settings, kind).backend): backend for kind, backend in self.backends.items()}
+        tables |= {("plugins", name): table for name, table in self.plugins.items()}
         values: dict[SettingPath, Any] = {}
         for path, table in tables.items():
-            values |= leaves(path, msgspec.to_builtins(table, enc_hook=str))
+            values |= _flatten(path, table)
         for path, value in values.items():
             if path[-1].endswith("username") and isinstance(value, str) and ":" in value:
                 values[path] = f"{value.partition(':')[0]}:{HIDDEN}"
@@ -68,7 +71,16 @@ def build(plugins: PluginRegistry, tree: Tree, sources: dict[str, str]) -> Resol
         sources,
         _authentication(plugins, tree, settings.auth),
         _tracing(plugins, tree, settings.tracing.exporter),
+        _plugin_tables(plugins, tree),
     )
+
+
+def _flatten(path: SettingPath, table: msgspec.Struct) -> Iterator[tuple[SettingPath, Any]]:
+    for name, value in msgspec.structs.asdict(table).items():
+        if isinstance(value, msgspec.Struct):
+            yield from _flatten((*path, name), value)
+        else:
+            yield (*path, name), msgspec.to_builtins(value, enc_hook=str)
 
 
 def _extract_core(tree: Tree) -> Tree:
@@ -77,6 +89,7 @@ def _extract_core(tree: Tree) -> Tree:
         if isinstance(table, dict)
         else table
         for name, table in tree.items()
+        if name != "plugins"
     }
 
 
@@ -108,6 +121,15 @@ def _tracing(plugins: PluginRegistry, tree: Tree, exporter: str | None) -> msgsp
     )
 
 
+def _plugin_tables(plugins: PluginRegistry, tree: Tree) -> dict[str, msgspec.Struct]:
+    """Return the settings of the plugins that have a table, or need none."""
+    return {
+        name: _convert_plugin_settings(tree, "plugins", name, struct, "or remove the table")
+        for name, struct in sorted(plugins.settings_classes.items())
+        if name in tree.get("plugins", {}) or not any(field.required for field in msgspec.structs.fields(struct))
+    }
+
+
 def _convert_plugin_settings(
     tree: Tree, table: str, name: str, struct: type[msgspec.Struct], reason: str
 ) -> msgspec.Struct:
@@ -115,4 +137,5 @@ def _convert_plugin_settings(
     try:
         return convert(tree.get(table, {}).get(name, {}), struct, dec_hook=as_secret)
     except msgspec.ValidationError as error:
-        raise SettingsError(f"{table}.{name}: {error}; set it, {reason}") from None
+        advice = f"; set it, {reason}" if "missing required field" in str(error) else ""
+        raise SettingsError(f"{table}.{name}: {error}{advice}") from None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from types import UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
@@ -9,10 +10,18 @@ import msgspec
 from msgspec import Meta
 
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, Settings
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 from kvcore.secret import Secret
 
-__all__ = ("SettingDescription", "SettingPath", "allows_type", "build_schema", "describe", "get_secret_path")
+__all__ = (
+    "SettingDescription",
+    "SettingPath",
+    "allows_type",
+    "build_schema",
+    "describe",
+    "get_member",
+    "get_secret_path",
+)
 
 SettingPath = tuple[str, ...]
 """The path of a setting as a tuple of names."""
@@ -37,7 +46,8 @@ def describe(plugins: PluginRegistry) -> list[SettingDescription]:
             for name, child in node.items():
                 walk((*path, name), child)
         else:
-            settings.append(SettingDescription(".".join(path), node.type, node.default, _description(node.type)))
+            default = node.default if node.default_factory is msgspec.NODEFAULT else node.default_factory()
+            settings.append(SettingDescription(".".join(path), node.type, default, _description(node.type)))
 
     walk((), build_schema(plugins))
     return settings
@@ -56,16 +66,32 @@ def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
                 tree[section][name] = _table(factory.settings)
             except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
                 plugins.mark_broken(factories.pop(name), f"the settings class of {name!r} is invalid: {error}")
+    tree["plugins"] = {name: _table(struct) for name, struct in sorted(plugins.settings_classes.items())}
     return tree
+
+
+def get_member(node: Any, name: str) -> Any:
+    """Return a table or a field in a part of the tree, or None. A field has members if it is a dict or a Struct."""
+    if isinstance(node, dict):
+        return node.get(name)
+    for option in _get_options(node.type):
+        if _is_struct(option):
+            return _table(option).get(name)
+        if option is Any or option is dict or get_origin(option) in (dict, Mapping):
+            item_type = (get_args(option) or (Any,))[-1]
+            if name.endswith(_FILE_SUFFIX) and allows_type(Secret, item_type):
+                item_type = str
+            return msgspec.structs.FieldInfo(name, name, item_type)
+    return None
 
 
 def get_secret_path(schema: dict[str, Any], path: SettingPath) -> SettingPath | None:
     """Return the path of the secret that a setting such as `password_file` belongs to, or None."""
     node: Any = schema
     for name in path[:-1]:
-        node = node[name]
+        node = get_member(node, name)
     secret = path[-1].removesuffix(_FILE_SUFFIX)
-    field = node.get(secret) if secret != path[-1] else None
+    field = get_member(node, secret) if secret != path[-1] else None
     return (
         (*path[:-1], secret)
         if isinstance(field, msgspec.structs.FieldInfo) and allows_type(Secret, field.type)
@@ -75,16 +101,24 @@ def get_secret_path(schema: dict[str, Any], path: SettingPath) -> SettingPath | 
 
 def allows_type(target: type, type_: Any) -> bool:
     """Return True if `type_` is `target`, or a union that contains it."""
-    options = get_args(type_) if get_origin(type_) in (Annotated, Union, UnionType) else ()
-    return type_ is target or any(allows_type(target, option) for option in options)
+    return any(option is target for option in _get_options(type_))
+
+
+def _get_options(type_: Any) -> list[Any]:
+    """Return the members of a union without their annotations, or the type alone."""
+    if get_origin(type_) not in (Annotated, Union, UnionType):
+        return [type_]
+    return [option for argument in get_args(type_) for option in _get_options(argument)]
+
+
+def _is_struct(type_: Any) -> bool:
+    return isinstance(type_, type) and issubclass(type_, msgspec.Struct)
 
 
 def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
     table: dict[str, Any] = {}
     for field in msgspec.structs.fields(struct):
-        table[field.name] = (
-            _table(field.type) if isinstance(field.type, type) and issubclass(field.type, msgspec.Struct) else field
-        )
+        table[field.name] = _table(field.type) if _is_struct(field.type) else field
         if allows_type(Secret, field.type):
             name = field.name + _FILE_SUFFIX
             annotation = Annotated[str | None, Meta(description=f"File with the value of `{field.name}`.")]

@@ -9,7 +9,7 @@ from kvcore.config._layers import SourcedValue
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_TOKENS, NO_CACHE, NO_QUEUE
 from kvcore.errors import SettingsError
-from kvcore.plugins import KINDS, PluginRegistry
+from kvcore.registry import KINDS, PluginRegistry
 
 __all__ = ("merge_layers",)
 

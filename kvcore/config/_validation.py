@@ -10,7 +10,7 @@ from kvcore.backends import Capability
 from kvcore.config._resolved import ResolvedSettings
 from kvcore.config.settings import NO_CACHE, NO_QUEUE, ORIGIN_RULE, Settings, is_origin
 from kvcore.errors import SettingsError
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 
 __all__ = ("check_conflicts", "check_cors_origins", "check_trusted_proxies")
 

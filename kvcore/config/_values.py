@@ -10,14 +10,15 @@ from typing import Any, get_args
 import msgspec
 
 from kvcore.config._layers import SourcedValue, leaves
-from kvcore.config._schema import SettingPath, allows_type, get_secret_path
+from kvcore.config._schema import SettingPath, allows_type, get_member, get_secret_path
 from kvcore.config._secret_files import FileSecret
 from kvcore.decoding import convert, json_decoder
 from kvcore.environment import get_variable_name
-from kvcore.errors import SettingsError
+from kvcore.errors import PluginError, SettingsError
+from kvcore.registry import PluginRegistry
 from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
 
-__all__ = ("convert_values", "drop_unknown_plugin_tables")
+__all__ = ("check_plugin_tables", "convert_values", "drop_unknown_plugin_tables")
 
 logger = logging.getLogger(__name__)
 
@@ -36,6 +37,20 @@ def drop_unknown_plugin_tables(
             )
             ignored.add((section, name))
     return {path: value for path, value in values.items() if path[:2] not in ignored}
+
+
+def check_plugin_tables(plugins: PluginRegistry, values: Mapping[SettingPath, SourcedValue]) -> None:
+    """Raise PluginError for a table in `[plugins]` that no plugin declares.
+
+    It is never ignored: the node would run without a check or an encryption that the operator has asked for.
+    """
+    for path, value in values.items():
+        if path[0] == "plugins" and len(path) > 1 and path[1] not in plugins.settings_classes:
+            message = (
+                f"plugins.{path[1]}: no plugin has this table (from {value.source}); install its plugin, or choose one"
+                f" of {_format_settings(plugins.settings_classes)}"
+            )
+            raise PluginError("; ".join([message, *map(str, plugins.broken)]))
 
 
 def convert_values(
@@ -63,21 +78,31 @@ def convert_values(
                 f"{content}, by {source}",
             )
         register_secrets(content)
-        if content != {}:
+        if content != {} or path[0] == "plugins":  # there, an empty table turns a plugin on, or is a value
             _put(tree, path, content)
-        sources[".".join(path)] = source
+        sources[".".join(_get_setting_path(schema, path))] = source
     return tree, sources
+
+
+def _get_setting_path(schema: dict[str, Any], path: SettingPath) -> SettingPath:
+    """Return the path of the setting that a value belongs to. A dict is one setting, however many members it has."""
+    node: Any = schema
+    for depth, name in enumerate(path):
+        if not isinstance(node, dict):
+            return path[:depth]
+        node = node[name]
+    return path
 
 
 def _convert(schema: dict[str, Any], path: SettingPath, value: SourcedValue) -> Any:
     node: Any = schema
     for depth, name in enumerate(path):
-        if not isinstance(node, dict) or name not in node:
+        if (member := get_member(node, name)) is None:
             hint = _suggest_setting(schema, path, path[depth], node if isinstance(node, dict) else {})
             raise SettingsError(
                 f"{'.'.join(path[: depth + 1])}: this setting does not exist; {hint} (from {value.source})"
             )
-        node = node[name]
+        node = member
     dotted = ".".join(path)
     if isinstance(node, dict):
         if value.raw == {}:
@@ -141,5 +166,7 @@ def _format_settings(names: Iterable[str]) -> str:
 
 def _put(tree: dict[str, Any], path: SettingPath, value: Any) -> None:
     for name in path[:-1]:
+        if isinstance(tree.get(name), msgspec.Struct):  # it was given as JSON, and now one member is replaced
+            tree[name] = msgspec.structs.asdict(tree[name])
         tree = tree.setdefault(name, {})
     tree[path[-1]] = value

@@ -12,7 +12,7 @@ from litestar import Controller, Litestar
 from litestar.openapi.config import OpenAPIConfig
 from litestar.types import ControllerRouterHandler
 
-from kvcore.config.settings import Settings
+from kvcore.config import ResolvedSettings
 from kvcore.errors import PluginError
 from kvcore.http.auth import AccessRule, build_authorizer
 from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers
@@ -37,7 +37,7 @@ from kvcore.http.routes.kv import JsonValueController, RawValueController
 from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, page_handlers
 from kvcore.http.routing import RouteTable
 from kvcore.node.runtime import Instance, Node, WorkerInstance
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 
 __all__ = ("build_app", "build_routes", "build_worker_app")
 
@@ -65,7 +65,7 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
 
     `is_mounted`: another server runs it, so `http.host` is not its address.
     """
-    app = build_routes(plugins, node.settings)
+    app = build_routes(plugins, node.resolved)
     plugin_paths = app.route_handler_method_map.keys() - _get_core_litestar().route_handler_method_map.keys()
     dependencies = {
         "node": node,
@@ -80,12 +80,14 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
     return _add_middleware(app, RouteTable(app, plugin_paths), node, dependencies, is_mounted=is_mounted)
 
 
-def build_routes(plugins: PluginRegistry, settings: Settings) -> Litestar:
+def build_routes(plugins: PluginRegistry, resolved: ResolvedSettings) -> Litestar:
     """Return a Litestar application with the routes of kvcore and of the plugins.
 
     If a route is invalid or its path is taken, its plugin is listed as broken, and all its routes are left out.
     """
-    routes = plugins.routes(settings)
+    routes: dict[str, list[ControllerRouterHandler]] = {}
+    for plugin, route in plugins.collect("kvcore_routes", resolved):
+        routes.setdefault(plugin, []).append(route)
     if not routes:
         return _get_core_litestar()
     with suppress(Exception):  # building is slow, so look for the faulty plugin only if there is one

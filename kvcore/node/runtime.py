@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -40,14 +39,12 @@ from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 from kvcore.secret import redact, redact_all
 from kvcore.tracing import Tracer
 from kvcore.wire.health import ComponentHealth, Health
 
 __all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker")
-
-logger = logging.getLogger(__name__)
 
 _CENTURY_MS: Final = 100 * 365 * 86_400_000
 """How far the clock may be wrong if no other node uses the store."""
@@ -240,7 +237,7 @@ async def open_node(
         if Capability.CHANGES in store.backend.capabilities:
             feed = Feed(settings, store, metrics, clock.now_ms)
             await stack.enter_async_context(run_task("change feed", feed.poll))
-        on_applied = _build_on_applied(resolved, plugins, feed)
+        on_applied = _build_on_applied(feed)
         service = KeyValueService(
             settings,
             clock=clock,
@@ -303,7 +300,6 @@ async def open_worker(
             store=tiers["store"],
             metrics=components.metrics,
             tuning=tuning,
-            on_applied=_build_on_applied(resolved, plugins),
         )
         instance = WorkerInstance(resolved, tag, components, worker)
         await _start_reporting(stack, instance)
@@ -384,20 +380,5 @@ async def _try_to_connect(store: Tier[Store]) -> None:
         await store.without_breaker().guarded_slow("now_ms", _IDENTITY_TIMEOUT_S, store.backend.now_ms)()
 
 
-def _build_on_applied(
-    resolved: ResolvedSettings, plugins: PluginRegistry, feed: Feed | None = None
-) -> Callable[[Sequence[Mutation]], None]:
-    callbacks: list[Callable[[Sequence[Mutation]], None]] = plugins.results(
-        "kvcore_applied", settings=resolved.settings
-    )
-
-    def on_applied(mutations: Sequence[Mutation]) -> None:
-        if feed is not None:
-            feed.wake()
-        for callback in callbacks:
-            try:
-                callback(mutations)
-            except (Exception, SystemExit):  # a bug in a plugin must not stop writes
-                logger.exception("a plugin failed in kvcore_applied")
-
-    return on_applied
+def _build_on_applied(feed: Feed | None) -> Callable[[Sequence[Mutation]], None]:
+    return lambda _: None if feed is None else feed.wake()

@@ -14,7 +14,7 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 from kvcore.asgi import Application
 from kvcore.config import resolve_mapping
 from kvcore.http.problems import problem
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 
 __all__ = ("BackgroundServer", "run_server")
 

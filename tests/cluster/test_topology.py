@@ -25,7 +25,7 @@ from kvcore.model import Entry, Mutation
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node
 from kvcore.node.service import ReadResult
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from kvcore.testing.waiting import eventually
 from kvcore_store_cockroach.store import PgwireStore
 from tests.support.fixtures import required

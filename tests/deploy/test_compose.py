@@ -16,7 +16,7 @@ import yaml
 
 from kvcore import __version__
 from kvcore.config import resolve
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "deploy/compose"

@@ -17,7 +17,7 @@ import yaml
 
 from deploy.servers.group import find_executable
 from kvcore.config import resolve
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.deploy.packages import MODELS, fetch_schema
 from tests.support.fixtures import required
 

@@ -17,7 +17,7 @@ from deploy.servers.group import find_executable
 from deploy.servers.ports import free_port
 from kvcore.config import resolve
 from kvcore.http.server.system import notify_ready
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.support.fixtures import required
 
 pytestmark = pytest.mark.slow

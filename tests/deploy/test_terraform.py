@@ -13,7 +13,7 @@ from typing import Any, Final
 import pytest
 
 from kvcore.config import resolve
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.deploy.packages import fetch
 from tests.deploy.terraform_schemas import providers
 

@@ -22,7 +22,7 @@ from kvcore.backends import Capability
 from kvcore.cli._app import app as kvctl_app
 from kvcore.config import describe, resolve
 from kvcore.node.metrics.families import Metrics
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.deploy.monitoring.monitoring import alerts
 
 ROOT = Path(__file__).parents[2]

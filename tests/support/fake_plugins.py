@@ -10,7 +10,7 @@ import msgspec
 
 from kvcore.backends import BackendFactory
 from kvcore.hookspecs import hookimpl
-from kvcore.plugins import PluginRegistry, load_plugins
+from kvcore.registry import PluginRegistry, load_plugins
 from tests.support.fakes import FakeCache, FakeQueue, FakeStore
 
 __all__ = ("FakePlugin", "FakeSettings", "Log", "fake_plugins")

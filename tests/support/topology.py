@@ -17,7 +17,7 @@ from deploy.servers.production import connection_settings, migrate
 from deploy.servers.service import Flags, SettingValue
 from kvcore.backends import Queue
 from kvcore.config import resolve
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 
 __all__ = ("SETTINGS", "Topology", "build_proxy")
 

@@ -19,7 +19,7 @@ from kvcore.client import Client
 from kvcore.config import resolve_mapping
 from kvcore.errors import RequestError, SettingsError
 from kvcore.hookspecs import hookimpl
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.support.mounted import mount, serve
 
 TOKEN = new_token()

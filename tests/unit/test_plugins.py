@@ -10,17 +10,20 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import msgspec
 import pytest
 import typer
 from litestar import Router
 
+from kvcore import plugin as public
 from kvcore.access import AuthenticatorFactory
 from kvcore.backends import BackendFactory, LazyImport
 from kvcore.config import resolve
 from kvcore.errors import PluginError, SettingsError
 from kvcore.hookspecs import hookimpl
+from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
-from kvcore.plugins import GROUP, PluginRegistry, load_plugins
+from kvcore.registry import GROUP, PluginRegistry, load_plugins
 from kvcore.tracing import TracerFactory
 from tests.support.fake_plugins import FakeSettings, fake_plugins
 
@@ -72,7 +75,7 @@ RESULTS: dict[str, Callable[[str], Any]] = {
     "kvcore_tracers": lambda name: [TracerFactory(name=name, settings=FakeSettings, open=OPEN)],
     "kvcore_routes": lambda name: [Router(name, route_handlers=[])],
     "kvcore_commands": lambda name: [typer.Typer(name=name)],
-    "kvcore_applied": lambda name: lambda mutations: None,
+    "kvcore_settings": lambda name: msgspec.defstruct(name, []),
 }
 every_hook = pytest.mark.parametrize("hook", RESULTS)
 
@@ -109,7 +112,7 @@ def test_a_wrapper_sees_all_results_in_order_and_can_change_them(hook: str, styl
         last=implement(hook, lambda: last, trylast=True),
     )
     seen.clear()
-    assert plugins.results(hook, settings=None) == [last, added]
+    assert plugins.results(hook, settings=None, plugin_settings=None) == [last, added]
     assert len(plugins.listing()) == 5
     assert (seen, plugins.broken) == ([[first, middle, last]], [])
 
@@ -160,7 +163,7 @@ def test_a_faulty_implementation_is_named_and_the_other_results_stay(hook: str) 
     result = RESULTS[hook]("a")
     for function, options in [*faults, (_returns_nothing, {"wrapper": True})]:
         plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function, **options))
-        assert plugins.results(hook, settings=None) == [result], function
+        assert plugins.results(hook, settings=None, plugin_settings=None) == [result], function
         assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)], function
 
 
@@ -211,21 +214,29 @@ async def test_a_node_calls_each_hook_once_and_logs_broken_plugins(caplog: pytes
     """A hook gets the settings, and a parameter of its own keeps its default."""
     calls: list[object] = []
     good = plugin(
-        kvcore_stores=lambda own=1: calls.append(own), kvcore_applied=lambda settings=None: calls.append(settings)
+        kvcore_stores=lambda own=1: calls.append(own), kvcore_routes=lambda settings=None: calls.append(settings)
     )
-    plugins = load_plugins(extra=[("good", good), ("bad", plugin(kvcore_caches=bug, kvcore_applied=bug))])
+    plugins = load_plugins(extra=[("good", good), ("bad", plugin(kvcore_caches=bug, kvcore_routes=bug))])
     resolved = resolve(plugins, environment={"KVCORE_PROFILE": "memory"})
-    async with open_node(resolved, plugins):
+    async with open_node(resolved, plugins) as node:
+        build_app(node, plugins)
         assert calls == [1, resolved.settings]
     assert caplog.text.count("the plugin 'bad'") == 2
 
 
 def test_installed_plugins_import_no_drivers() -> None:
     """The drivers of the production profile would add 30 MB to every embedded node."""
-    code = "import sys, kvcore.plugins as p; p.load_plugins().listing(); print(*sys.modules)"
+    code = "import sys, kvcore.registry as p; p.load_plugins().listing(); print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "kvcore_cache_redis" in modules
     assert not {"aio_pika", "cryptography", "opentelemetry", "psycopg", "redis"} & set(modules)
+    assert not {"litestar", "prometheus_client", "typer"} & set(modules)
+
+
+def test_the_public_module_has_each_name_that_it_lists() -> None:
+    """Some are imported only on demand."""
+    assert [name for name in public.__all__ if not hasattr(public, name)] == []
+    assert not hasattr(public, "unknown")
 
 
 def test_a_missing_driver_is_reported_when_its_backend_is_chosen() -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from kvcore.reloading import ReloadedFile, reload_all
 from kvcore.secret import Secret, redact
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from kvcore.hookspecs import hookimpl
-from kvcore.model import Mutation
+from kvcore.plugin import hookimpl
 
 __all__ = ("Audit", "plugin")
 
@@ -19,21 +18,11 @@ class Audit:
         self._latest: deque[dict[str, str]] = deque(maxlen=size)
 
     @hookimpl
-    def kvcore_applied(self) -> Callable[[Sequence[Mutation]], None]:
-        """Register a callback for applied mutations."""
-        return self._record
-
-    @hookimpl
     def kvcore_routes(self) -> Sequence[Any]:
         """Add the routes below `/audit`."""
         from kvcore_audit.routes import build_router  # noqa: PLC0415 - only a node needs Litestar
 
         return [build_router(self._latest)]
-
-    def _record(self, mutations: Sequence[Mutation]) -> None:
-        for mutation in mutations:
-            operation = "delete" if mutation.entry.value is None else "put"
-            self._latest.append({"operation": operation, "key": mutation.key, "version": mutation.version})
 
 
 plugin = Audit()

@@ -10,9 +10,7 @@ from litestar.exceptions import HTTPException
 from litestar.params import FromQuery
 from litestar.serialization import encode_json
 
-from kvcore.access import Grant
-from kvcore.errors import KvcoreError
-from kvcore.node.service import KeyValueService, Write
+from kvcore.plugin import Grant, KeyValueService, KvcoreError, Write
 
 __all__ = ("build_router",)
 

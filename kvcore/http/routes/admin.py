@@ -28,7 +28,7 @@ from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
 from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService, RestoreStatus
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 from kvcore.validation.entries import parse_embedded_value
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json

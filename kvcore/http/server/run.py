@@ -29,7 +29,7 @@ from kvcore.http.server.tls import HttpsProtocol, load_tls
 from kvcore.http.server.uvicorn_adapter import UvicornServer
 from kvcore.logs import announce, set_node_name
 from kvcore.node.runtime import Instance, Node, WorkerInstance, open_node, open_worker
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 from kvcore.reloading import ReloadedFiles, reload_all
 from kvcore.signals import signal_handler
 

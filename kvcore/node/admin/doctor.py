@@ -15,7 +15,7 @@ import msgspec
 from kvcore.backends import Diagnosis, Finding, Kind
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 
 __all__ = ("TierFindings", "clock_findings", "examine")
 

@@ -81,7 +81,7 @@ def _get_version(mutation: Mutation) -> Version:
 
 
 class WriteObserver:
-    """Counts and logs what a store did with mutations, and passes the applied ones to plugins.
+    """Counts and logs what a store did with mutations, and passes on the applied ones.
 
     Args:
         metrics: The counters.

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvcore.access import AuthenticatorFactory
-from kvcore.backends import LazyImport
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import AuthenticatorFactory, LazyImport, hookimpl
 from kvcore_auth_jwt.settings import JwtSettings
 
 __all__ = ("FACTORY", "JwtSettings", "kvcore_authenticate")

@@ -13,9 +13,7 @@ from typing import Any, Final, get_args
 import jwt
 import msgspec
 
-from kvcore.access import Grant, Scope
-from kvcore.errors import SettingsError
-from kvcore.reloading import ReloadedFile
+from kvcore.plugin import Grant, ReloadedFile, Scope, SettingsError
 from kvcore_auth_jwt.keyset import KeySet, build_key_parser
 from kvcore_auth_jwt.settings import JwtSettings
 

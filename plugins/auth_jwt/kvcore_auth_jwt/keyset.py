@@ -9,7 +9,7 @@ from typing import Any, Final
 import jwt
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from kvcore.errors import SettingsError
+from kvcore.plugin import SettingsError
 
 __all__ = ("KeySet", "build_key_parser")
 

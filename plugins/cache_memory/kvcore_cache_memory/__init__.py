@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvcore.backends import BackendFactory, Cache
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Cache, hookimpl
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings, open_cache
 
 __all__ = ("FACTORY", "MemoryCache", "MemoryCacheSettings")

@@ -11,20 +11,23 @@ from typing import Annotated, ClassVar, Final
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import (
+from kvcore.plugin import (
+    ZERO,
     AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
     Capability,
     Checkpoint,
+    Entry,
     InstallRequest,
     RefreshRequest,
+    Reservation,
     ReserveRequest,
+    Slot,
+    Version,
     slots,
 )
-from kvcore.backends.slots import Reservation, Slot
-from kvcore.model import ZERO, Entry, Version
 
 __all__ = ("MemoryCache", "MemoryCacheSettings", "open_cache")
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import BackendFactory, Cache, Capability, LazyImport
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Cache, Capability, LazyImport, hookimpl
 from kvcore_cache_redis.settings import RedisSettings
 
 __all__ = ("CAPABILITIES", "RedisSettings", "kvcore_caches")

@@ -15,28 +15,30 @@ from typing import Any, ClassVar, Final, TypeVar
 import msgspec
 from redis import exceptions
 
-from kvcore.backends import (
+from kvcore.plugin import (
     MAX_READ_BYTES,
+    ZERO,
     AcceptedWrites,
     Cache,
     CachePage,
     CacheStats,
     Capability,
     Checkpoint,
+    Entry,
     IdentityTracker,
     InstallRequest,
     PoolStats,
     ReadCounts,
     RefreshRequest,
     Reports,
+    Reservation,
     ReserveRequest,
     SavedReport,
     ServerState,
     Status,
+    Version,
+    msgpack_decoder,
 )
-from kvcore.backends.slots import Reservation
-from kvcore.decoding import msgpack_decoder
-from kvcore.model import ZERO, Entry, Version
 from kvcore_cache_redis import CAPABILITIES
 from kvcore_cache_redis.errors import translate_errors
 from kvcore_cache_redis.failover import MasterMonitor

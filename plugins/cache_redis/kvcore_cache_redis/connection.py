@@ -12,9 +12,7 @@ from redis.asyncio import ConnectionPool, Redis
 from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.credentials import CredentialProvider
 
-from kvcore.errors import SettingsError
-from kvcore.reloading import ReloadedFiles
-from kvcore.secret import Secret
+from kvcore.plugin import ReloadedFiles, Secret, SettingsError
 from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address, RedisSettings
 

@@ -10,8 +10,7 @@ from typing import Any, Literal
 from redis import exceptions
 from redis.asyncio import Redis
 
-from kvcore.backends import Diagnosis, Finding
-from kvcore.errors import SettingsError
+from kvcore.plugin import Diagnosis, Finding, SettingsError
 from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS, describe, explain, is_forbidden
 from kvcore_cache_redis.master import check_commands

@@ -10,7 +10,7 @@ from typing import Final
 
 from redis import exceptions
 
-from kvcore.errors import FailureOutcome, UnavailableError
+from kvcore.plugin import FailureOutcome, UnavailableError
 
 __all__ = ("DRIVER_ERRORS", "describe", "explain", "is_cluster", "is_forbidden", "is_timeout", "translate_errors")
 

@@ -21,8 +21,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from kvcore.backends import STORE_UNKNOWN, IdentityTracker
-from kvcore.errors import UnavailableError
+from kvcore.plugin import STORE_UNKNOWN, IdentityTracker, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import is_cluster, is_forbidden, is_timeout, translate_errors
 from kvcore_cache_redis.master import CHECK_VALID_S, Master

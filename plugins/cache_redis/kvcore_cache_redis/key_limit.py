@@ -13,7 +13,7 @@ import time
 from collections import Counter
 from typing import Final
 
-from kvcore.errors import UnavailableError
+from kvcore.plugin import UnavailableError
 from kvcore_cache_redis.failover import MasterMonitor
 from kvcore_cache_redis.master import Master, Script
 

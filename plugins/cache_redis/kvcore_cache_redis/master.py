@@ -31,8 +31,7 @@ from redis import exceptions
 from redis.asyncio import Redis
 from redis.asyncio.connection import Connection
 
-from kvcore.backends import IdentityTracker, StoreIdentity
-from kvcore.errors import UnavailableError
+from kvcore.plugin import IdentityTracker, StoreIdentity, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
 from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings

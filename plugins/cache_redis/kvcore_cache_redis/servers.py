@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from redis import exceptions
 from redis.asyncio import Redis
 
-from kvcore.backends import ServerState
+from kvcore.plugin import ServerState
 from kvcore_cache_redis.connection import Connector, close
 from kvcore_cache_redis.errors import DRIVER_ERRORS, explain
 from kvcore_cache_redis.settings import Address, RedisSettings

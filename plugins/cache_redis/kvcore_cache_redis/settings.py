@@ -10,8 +10,7 @@ from urllib.parse import urlsplit
 import msgspec
 from msgspec import Meta
 
-from kvcore.errors import SettingsError
-from kvcore.secret import Secret
+from kvcore.plugin import Secret, SettingsError
 
 __all__ = ("Address", "RedisSettings", "RedisUrl")
 

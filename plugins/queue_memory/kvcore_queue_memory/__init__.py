@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvcore.backends import BackendFactory, Queue
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Queue, hookimpl
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings, open_queue
 
 __all__ = ("FACTORY", "MemoryQueue", "MemoryQueueSettings")

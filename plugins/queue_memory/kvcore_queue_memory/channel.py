@@ -6,9 +6,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable, Sequence
 
-from kvcore.backends import Message, oldest_write_ms
-from kvcore.errors import UnavailableError
-from kvcore.model import ApplyResult, ApplyStatus, Mutation
+from kvcore.plugin import ApplyResult, ApplyStatus, Message, Mutation, UnavailableError, oldest_write_ms
 
 __all__ = ("ChannelQueue", "MemoryConsumer", "PendingMessage")
 

@@ -11,9 +11,19 @@ from typing import Annotated, ClassVar, get_args
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import Capability, Channel, DeadLetter, DeadLetters, Delivery, Probes, Queue, QueueStats
-from kvcore.errors import OverloadedError, UnavailableError
-from kvcore.model import Mutation
+from kvcore.plugin import (
+    Capability,
+    Channel,
+    DeadLetter,
+    DeadLetters,
+    Delivery,
+    Mutation,
+    OverloadedError,
+    Probes,
+    Queue,
+    QueueStats,
+    UnavailableError,
+)
 from kvcore_queue_memory.channel import ChannelQueue, MemoryConsumer, PendingMessage
 
 __all__ = ("MemoryQueue", "MemoryQueueSettings", "open_queue")

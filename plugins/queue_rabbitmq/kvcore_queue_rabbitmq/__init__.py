@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import BackendFactory, Capability, LazyImport, Queue
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Capability, LazyImport, Queue, hookimpl
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
 __all__ = ("CAPABILITIES", "FACTORY", "RabbitSettings", "kvcore_queues")

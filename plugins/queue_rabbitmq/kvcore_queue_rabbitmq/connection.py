@@ -15,7 +15,7 @@ from aiormq.abc import AbstractConnection as Driver
 from aiormq.connection import TransportFactory
 from yarl import URL
 
-from kvcore.errors import FailureOutcome, SettingsError, UnavailableError
+from kvcore.plugin import FailureOutcome, SettingsError, UnavailableError
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 

@@ -19,10 +19,7 @@ from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMess
 from aiormq.abc import AbstractChannel as DriverChannel
 from aiormq.abc import DeliveredMessage
 
-from kvcore.backends import Channel, Message, oldest_write_ms
-from kvcore.decoding import msgpack_decoder
-from kvcore.errors import UnavailableError
-from kvcore.model import ApplyResult, ApplyStatus
+from kvcore.plugin import ApplyResult, ApplyStatus, Channel, Message, UnavailableError, msgpack_decoder, oldest_write_ms
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack

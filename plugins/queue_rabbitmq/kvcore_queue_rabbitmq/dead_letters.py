@@ -12,9 +12,7 @@ from aio_pika.abc import AbstractIncomingMessage
 from msgspec import DecodeError
 from msgspec.structs import replace
 
-from kvcore.backends import DeadLetter
-from kvcore.errors import UnavailableError
-from kvcore.model import ZERO, Entry, Mutation
+from kvcore.plugin import ZERO, DeadLetter, Entry, Mutation, UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack, unpack

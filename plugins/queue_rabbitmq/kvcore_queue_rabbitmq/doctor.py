@@ -14,8 +14,7 @@ from aio_pika.abc import AbstractQueue
 from aio_pika.exceptions import ChannelNotFoundEntity, DeliveryError, ProbableAuthenticationError
 from aiormq.exceptions import ChannelAccessRefused
 
-from kvcore.backends import Diagnosis, Finding
-from kvcore.errors import OverloadedError, SettingsError, UnavailableError
+from kvcore.plugin import Diagnosis, Finding, OverloadedError, SettingsError, UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import UnackedCounter
 from kvcore_queue_rabbitmq.errors import NO_ACCESS, translate_errors

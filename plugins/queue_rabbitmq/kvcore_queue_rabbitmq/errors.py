@@ -8,7 +8,7 @@ from typing import Final
 
 from aio_pika.exceptions import CONNECTION_EXCEPTIONS
 
-from kvcore.errors import FailureOutcome, UnavailableError
+from kvcore.plugin import FailureOutcome, UnavailableError
 
 __all__ = ("NO_ACCESS", "translate_errors")
 

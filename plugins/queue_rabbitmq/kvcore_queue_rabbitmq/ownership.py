@@ -15,8 +15,7 @@ from aio_pika import ExchangeType
 from aio_pika.abc import AbstractChannel
 from aio_pika.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
 
-from kvcore.backends import STORE_UNKNOWN, IdentityTracker
-from kvcore.errors import UnavailableError
+from kvcore.plugin import STORE_UNKNOWN, IdentityTracker, UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, tls_context
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings

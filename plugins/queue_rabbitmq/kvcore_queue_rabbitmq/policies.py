@@ -19,7 +19,7 @@ from typing import Final
 
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 
-from kvcore.errors import UnavailableError
+from kvcore.plugin import UnavailableError
 from kvcore_queue_rabbitmq.connection import RabbitConnection
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import REASON_HEADER, REMOVED_HEADER, Publisher, pack

@@ -20,9 +20,7 @@ from aio_pika.exceptions import DeliveryError, PublishError
 from msgspec import DecodeError
 from msgspec.msgpack import Encoder
 
-from kvcore.decoding import msgpack_decoder
-from kvcore.errors import FailureOutcome, OverloadedError, UnavailableError
-from kvcore.model import Mutation
+from kvcore.plugin import FailureOutcome, Mutation, OverloadedError, UnavailableError, msgpack_decoder
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings

@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import ClassVar, Final, NamedTuple, TypeVar, get_args
 
-from kvcore.backends import (
+from kvcore.plugin import (
     STORE_UNKNOWN,
     Capability,
     Channel,
@@ -20,16 +20,16 @@ from kvcore.backends import (
     DeadLetters,
     Delivery,
     IdentityTracker,
+    Mutation,
     PoolStats,
     Probes,
     Queue,
     QueueStats,
+    ReloadedFiles,
     ServerState,
     Status,
+    UnavailableError,
 )
-from kvcore.errors import UnavailableError
-from kvcore.model import Mutation
-from kvcore.reloading import ReloadedFiles
 from kvcore_queue_rabbitmq import CAPABILITIES
 from kvcore_queue_rabbitmq.connection import RabbitConnection, connect, in_background, tls_context
 from kvcore_queue_rabbitmq.consumer import RabbitConsumer, UnackedCounter

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 
-from kvcore.backends import ServerState
-from kvcore.errors import UnavailableError
+from kvcore.plugin import ServerState, UnavailableError
 from kvcore_queue_rabbitmq.connection import connect
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 

@@ -9,9 +9,7 @@ from urllib.parse import unquote
 import msgspec
 from msgspec import Meta
 
-from kvcore.backends import Channel
-from kvcore.errors import SettingsError
-from kvcore.secret import Secret
+from kvcore.plugin import Channel, Secret, SettingsError
 
 __all__ = ("Arguments", "RabbitSettings")
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from kvcore.backends import BackendFactory, Capability, LazyImport, Store
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Capability, LazyImport, Store, hookimpl
 from kvcore_store_cockroach.settings import CockroachSettings, PostgresSettings
 
 __all__ = ("CAPABILITIES", "CockroachSettings", "PostgresSettings", "kvcore_stores")

@@ -19,8 +19,16 @@ from typing import Any, Final, TypeVar
 
 from psycopg.types.numeric import Int8
 
-from kvcore.errors import UnavailableError
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
+from kvcore.plugin import (
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
+    Entry,
+    Mutation,
+    UnavailableError,
+    evaluate_mutation,
+    version_ms,
+)
 from kvcore_store_cockroach.pool import Database
 from kvcore_store_cockroach.sql import ByteaArray, Int8Array, TextArray
 

@@ -21,7 +21,7 @@ from psycopg.pq import ExecStatus, TransactionStatus
 from psycopg.rows import TupleRow
 from psycopg.sql import SQL, Identifier
 
-from kvcore.backends import MAX_KEY_BYTES, Limits, StoreIdentity
+from kvcore.plugin import MAX_KEY_BYTES, Limits, StoreIdentity
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, format_error, unavailable
 from kvcore_store_cockroach.settings import PgwireSettings
 from kvcore_store_cockroach.sql import ADAPTERS, statement

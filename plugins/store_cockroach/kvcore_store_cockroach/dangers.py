@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvcore.backends import Finding
+from kvcore.plugin import Finding
 from kvcore_store_cockroach.settings import PgwireSettings
 
 __all__ = ("describe_dangers",)

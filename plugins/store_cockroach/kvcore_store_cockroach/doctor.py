@@ -12,8 +12,7 @@ import psycopg
 from msgspec.structs import replace
 from psycopg.sql import Identifier
 
-from kvcore.backends import Diagnosis, Finding, IdentityTracker
-from kvcore.errors import SettingsError
+from kvcore.plugin import Diagnosis, Finding, IdentityTracker, SettingsError
 from kvcore_store_cockroach.connection import Connection, Server, connect
 from kvcore_store_cockroach.dangers import describe_dangers
 from kvcore_store_cockroach.errors import NO_FREE_CONNECTION, StandbyError, classify_error

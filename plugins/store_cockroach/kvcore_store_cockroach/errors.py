@@ -15,7 +15,7 @@ import msgspec
 import psycopg
 from psycopg_pool import TooManyRequests
 
-from kvcore.errors import OverloadedError, UnavailableError
+from kvcore.plugin import OverloadedError, UnavailableError
 
 __all__ = (
     "NO_FREE_CONNECTION",

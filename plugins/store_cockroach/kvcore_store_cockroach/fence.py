@@ -5,9 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from kvcore.backoff import exponential_delays
-from kvcore.errors import ClockSkewError, UnavailableError
-from kvcore.model import Version, version_ms
+from kvcore.plugin import ClockSkewError, UnavailableError, Version, exponential_delays, version_ms
 from kvcore_store_cockroach.pool import Database
 
 __all__ = ("fence",)

@@ -27,9 +27,15 @@ from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 from psycopg_pool import AsyncConnectionPool
 
-from kvcore.backends import IdentityTracker, PoolStats, ServerState
-from kvcore.backoff import exponential_delays
-from kvcore.errors import ReadOnlyError, RejectedError, UnavailableError
+from kvcore.plugin import (
+    IdentityTracker,
+    PoolStats,
+    ReadOnlyError,
+    RejectedError,
+    ServerState,
+    UnavailableError,
+    exponential_delays,
+)
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_any
 from kvcore_store_cockroach.errors import Retry, WrongServerError, classify_error, translate_errors, unavailable
 from kvcore_store_cockroach.servers import Servers

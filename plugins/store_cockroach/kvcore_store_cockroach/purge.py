@@ -9,8 +9,7 @@ from typing import Any, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import PurgeResult
-from kvcore.model import ZERO, Version, version_at, version_ms
+from kvcore.plugin import ZERO, PurgeResult, Version, version_at, version_ms
 from kvcore_store_cockroach.pool import Database
 
 __all__ = ("Purger",)

@@ -13,7 +13,7 @@ from typing import Any, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import MAX_READ_BYTES, KeyMetadata, KeyRange, ScanPage
+from kvcore.plugin import MAX_READ_BYTES, KeyMetadata, KeyRange, ScanPage
 from kvcore_store_cockroach.pool import Database
 
 __all__ = ("scan",)

@@ -24,8 +24,7 @@ from typing import Final, LiteralString
 import psycopg
 from psycopg.sql import SQL, Identifier
 
-from kvcore.backends import may_use_schema, read_oldest_version
-from kvcore.errors import UnavailableError
+from kvcore.plugin import UnavailableError, may_use_schema, read_oldest_version
 from kvcore_store_cockroach import sql
 from kvcore_store_cockroach.connection import Connection, Server, connect_to_primaries
 from kvcore_store_cockroach.errors import DevelopmentSchemaError, classify_error, format_error

@@ -18,8 +18,7 @@ import psycopg
 from msgspec.structs import replace
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import IdentityTracker, ServerState, StoreIdentity, derive_store_id
-from kvcore.errors import UnavailableError
+from kvcore.plugin import IdentityTracker, ServerState, StoreIdentity, UnavailableError, derive_store_id
 from kvcore_store_cockroach.connection import Connection, connect, connect_to_primaries, time_limit
 from kvcore_store_cockroach.errors import StandbyError, WrongServerError, classify_error, format_error
 from kvcore_store_cockroach.schema import check

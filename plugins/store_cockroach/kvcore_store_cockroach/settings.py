@@ -7,7 +7,7 @@ from typing import Annotated, ClassVar, Literal
 import msgspec
 from msgspec import Meta
 
-from kvcore.secret import Secret
+from kvcore.plugin import Secret
 
 __all__ = ("CockroachSettings", "PgwireSettings", "PostgresSettings")
 

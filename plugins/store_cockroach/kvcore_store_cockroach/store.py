@@ -10,16 +10,19 @@ from typing import ClassVar, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import (
+from kvcore.plugin import (
     MAX_READ_BYTES,
+    ApplyResult,
     Capability,
     ChangeRecord,
     ChangeRecordHeader,
     Commit,
+    Entry,
     HighWatermarks,
     IdentityTracker,
     KeyRange,
     Limits,
+    Mutation,
     PoolStats,
     PurgeResult,
     RecordId,
@@ -30,8 +33,8 @@ from kvcore.backends import (
     Status,
     Store,
     Transaction,
+    Version,
 )
-from kvcore.model import ApplyResult, Entry, Mutation, Version
 from kvcore_store_cockroach import CAPABILITIES
 from kvcore_store_cockroach.apply import BatchWriter
 from kvcore_store_cockroach.connection import INITIAL_LIMITS, Server

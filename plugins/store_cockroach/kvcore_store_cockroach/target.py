@@ -16,7 +16,7 @@ import msgspec
 import psycopg
 from psycopg.conninfo import conninfo_to_dict
 
-from kvcore.errors import SettingsError
+from kvcore.plugin import SettingsError
 from kvcore_store_cockroach.settings import CockroachSettings, PgwireSettings, PostgresSettings
 
 __all__ = ("ServerAddress", "Target")

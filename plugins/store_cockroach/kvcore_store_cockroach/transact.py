@@ -13,9 +13,7 @@ from typing import Any, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.backends import Commit, Snapshot, Transaction
-from kvcore.errors import RejectedError, UnavailableError
-from kvcore.model import ZERO, Entry
+from kvcore.plugin import ZERO, Commit, Entry, RejectedError, Snapshot, Transaction, UnavailableError
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.pool import Database

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from kvcore.backends import BackendFactory, Store
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Store, hookimpl
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings, open_store
 
 __all__ = ("FACTORY", "MemoryStore", "MemoryStoreSettings")

@@ -6,7 +6,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Iterator
 from typing import Final
 
-from kvcore.backends import KeyRange
+from kvcore.plugin import KeyRange
 
 __all__ = ("SortedKeys",)
 

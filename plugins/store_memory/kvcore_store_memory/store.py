@@ -12,33 +12,31 @@ from typing import ClassVar, Final
 
 import msgspec
 
-from kvcore.backends import (
+from kvcore.plugin import (
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
     Capability,
     ChangeLog,
     ChangeRecord,
     ChangeRecordHeader,
     Commit,
+    Entry,
     Fences,
     HighWatermarks,
     KeyMetadata,
     KeyRange,
     Listing,
+    Mutation,
     PurgeResult,
     RecordId,
+    RejectedError,
     ScanPage,
     Snapshot,
     Store,
     Transaction,
-    build_change_record,
-)
-from kvcore.errors import RejectedError
-from kvcore.model import (
-    ZERO,
-    ApplyResult,
-    ApplyStatus,
-    Entry,
-    Mutation,
     Version,
+    build_change_record,
     evaluate_mutation,
     version_at,
     version_ms,

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from kvcore.backends import BackendFactory, Capability, LazyImport, Store
-from kvcore.hookspecs import hookimpl
+from kvcore.plugin import BackendFactory, Capability, LazyImport, Store, hookimpl
 from kvcore_store_sqlite.settings import SqliteSettings
 
 if TYPE_CHECKING:

@@ -8,8 +8,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from kvcore.backends import ChangeRecord, ChangeRecordHeader
-from kvcore.decoding import json_decoder
+from kvcore.plugin import ChangeRecord, ChangeRecordHeader, json_decoder
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("append", "read_header", "read_record", "shorten")

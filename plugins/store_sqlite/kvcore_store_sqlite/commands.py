@@ -7,8 +7,7 @@ from typing import Annotated
 
 import typer
 
-from kvcore.backends import LazyImport
-from kvcore.cli.settings import ConfigFile
+from kvcore.plugin import ConfigFile, LazyImport
 
 __all__ = ("commands",)
 

@@ -11,7 +11,7 @@ from typing import Final
 
 import apsw
 
-from kvcore.errors import ReadOnlyError
+from kvcore.plugin import ReadOnlyError
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import lock, open_locked, path_error
 from kvcore_store_sqlite.open_files import OpenFiles

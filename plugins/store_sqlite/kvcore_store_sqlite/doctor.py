@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvcore.backends import Diagnosis, Finding
-from kvcore.errors import DiskFullError, KvcoreError
+from kvcore.plugin import Diagnosis, DiskFullError, Finding, KvcoreError
 from kvcore_store_sqlite.locking import InUseError
 from kvcore_store_sqlite.migrate import pending_migrations
 from kvcore_store_sqlite.schema import DevelopmentDatabaseError

@@ -8,7 +8,7 @@ from typing import Final
 
 import apsw
 
-from kvcore.errors import DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
+from kvcore.plugin import DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
 
 __all__ = ("describe_error", "disk_full", "read_only", "translate_errors", "translate_write_errors", "unavailable")
 

@@ -7,7 +7,7 @@ from os.path import commonprefix
 
 import apsw
 
-from kvcore.model import ZERO, Version
+from kvcore.plugin import ZERO, Version
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("find_fences",)

@@ -19,7 +19,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvcore.errors import SettingsError
+from kvcore.plugin import SettingsError
 
 __all__ = ("InUseError", "lock", "open_locked", "path_error")
 

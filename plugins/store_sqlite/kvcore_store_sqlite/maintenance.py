@@ -13,8 +13,7 @@ import apsw
 import msgspec
 import typer
 
-from kvcore.cli.settings import load_settings
-from kvcore.errors import KvcoreError, SettingsError
+from kvcore.plugin import KvcoreError, SettingsError, load_settings
 from kvcore_store_sqlite.database import connect, make_folder, read_schema_version
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import InUseError, open_locked

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import apsw
 
-from kvcore.backends import IdentityTracker
+from kvcore.plugin import IdentityTracker
 from kvcore_store_sqlite.database import DatabaseFile, read_schema_version
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import InUseError, open_locked, path_error

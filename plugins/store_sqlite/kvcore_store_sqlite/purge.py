@@ -6,8 +6,7 @@ from typing import Final
 
 import apsw
 
-from kvcore.backends import MAX_KEY_BYTES, PurgeResult
-from kvcore.decoding import json_decoder
+from kvcore.plugin import MAX_KEY_BYTES, PurgeResult, json_decoder
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.rows import ENTRIES, LONG_ENTRIES, TABLES
 from kvcore_store_sqlite.sql import statement

@@ -13,8 +13,7 @@ from typing import Final
 
 import apsw
 
-from kvcore.backends import MAX_KEY_BYTES, MAX_READ_BYTES
-from kvcore.model import Entry, Mutation, Version
+from kvcore.plugin import MAX_KEY_BYTES, MAX_READ_BYTES, Entry, Mutation, Version
 from kvcore_store_sqlite.sql import statement
 
 __all__ = ("ENTRIES", "LONG_ENTRIES", "TABLES", "iterate", "put", "read", "read_metadata", "write")

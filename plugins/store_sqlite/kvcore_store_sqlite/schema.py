@@ -9,8 +9,7 @@ from typing import Final
 
 import apsw
 
-from kvcore.backends import StoreIdentity, derive_store_id, may_use_schema, read_oldest_version
-from kvcore.errors import SettingsError
+from kvcore.plugin import SettingsError, StoreIdentity, derive_store_id, may_use_schema, read_oldest_version
 from kvcore_store_sqlite.locking import path_error
 from kvcore_store_sqlite.sql import migrations
 

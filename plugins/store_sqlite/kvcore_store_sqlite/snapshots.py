@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import apsw
 
-from kvcore.backends import Commit, Snapshot, Transaction, build_change_record
-from kvcore.model import ZERO, Entry
+from kvcore.plugin import ZERO, Commit, Entry, Snapshot, Transaction, build_change_record
 from kvcore_store_sqlite import changelog, rows
 from kvcore_store_sqlite.fences import find_fences
 from kvcore_store_sqlite.sql import statement

@@ -20,33 +20,33 @@ from typing import ClassVar, Final
 
 import apsw
 
-from kvcore.backends import (
+from kvcore.plugin import (
     MAX_KEY_BYTES,
+    ZERO,
+    ApplyResult,
+    ApplyStatus,
     Capability,
     ChangeRecord,
     ChangeRecordHeader,
     Commit,
+    DiskFullError,
+    Entry,
     HighWatermarks,
     IdentityTracker,
     KeyMetadata,
     KeyRange,
+    Limits,
+    Mutation,
     PurgeResult,
     RecordId,
+    RejectedError,
     ScanPage,
     Snapshot,
     Store,
     Transaction,
-    build_change_record,
-)
-from kvcore.errors import DiskFullError, RejectedError, UnavailableError
-from kvcore.model import (
-    ZERO,
-    ApplyResult,
-    ApplyStatus,
-    Entry,
-    Limits,
-    Mutation,
+    UnavailableError,
     Version,
+    build_change_record,
     evaluate_mutation,
     version_ms,
 )

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 
 import apsw
 
-from kvcore.errors import DiskFullError
+from kvcore.plugin import DiskFullError
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread

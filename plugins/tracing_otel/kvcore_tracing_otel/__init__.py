@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from kvcore.backends import LazyImport
-from kvcore.hookspecs import hookimpl
-from kvcore.tracing import TracerFactory
+from kvcore.plugin import LazyImport, TracerFactory, hookimpl
 from kvcore_tracing_otel.settings import OtelSettings
 
 __all__ = ("FACTORY", "OtelSettings", "kvcore_tracers")

@@ -22,7 +22,7 @@ from opentelemetry.sdk.trace.export import BatchSpanProcessor, SpanExporter, Spa
 from opentelemetry.sdk.trace.sampling import DEFAULT_ON
 from requests import PreparedRequest, Session
 
-from kvcore.errors import SettingsError
+from kvcore.plugin import SettingsError
 from kvcore_tracing_otel.settings import OtelSettings, parse_headers
 from kvcore_tracing_otel.tracer import OtelTracer
 

@@ -9,8 +9,7 @@ from urllib.parse import unquote, urlsplit
 import msgspec
 from msgspec import Meta
 
-from kvcore.errors import SettingsError
-from kvcore.secret import Secret
+from kvcore.plugin import Secret, SettingsError
 
 __all__ = ("OtelSettings", "parse_headers")
 

@@ -10,7 +10,7 @@ from opentelemetry import trace
 from opentelemetry.context import Context
 from opentelemetry.trace.status import Status, StatusCode
 
-from kvcore.tracing import SpanKind
+from kvcore.plugin import SpanKind
 
 __all__ = ("OtelSpan", "OtelTracer")
 

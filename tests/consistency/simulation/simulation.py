@@ -45,7 +45,7 @@ from kvcore.node.service import ABSENT, PRESENT, Condition, KeyValueService, Rea
 from kvcore.node.tiers import tier
 from kvcore.node.tiers.circuit_breaker import CircuitBreaker
 from kvcore.node.tuning import Tuning
-from kvcore.plugins import KINDS, load_plugins
+from kvcore.registry import KINDS, load_plugins
 from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings

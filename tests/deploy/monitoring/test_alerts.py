@@ -7,7 +7,7 @@ import re
 import pytest
 
 from kvcore.config import describe
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.deploy.monitoring.monitoring import MONITORING, alerts, read
 
 

@@ -21,7 +21,7 @@ from jwt.algorithms import get_default_algorithms
 from kvcore.access import Authenticator, Grant
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from kvcore.testing import AuthenticatorConformance
 from kvcore_auth_jwt import JwtSettings
 from kvcore_auth_jwt.authenticator import JwtAuthenticator, open_jwt

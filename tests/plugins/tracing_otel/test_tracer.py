@@ -20,7 +20,7 @@ from kvcore.config._secret_files import FileSecret
 from kvcore.errors import SettingsError
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from kvcore.reloading import reload_all
 from kvcore.secret import Secret
 from kvcore.testing.waiting import eventually

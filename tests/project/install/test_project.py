@@ -29,6 +29,6 @@ def test_the_import_rules_name_every_plugin() -> None:
         rules["root_packages"],
         contracts["There are no import cycles"]["ancestors"],
         contracts["The core knows no plugin and no driver"]["forbidden_modules"],
-        contracts["A plugin knows the contracts and nothing else of the core"]["source_modules"],
+        contracts["A plugin knows only the public modules"]["source_modules"],
     ):
         assert [module for module in modules if module.startswith("kvcore_")] == PLUGINS

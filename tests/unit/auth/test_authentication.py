@@ -16,7 +16,7 @@ from kvcore.config import ResolvedSettings, describe, resolve
 from kvcore.errors import PluginError, SettingsError
 from kvcore.hookspecs import hookimpl
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.plugins import PluginRegistry, load_plugins
+from kvcore.registry import PluginRegistry, load_plugins
 from tests.support.fake_plugins import FakePlugin, FakeSettings
 
 ENVIRONMENT = {

@@ -18,7 +18,7 @@ from kvcore.cli._config import format_toml
 from kvcore.cli._token import create
 from kvcore.config import describe
 from kvcore.config.settings import Token
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.support.fake_node import kvctl
 
 

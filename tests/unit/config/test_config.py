@@ -16,7 +16,7 @@ from kvcore.config import ResolvedSettings, describe, resolve
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import SettingsError
 from kvcore.hookspecs import hookimpl
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from kvcore.secret import Secret
 from tests.support.fake_plugins import FakePlugin, FakeSettings
 from tests.support.fakes import FakeStore

@@ -14,7 +14,7 @@ from kvcore.http.app import build_app
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import Node, open_node
 from kvcore.node.tuning import TUNING, Tuning
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.support.fake_plugins import fake_plugins
 from tests.support.fakes import loop_ms
 

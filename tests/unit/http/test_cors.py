@@ -8,7 +8,7 @@ import pytest
 
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.unit.http.nodes import serve_node
 from tests.unit.http.test_fast_path import HOST, TOKEN, TOKENS, open_server, request
 

@@ -23,7 +23,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.node.service import KeyValueService, ReadResult
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.unit.http.protocol_harness import ProtocolHarness
 from tests.unit.http.test_auth import ANY_TOKEN, ANYONE, FakeAuthenticator
 

@@ -12,7 +12,7 @@ from kvcore.errors import OverloadedError, RateLimitedError, SettingsError
 from kvcore.http import rate_limit
 from kvcore.http.rate_limit import ClientAddressResolver, Limiter, RateLimit
 from kvcore.node.metrics.families import Metrics
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.unit.http.protocol_harness import limit_hit_once
 
 

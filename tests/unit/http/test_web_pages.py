@@ -19,7 +19,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app, build_routes, build_worker_app
 from kvcore.http.responses import Response
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin
 from tests.support.mounted import mount
 from tests.unit.http.test_fast_path import JSON_TYPE, batch_body, open_server, request
@@ -126,7 +126,7 @@ async def test_no_foreign_page_reaches_the_route_of_a_plugin(kind: str, settings
 async def test_no_foreign_page_reaches_a_route_of_kvcore(kind: str, settings: dict[str, str]) -> None:
     """Each path refuses each method, under the node's own name and under that of the page."""
     plugins = load_plugins()
-    routes = build_routes(plugins, resolve(plugins, environment={}).settings).route_handler_method_map
+    routes = build_routes(plugins, resolve(plugins, environment={})).route_handler_method_map
     rebound = {"Host": "page.example:8000", "Origin": "http://page.example:8000", "Sec-Fetch-Site": "same-origin"}
     async with serve(kind, settings) as client:
         for path in (re.sub(r"\{.*?\}", "a", pattern) for pattern in routes):

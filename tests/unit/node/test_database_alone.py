@@ -15,7 +15,7 @@ from kvcore.errors import PluginError, UnavailableError, UnsupportedError
 from kvcore.node.admin import migrations
 from kvcore.node.runtime import open_node
 from kvcore.node.service import ReadResult, Write, WriteResult
-from kvcore.plugins import load_plugins
+from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 
 STORE = {"KVCORE_STORE": "postgresql://shop@db/shop"}

@@ -15,7 +15,7 @@ from kvcore.config import resolve
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.hookspecs import hookimpl
 from kvcore.node.admin.doctor import clock_findings, examine
-from kvcore.plugins import GROUP, load_plugins
+from kvcore.registry import GROUP, load_plugins
 from tests.support.fake_plugins import FakePlugin, FakeSettings
 from tests.support.fakes import FakeCache
 

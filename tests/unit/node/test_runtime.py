@@ -13,7 +13,7 @@ from kvcore.errors import ClockSkewError, SettingsError
 from kvcore.model import version_at
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
-from kvcore.plugins import PluginRegistry
+from kvcore.registry import PluginRegistry
 from tests.support.fake_cluster import SingleKeyService
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 from tests.support.fakes import Fault

@@ -25,7 +25,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.model import Entry, Mutation, version_stamp
 from kvcore.node.runtime import open_node
-from kvcore.plugins import GROUP, PluginRegistry, load_plugins
+from kvcore.registry import GROUP, PluginRegistry, load_plugins
 from kvcore.testing import CacheConformance, QueueConformance, eventually
 from kvcore.testing.samples import version
 from kvcore_queue_memory import MemoryQueue, MemoryQueueSettings

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable, Generator, Iterable, Iterator
+import re
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from importlib.metadata import EntryPoint, entry_points
 from pkgutil import resolve_name
-from typing import Any, Literal, get_args, overload
+from typing import Any, Literal, Protocol, get_args, overload
 
+import msgspec
 import pluggy
 
 from kvcore import hookspecs
@@ -48,6 +50,17 @@ _ITEM_TYPES = {
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
 }
+_FUNCTION_HOOKS = ("kvcore_check_write",)
+"""Hooks that return one function. They protect data, so a process does not start if one of them fails."""
+
+
+class _Resolved(Protocol):
+    """The part of `kvcore.config.ResolvedSettings` that hooks get."""
+
+    @property
+    def settings(self) -> object: ...
+    @property
+    def plugins(self) -> Mapping[str, msgspec.Struct]: ...
 
 
 def load_plugins(
@@ -62,6 +75,7 @@ class PluginRegistry:
 
     Attributes:
         factories: What the settings can choose, by section and name. Use `choose` to get one that you will open.
+        settings_classes: The result of `kvcore_settings` of each plugin, by the name of its table.
         broken: Each failure so far. A plugin that cannot be loaded provides nothing. A hook that fails loses its
             result.
     """
@@ -73,26 +87,49 @@ class PluginRegistry:
         self._providers: list[tuple[object, str]] = []  # each item that a hook has returned, and its plugin
         self._conflicts: dict[tuple[Section, str], str] = {}
         self._auth_wrappers: set[str] = set()
+        self._hooks: dict[str, set[str]] = {}  # by plugin, also if it was refused
+        self._failures: list[BrokenPlugin] = []  # of the running call of `collect`
+        self._get_own_arguments: Callable[[str], Mapping[str, object] | None] = _no_arguments
         self._is_logging = False
         for point in sorted(points, key=lambda point: point.name):
             self._register(point.name, f"{point.dist.name} {point.dist.version}" if point.dist else point.value, point)
         for name, plugin in extra:
             self._register(name, "passed by the caller", plugin)
         self.factories = {section: self._collect_factories(section) for section in _FACTORY_HOOKS}
+        self.settings_classes = self._collect_settings_classes()
 
     def results(self, hook: str, **arguments: object) -> list[Any]:
         """Call a hook. Return the result of each implementation in pluggy's order, without None and failed ones."""
         return list(getattr(self._manager.hook, hook)(**arguments))
 
-    def routes(self, settings: object) -> dict[str, list[Any]]:
-        """Call `kvcore_routes`. Return the handlers, controllers and routers by plugin, in pluggy's order."""
-        routes: dict[str, list[Any]] = {}
-        known_count = len(self._providers)
-        for result in self.results("kvcore_routes", settings=settings):
-            for route in result:
-                routes.setdefault(self._get_provider(route), []).append(route)
-        del self._providers[known_count:]  # routes belong to a node, which the registry may outlive
-        return routes
+    def collect(self, hook: str, resolved: _Resolved, **own: Callable[[str], object]) -> list[tuple[str, Any]]:
+        """Call a hook that takes settings. Return each item of the results with its plugin, in pluggy's order.
+
+        Plugins that are off are left out. `own` has further arguments, as functions of the name of the plugin.
+
+        Raises:
+            PluginError: the hook protects data, and a plugin that implements it is broken.
+        """
+
+        def get_own_arguments(plugin: str) -> Mapping[str, object] | None:
+            table = _get_table(plugin)
+            if table in self.settings_classes and table not in resolved.plugins:
+                return None
+            return {"plugin_settings": resolved.plugins.get(table)} | {name: get(plugin) for name, get in own.items()}
+
+        self._get_own_arguments = get_own_arguments
+        self._failures = [
+            broken
+            for broken in self.broken
+            if hook in self._hooks.get(broken.name, ()) and not self._manager.has_plugin(broken.name)
+        ]
+        try:
+            pairs = self._call(hook, settings=resolved.settings, plugin_settings=None, **own)
+        finally:
+            self._get_own_arguments = _no_arguments
+        if hook in _FUNCTION_HOOKS and self._failures:
+            raise PluginError(f"{self._failures[0]}; kvcore does not run without its {hook}: repair or remove it")
+        return pairs
 
     @overload
     def choose(self, section: Kind, name: str) -> BackendFactory[Any]: ...
@@ -166,6 +203,7 @@ class PluginRegistry:
     def add_broken(self, plugin: str, reason: str) -> None:
         """List a plugin as broken."""
         broken = BrokenPlugin(plugin, self._distributions[plugin], " ".join(redact(reason).split()))
+        self._failures.append(broken)
         if broken not in self.broken:
             self.broken.append(broken)
             if self._is_logging:
@@ -185,7 +223,10 @@ class PluginRegistry:
             plugin = source.load() if isinstance(source, EntryPoint) else source
             # Try it alone first, so that an invalid plugin leaves none of its hooks behind.
             trial = _create_manager()
-            trial.register(plugin, name)
+            try:
+                trial.register(plugin, name)
+            finally:
+                self._hooks[name] = {hook for hook in _FUNCTION_HOOKS if hasattr(plugin, hook)}
             if any(impl.wrapper or impl.hookwrapper for impl in trial.hook.kvcore_authenticate.get_hookimpls()):
                 self._auth_wrappers.add(name)
             trial.check_pending()
@@ -196,7 +237,22 @@ class PluginRegistry:
             # pluggy ends a call at the first exception, and does not say whose result is whose. The guards add both.
             for hook, impl in _get_implementations(self._manager, plugin):
                 guard = self._guard_wrapper if impl.wrapper or impl.hookwrapper else self._guard
-                impl.function = partial(guard, name, hook, impl.function)  # type: ignore[misc]  # declared Final
+                impl.function = partial(guard, name, hook, self._bind(name, impl))  # type: ignore[misc]  # declared Final
+
+    def _bind(self, plugin: str, impl: pluggy.HookImpl) -> Callable[..., Any]:
+        """Return an implementation that gets its plugin's own arguments. pluggy gives all plugins the same."""
+        function = impl.function
+
+        def call(*args: object, **kwargs: object) -> Any:
+            own = self._get_own_arguments(plugin)
+            if own is None:
+                return _pass_through() if impl.wrapper or impl.hookwrapper else None
+            return function(
+                *(own.get(name, value) for name, value in zip(impl.argnames, args, strict=False)),
+                **{name: own.get(name, value) for name, value in kwargs.items()},
+            )
+
+        return call
 
     def _guard(self, plugin: str, hook: str, function: Callable[..., Any], *args: object, **kwargs: object) -> Any:
         """Run an implementation. If it fails, its result is None."""
@@ -233,15 +289,27 @@ class PluginRegistry:
         """Check a result, run it if it is a generator, and remember who provided its items."""
         if result is None:
             return None
-        if hook == "kvcore_applied":
-            if not callable(result) or _is_async(result):
-                raise TypeError(f"expected a function that is not async, got {type(result).__name__}")
+        if hook not in _ITEM_TYPES:
+            _check_result(hook, result)
+            self._providers.append((result, plugin))
             return result
         items = _to_list(result)
         for item in items:
             _check_item(hook, item)
         self._providers += [(item, plugin) for item in items]
         return items
+
+    def _call(self, hook: str, **arguments: object) -> list[tuple[str, Any]]:
+        """Call a hook. Return each item of the results with its plugin."""
+        known_count = len(self._providers)
+        results = self.results(hook, **arguments)
+        providers = self._providers[known_count:]
+        del self._providers[known_count:]  # the items belong to a node, which the registry may outlive
+        pairs = []
+        for item in [item for result in results for item in result] if hook in _ITEM_TYPES else results:
+            index = next(index for index, (candidate, _) in enumerate(providers) if candidate is item)
+            pairs.append((providers.pop(index)[1], item))  # two plugins may return the same object
+        return pairs
 
     def _get_provider(self, item: object) -> str:
         return next(plugin for candidate, plugin in self._providers if candidate is item)
@@ -259,6 +327,14 @@ class PluginRegistry:
                     self.mark_broken(factory, reason)
         return factories
 
+    def _collect_settings_classes(self) -> dict[str, type[msgspec.Struct]]:
+        classes: dict[str, type[msgspec.Struct]] = {}
+        for plugin, struct in self._call("kvcore_settings"):
+            if (table := _get_table(plugin)) in classes:
+                self.add_broken(plugin, f"another plugin has the table [plugins.{table}]; remove one of them")
+            classes.setdefault(table, struct)
+        return classes
+
     @contextmanager
     def _catch_failure(self, plugin: str, hook: str = "") -> Iterator[None]:
         try:
@@ -270,6 +346,19 @@ class PluginRegistry:
 
     def _describe_broken(self) -> str:
         return "".join(f"; {broken}" for broken in self.broken)
+
+
+def _get_table(plugin: str) -> str:
+    """Return the name of a plugin's table of settings. It must suit an environment variable."""
+    return re.sub(r"[^a-z0-9]+", "_", plugin.lower()).strip("_")
+
+
+def _no_arguments(plugin: str) -> Mapping[str, object]:
+    return {}
+
+
+def _pass_through() -> Generator[None, object, object]:
+    return (yield)
 
 
 def _create_manager() -> pluggy.PluginManager:
@@ -308,6 +397,15 @@ def _to_list(result: object) -> list[Any]:
     if not isinstance(result, Iterable):
         raise TypeError(f"expected a list, got {type(result).__name__}")
     return list(result)
+
+
+def _check_result(hook: str, result: object) -> None:
+    if hook == "kvcore_settings":
+        if not (isinstance(result, type) and issubclass(result, msgspec.Struct)):
+            raise TypeError(f"expected a subclass of msgspec.Struct, got {type(result).__name__}")
+        _ = msgspec.structs.fields(result)  # raises if an annotation cannot be evaluated
+    elif not callable(result) or _is_async(result):
+        raise TypeError(f"expected a function that is not async, got {type(result).__name__}")
 
 
 def _check_item(hook: str, item: Any) -> None:
