@@ -2,18 +2,65 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any, Final
 from urllib.parse import quote, unquote
 
 from litestar.types import ASGIApp, Message, Receive, Send
 
+from kvcore.http.middleware import CLIENT
 from kvcore.http.problems import problem
 from kvcore.http.responses import Response
+from kvcore.node.requester import Requester
 
 __all__ = ("serve_mounted",)
 
 _LITESTAR_KEYS: Final = frozenset(("app", "litestar_app", "path_params", "path_template", "route_handler", "state"))
 """What an outer Litestar application has put into the scope. Ours would take it for its own."""
+_DISCONNECT_TURNS: Final = 5
+"""uvicorn needs up to this many turns of the event loop to report a FIN that has arrived with the request."""
+
+
+class _DisconnectWatcher:
+    """Learns when the client of a write leaves. ASGI tells that only to a task that waits in `receive`."""
+
+    def __init__(self, receive: Receive) -> None:
+        self.requester = Requester()
+        self._receive = receive
+        self._events: asyncio.Queue[Any] = asyncio.Queue(1)
+        self._task: asyncio.Task[None] | None = None
+
+    async def receive(self) -> Any:
+        """Return the next event. Begin to watch when the body is complete."""
+        if self._task is not None:
+            event = await self._events.get()
+            if isinstance(event, Exception):
+                raise event
+            return event
+        event = await self._receive()
+        if not event.get("more_body"):
+            await self.start()
+        return event
+
+    async def start(self) -> None:
+        """Begin to watch, and give the server time to report a client that has left already."""
+        self._task = asyncio.create_task(self._watch())
+        for _ in range(_DISCONNECT_TURNS):
+            await asyncio.sleep(0)  # one turn
+
+    def stop(self) -> None:
+        """Stop watching."""
+        if self._task is not None:
+            self._task.cancel()
+
+    async def _watch(self) -> None:
+        while True:
+            try:
+                event: Any = await self._receive()
+                self.requester.is_gone |= event["type"] == "http.disconnect"
+            except Exception as error:  # noqa: BLE001 - `receive` raises it, if the application asks
+                event = error
+            await self._events.put(event)
 
 
 async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) -> None:
@@ -21,6 +68,9 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
     # Litestar adds and merges slashes in `path`, which changes keys. Some test clients leave the query in `raw_path`.
     full_path = (scope.get("raw_path") or quote(scope["path"]).encode()).partition(b"?")[0]
     prefix, raw_path = _split_path(scope, full_path)
+    watcher = _DisconnectWatcher(receive)
+    if scope["method"] not in ("GET", "HEAD"):
+        receive = watcher.receive
 
     async def receive_with_defaults() -> Any:
         return {"body": b"", "more_body": False, **await receive()}
@@ -47,8 +97,14 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
             "app_root_path": quote(prefix),
             "client": scope.get("client"),
             "headers": list(scope["headers"]),  # ASGI allows any iterable
+            CLIENT: watcher.requester,
         }
-        await app(inner_scope, receive_with_defaults, send_with_prefix)
+        try:
+            if scope["method"] == "DELETE":  # its handler reads no body
+                await watcher.start()
+            await app(inner_scope, receive_with_defaults, send_with_prefix)
+        finally:
+            watcher.stop()
 
 
 def _split_path(scope: Any, full_path: bytes) -> tuple[str, bytes | None]:

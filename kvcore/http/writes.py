@@ -17,6 +17,7 @@ from kvcore.http.headers import WriteHeaders
 from kvcore.http.problems import problem_response
 from kvcore.http.responses import Response, json_response, make_response
 from kvcore.model import JSON, Ack, Entry, to_datetime
+from kvcore.node.requester import Requester
 from kvcore.node.service import Condition, Patch, Write, WriteResult
 from kvcore.validation.entries import parse_media_type
 from kvcore.validation.errors import InvalidRequestError
@@ -49,10 +50,14 @@ def check_json_write_head(grant: Grant) -> None:
     grant.check_scope("write")
 
 
-def build_json_write(data: PutData, grant: Grant, headers: WriteHeaders, traceparent: str = "") -> Write:
+def build_json_write(
+    data: PutData, grant: Grant, headers: WriteHeaders, traceparent: str = "", requester: Requester | None = None
+) -> Write:
     """Return the write that a `PUT /kv` requests."""
     grant.check("write", data.key)
-    return Write(data.key, bytes(data.value), JSON, data.ttl, headers.condition, headers.idempotency_key, traceparent)
+    return Write(
+        data.key, bytes(data.value), JSON, data.ttl, headers.condition, headers.idempotency_key, traceparent, requester
+    )
 
 
 def check_raw_write_head(key: str, content_type: bytes, grant: Grant) -> str:
@@ -63,12 +68,18 @@ def check_raw_write_head(key: str, content_type: bytes, grant: Grant) -> str:
 
 
 def build_raw_write(
-    value: bytes, key: str, media_type: str, ttl_s: int | None, headers: WriteHeaders, traceparent: str = ""
+    value: bytes,
+    key: str,
+    media_type: str,
+    ttl_s: int | None,
+    headers: WriteHeaders,
+    traceparent: str = "",
+    requester: Requester | None = None,
 ) -> Write:
     """Return the write that a `PUT /kv/{key}` or `PUT /raw` requests. This parses the value if it is JSON."""
     if media_type == JSON:
         check_json(value)
-    return Write(key, value, media_type, ttl_s, headers.condition, headers.idempotency_key, traceparent)
+    return Write(key, value, media_type, ttl_s, headers.condition, headers.idempotency_key, traceparent, requester)
 
 
 def build_write_response(write: Write, result: WriteResult | KvcoreError) -> Response:
@@ -107,13 +118,18 @@ def require_stored(ack: Ack | None) -> None:
         raise InvalidRequestError("patches and transactions are always stored: remove ack=accepted")
 
 
-def build_patch(data: PatchData, grant: Grant, headers: WriteHeaders) -> Patch:
+def build_patch(data: PatchData, grant: Grant, headers: WriteHeaders, requester: Requester | None = None) -> Patch:
     """Return the patch that a `PATCH /kv` requests."""
     grant.check("write", data.key)
-    return convert_patch(data, headers.condition, headers.idempotency_key)
+    return convert_patch(data, headers.condition, headers.idempotency_key, requester)
 
 
-def convert_patch(data: PatchData | PatchOperation, condition: Condition | None, idempotency_key: bytes) -> Patch:
+def convert_patch(
+    data: PatchData | PatchOperation,
+    condition: Condition | None,
+    idempotency_key: bytes,
+    requester: Requester | None = None,
+) -> Patch:
     """Convert the body of a patch, or an operation of a batch, to a `Patch`. Its JSON must have been checked.
 
     Raises:
@@ -125,7 +141,9 @@ def convert_patch(data: PatchData | PatchOperation, condition: Condition | None,
         raise InvalidRequestError("a patch can have either increment or merge: keep a counter in a separate key")
     if increment is None and merge is None and data.ttl is UNSET:
         raise InvalidRequestError("a patch needs increment, merge or ttl")
-    return Patch(data.key, increment, merge, data.ttl, condition, idempotency_key, is_merge_checked=True)
+    return Patch(
+        data.key, increment, merge, data.ttl, condition, idempotency_key, is_merge_checked=True, requester=requester
+    )
 
 
 def build_patch_response(patch: Patch, result: Entry | KvcoreError) -> Response:

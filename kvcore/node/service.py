@@ -70,6 +70,8 @@ class KeyValueService:
 
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
+
+    A write whose client has gone gets `UnavailableError`: see `kvcore.node.requester`.
     """
 
     def __init__(
@@ -296,7 +298,10 @@ class KeyValueService:
     ) -> list[T]:
         """Run each operation as a transaction of its own."""
         results = await self._transactions.run(
-            [TransactionRequest((operation,), operation.idempotency_key, caller) for operation in operations],
+            [
+                TransactionRequest((operation,), operation.idempotency_key, caller, operation.requester)
+                for operation in operations
+            ],
             is_batch=False,
             max_bytes=max_bytes,
             on_early_result=on_early_result and (lambda position, result: on_early_result(position, convert(result))),

@@ -27,6 +27,7 @@ from kvcore.http.writes import convert_patch, embed_entry, require_stored, write
 from kvcore.model import JSON, ZERO, Ack, Entry, Version, is_version
 from kvcore.node.memory import NoRoomError
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.requester import Requester
 from kvcore.node.service import (
     ABSENT,
     PRESENT,
@@ -137,7 +138,9 @@ class BatchRunner(msgspec.Struct, frozen=True):
         (result,) = await self.service.transact_many([self.build_transaction(operations, idempotency_key)])
         return self.build_transaction_response(operations, result)
 
-    def build_transaction(self, operations: Sequence[Operation], idempotency_key: bytes) -> TransactionRequest:
+    def build_transaction(
+        self, operations: Sequence[Operation], idempotency_key: bytes, requester: Requester | None = None
+    ) -> TransactionRequest:
         """Return a transaction for the service.
 
         Raises:
@@ -152,7 +155,7 @@ class BatchRunner(msgspec.Struct, frozen=True):
                 raise error.with_message(f"operation {index}: {error}") from None
         if "write" not in self.grant.scopes:
             idempotency_key = b""  # saving the result would let this token fill the store and lock keys
-        return TransactionRequest(operations, idempotency_key, self.grant.name)
+        return TransactionRequest(operations, idempotency_key, self.grant.name, requester)
 
     def build_transaction_response(
         self, operations: Sequence[Operation], result: Sequence[Entry | None] | KvcoreError

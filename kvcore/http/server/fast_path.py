@@ -62,6 +62,7 @@ from kvcore.node.memory import (
     get_reservation,
     response_bytes,
 )
+from kvcore.node.requester import REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
@@ -129,6 +130,7 @@ class ResponseWriter(Protocol):
     """The connection of a request."""
 
     client: tuple[str, int] | None
+    requester: Requester
 
     def send_response(self, request: FastRequest, data: bytes) -> None:
         """Write the whole response to the oldest request."""
@@ -368,7 +370,7 @@ class _RequestGroup:
 
         async def serve() -> None:
             try:
-                with reservation, _log_context(request):
+                with reservation, _request_context(request):
                     await reservation.reserve(needed_bytes)
                     response = await respond()
             except Exception as error:  # noqa: BLE001 - it becomes the response
@@ -502,7 +504,8 @@ class _RequestGroup:
             try:
                 data = parse_put(request.body)
                 request.key = data.key
-                writes.append(build_json_write(data, grant, request.write_headers, request.traceparent()))
+                headers, requester = request.write_headers, request.connection.requester
+                writes.append(build_json_write(data, grant, headers, request.traceparent(), requester))
             except Exception as error:  # noqa: BLE001 - even a bug that one body triggers must not fail the others
                 self.fail(request, error)
         return writes, query.ack
@@ -514,8 +517,8 @@ class _RequestGroup:
             try:
                 key = request.key = self._decode_key(request.raw_key)
                 media_type = check_raw_write_head(key, content_type, grant)
-                headers, traceparent = request.write_headers, request.traceparent()
-                writes.append(build_raw_write(request.body, key, media_type, query.ttl, headers, traceparent))
+                headers, trace, requester = request.write_headers, request.traceparent(), request.connection.requester
+                writes.append(build_raw_write(request.body, key, media_type, query.ttl, headers, trace, requester))
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         return writes, query.ack
@@ -529,7 +532,7 @@ class _RequestGroup:
             try:
                 data = parse_patch(request.body)
                 request.key = data.key
-                patches.append(build_patch(data, grant, request.write_headers))
+                patches.append(build_patch(data, grant, request.write_headers, request.connection.requester))
             except Exception as error:  # noqa: BLE001 - as above
                 self.fail(request, error)
         requests = _filter_pending(requests)
@@ -558,9 +561,11 @@ class _RequestGroup:
                     if is_atomic or len(requests) == 1:
                         parsed.add(size_bytes)
                     if is_atomic:
-                        transactions[request] = runner.build_transaction(operations, idempotency_key)
+                        transactions[request] = runner.build_transaction(
+                            operations, idempotency_key, request.connection.requester
+                        )
                     elif len(requests) == 1:
-                        with _log_context(request):
+                        with _request_context(request):
                             response = await runner.run_independently(operations, headers)
                         parsed.release()
                         self._send([(request, response)])
@@ -643,7 +648,7 @@ class _RequestGroup:
         if isinstance(error, KvcoreError):
             response = problem_response(error)
         elif isinstance(error, Exception):
-            with _log_context(request):
+            with _request_context(request):
                 response = internal_error(request.key, error)
         else:
             response = shutdown_response()
@@ -671,7 +676,7 @@ class _RequestGroup:
                 status, durations = response.status, middleware.durations(self._operation, response.status)
             durations.observe(now_s - request.started_at)
             if middleware.logs_requests:
-                with _log_context(request):
+                with _request_context(request):
                     middleware.log(
                         request.scope(), request.key, self._operation, response.status, now_s - request.started_at
                     )
@@ -708,11 +713,13 @@ def _filter_pending(requests: list[FastRequest]) -> list[FastRequest]:
 
 
 @contextmanager
-def _log_context(request: FastRequest) -> Iterator[None]:
-    """Give lines of the log the ids of a request and its trace."""
+def _request_context(request: FastRequest) -> Iterator[None]:
+    """Make a request the current one: log lines get its id and trace, and writes get its client."""
     traceparent = request.traceparent()
     token = REQUEST_CONTEXT.set(RequestContext(request.id.decode(), (traceparent,) if traceparent else ()))
+    requester_token = REQUESTER.set(lambda: None if request.response_started else request.connection.requester)
     try:
         yield
     finally:
+        REQUESTER.reset(requester_token)
         REQUEST_CONTEXT.reset(token)

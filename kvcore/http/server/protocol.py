@@ -12,7 +12,7 @@ from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrad
 
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
-from kvcore.http.middleware import DROP_PIPELINED, EVICT, LONG_LIVED, SAMPLED, SEND_RESPONSE
+from kvcore.http.middleware import CLIENT, DROP_PIPELINED, EVICT, LONG_LIVED, SAMPLED, SEND_RESPONSE
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
@@ -20,6 +20,7 @@ from kvcore.http.server.connections import UNCOUNTED_BYTES, ConnectionManager, L
 from kvcore.http.server.fast_path import FastRequest
 from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
 from kvcore.node.metrics.families import Limit
+from kvcore.node.requester import Requester
 
 __all__ = ("LONG_READ_BYTES", "MAX_HEAD_BYTES", "HttpProtocol")
 
@@ -71,6 +72,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         self._header_count = self._header_bytes = 0  # of a head, or after a chunked body
         self._unparsed_bytes = 0  # at least as many bytes as have arrived of a head or trailer that is not complete
         self._ignores_input = self._is_half_closed = self._has_eof = False
+        self.requester = Requester()
         self.is_new = True
         self.received_bytes = self.unread_bytes = 0
         self.responses = None
@@ -80,6 +82,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         """Accept a connection, or refuse it if there are too many."""
         has_capacity = self.manager.reserve_connection(self.waiting_since)
         super().connection_made(transport)
+        if (connection := transport.get_extra_info("socket")) is not None:
+            self.requester.fileno = connection.fileno()
         self.transport.set_write_buffer_limits(UNCOUNTED_BYTES, 0)
         self.manager.mark_active(self)
         if not has_capacity:
@@ -224,7 +228,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         scope = self.build_scope(self.parser.get_method().decode(), version, self.headers)
         scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
         scope[SEND_RESPONSE], scope[EVICT] = self._send_handler_response, self.evict_for_memory
-        scope[DROP_PIPELINED] = self.drop_pipelined
+        scope[DROP_PIPELINED], scope[CLIENT] = self.drop_pipelined, self.requester
         if is_sampled is not None:
             scope[SAMPLED] = is_sampled
         expects_continue = version == "1.1" and any(  # RFC 9110, section 10.1.1
@@ -374,6 +378,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         self.transport.abort()
 
     def _release(self) -> None:
+        self.requester.is_gone = True
         self._disconnect_requests()
         self.unread_bytes = 0
         if self.responses is not None:
@@ -410,8 +415,11 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             self._count_input()
 
     def eof_received(self) -> bool:
-        """Return True to keep the connection until a client that has stopped sending has its responses."""
-        self._has_eof = True
+        """Return True to keep the connection until a client that has stopped sending has its responses.
+
+        Its writes are dropped, because a client that has given up looks the same.
+        """
+        self._has_eof = self.requester.is_gone = True
         complete_requests = [request for request in self._pending if not request.more_body]
         if self._is_half_closed or not complete_requests:
             return False

@@ -120,7 +120,6 @@ class UvicornProtocol(asyncio.Protocol, ABC):
         self.loop = _loop or asyncio.get_running_loop()
         self.server_state = server_state
         self._app = config.loaded_app
-        self._app_state = app_state
 
     @abstractmethod
     def shutdown(self) -> None:
@@ -175,7 +174,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
             "headers": headers,
             "client": self.client,
             "server": self._local_address,
-            "state": self._app_state.copy(),
+            "state": {},
         }
 
     def start_request(self, request: AsgiRequest) -> None:

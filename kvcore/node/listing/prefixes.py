@@ -13,6 +13,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.memory import RESERVATION
+from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.path import WritePath
@@ -112,4 +113,8 @@ class PrefixOperations:
                 await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
+        requester = get_requester()
+        poll_requesters([requester])  # a late fence would stop the writes that the client has queued since it left
+        if requester.is_gone:
+            raise abandoned_error()
         await self._store.guarded_slow("fence", _PREFIX_TIMEOUT_S, fences.fence)(prefix, version)

@@ -17,6 +17,7 @@ from typing import Any, Final, Generic, TypeVar
 import msgspec
 
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
+from kvcore.node.requester import Requester, abandoned_error
 from kvcore.tracing import REQUEST_CONTEXT, merge_contexts
 
 __all__ = ("Batcher", "linger")
@@ -45,9 +46,10 @@ async def linger(batch: Sized, max_size: int) -> None:
 class _Caller:
     """One call of a batcher, and its results so far. `wakeup` is done when there are more."""
 
-    __slots__ = ("context", "error", "is_waiting", "pending_count", "results", "wakeup")
+    __slots__ = ("context", "error", "is_waiting", "pending_count", "requesters", "results", "wakeup")
 
-    def __init__(self, count: int, wakeup: asyncio.Future[None]) -> None:
+    def __init__(self, count: int, wakeup: asyncio.Future[None], requesters: Sequence[Requester]) -> None:
+        self.requesters = requesters
         self.results = [_PENDING] * count
         self.pending_count = count
         self.wakeup = wakeup
@@ -138,7 +140,11 @@ class Batcher(Generic[Item, Result]):
         self._is_collecting = False
 
     async def iter_results(
-        self, items: Sequence[Item], deadline_at: float | None = None, on_result: Callable[[Result], None] | None = None
+        self,
+        items: Sequence[Item],
+        deadline_at: float | None = None,
+        on_result: Callable[[Result], None] | None = None,
+        requesters: Sequence[Requester] = (),
     ) -> AsyncGenerator[Iterator[tuple[Item, Result | KvcoreError]], None]:
         """Yield the items with their results, in order, as soon as a bulk call has returned them.
 
@@ -149,11 +155,12 @@ class Batcher(Generic[Item, Result]):
             deadline_at: A time of the event loop. Items that have no result by then get `UnavailableError`.
             on_result: Called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and
                 of all items that have none yet.
+            requesters: The client of each item. If it leaves while the item waits, the item gets `UnavailableError`.
         """
         if not items:
             return
         loop = asyncio.get_running_loop()
-        caller = _Caller(len(items), loop.create_future())
+        caller = _Caller(len(items), loop.create_future(), requesters)
         self._add(items, caller)
         timer = None if deadline_at is None else loop.call_at(deadline_at, caller.abort, UnavailableError(_TOO_LATE))
         start = 0
@@ -169,9 +176,13 @@ class Batcher(Generic[Item, Result]):
             if timer is not None:
                 timer.cancel()
 
-    async def many(self, items: Sequence[Item], deadline_at: float | None = None) -> list[Result | KvcoreError]:
+    async def many(
+        self, items: Sequence[Item], deadline_at: float | None = None, requesters: Sequence[Requester] = ()
+    ) -> list[Result | KvcoreError]:
         """Return the result or the error of each item: see `iter_results`."""
-        return [result async for chunk in self.iter_results(items, deadline_at) for _, result in chunk]
+        return [
+            result async for chunk in self.iter_results(items, deadline_at, None, requesters) for _, result in chunk
+        ]
 
     async def __call__(self, item: Item) -> Result:
         """Return the result of one item, or raise its error."""
@@ -219,7 +230,13 @@ class Batcher(Generic[Item, Result]):
         if count > self._max_batch or size_bytes > self._max_batch_bytes:
             count = self._count_fitting()
             size_bytes = sum(queued.size_bytes for queued in self._waiting[:count])
-        batch = [queued for queued in self._waiting[:count] if queued.caller.is_waiting]
+        batch = []
+        for queued in self._waiting[:count]:
+            caller = queued.caller
+            if caller.requesters and caller.requesters[queued.position].is_gone:
+                _fail([queued], abandoned_error())
+            elif caller.is_waiting:
+                batch.append(queued)
         del self._waiting[:count]
         self._waiting_bytes -= size_bytes
         return batch

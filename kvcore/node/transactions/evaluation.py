@@ -1,6 +1,7 @@
 """Runs a group of transactions on a snapshot, one after the other, and collects what to commit.
 
-A store may run this in another thread, and more than once. So it does no I/O, and changes nothing that the node shares.
+A store may run this in another thread, and more than once. So it never waits, and changes nothing that the node shares,
+except that it notes which clients have gone.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from kvcore.errors import (
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
 from kvcore.node.memory import MemoryReservation, response_bytes
+from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork
 from kvcore.node.transactions.operations import (
     Check,
@@ -143,6 +145,7 @@ class PendingTransaction:
         self.digest = key_digest(request)
         self.fingerprint = request_fingerprint(request, is_batch=is_batch) if self.digest else b""
         self.caller = request.caller
+        self.requester = request.requester or get_requester()
         self.budget = budget
         self.deadline_at = deadline_at
         self.traceparent = traceparent
@@ -251,6 +254,7 @@ class Evaluation:
         self._cached = cached
         self._clock = clock
         self._now_ms = now_ms
+        self._stamp_ms = clock.now_ms()  # before `run` polls: see `kvcore.node.requester`
         self._has_queue = has_queue
         self._validator = validator
         self._max_bytes = max_bytes
@@ -266,10 +270,13 @@ class Evaluation:
     def run(self, group: Sequence[PendingTransaction], loop_time: float) -> None:
         """Run requests in order, until the group has done enough work for one commit."""
         group_bytes = 0
+        poll_requesters([pending.requester for pending in group])
         for pending in group:
             self._request_bytes = 0
             if loop_time >= pending.deadline_at:
                 self.results.append(UnavailableError("the request waited too long: try again", outcome="not-applied"))
+            elif pending.requester.is_gone and pending.write_keys:
+                self.results.append(abandoned_error())
             elif pending.value_keys:
                 self.results.append(self._run_with_json(pending))
             else:
@@ -438,7 +445,7 @@ class Evaluation:
         for version in (entry.version, fence, self._cached.get(key, ZERO)):
             if version != ZERO:
                 self._clock.observe(version)
-        stamp = self._clock.stamp()
+        stamp = self._clock.stamp(self._stamp_ms)
         if not was_read:
             return stamp
         replaced = entry.version if is_live else max(entry.version, fence)

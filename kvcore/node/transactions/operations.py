@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 
 from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError
 from kvcore.model import Entry
+from kvcore.node.requester import Requester
 from kvcore.node.writes.requests import Condition, Write
 
 __all__ = ("Check", "Get", "Operation", "Patch", "TransactionRequest", "TransactionResult", "conditions_error")
@@ -35,8 +36,8 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
     """An update of a key: add `increment` to a counter, apply the JSON merge patch `merge`, or only set the TTL.
 
     `ttl_s` is in whole seconds, and None removes the expiry. Beside `increment` or `merge`, it applies only if the
-    patch creates the key. `condition` and `idempotency_key` are as in `Write`, but the key needs no condition.
-    `is_merge_checked` says that `merge` has passed `check_json`, so that the service need not parse it again.
+    patch creates the key. `condition`, `idempotency_key` and `requester` are as in `Write`, but the key needs no
+    condition. `is_merge_checked` says that `merge` has passed `check_json`, so the service need not parse it again.
     """
 
     key: str
@@ -46,6 +47,7 @@ class Patch(msgspec.Struct, frozen=True, gc=False):
     condition: Condition | None = None
     idempotency_key: bytes = b""
     is_merge_checked: bool = False
+    requester: Requester | None = None
 
 
 Operation = Get | Check | Write | Patch
@@ -56,11 +58,13 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
 
     An `idempotency_key` belongs to its `caller` and its first request. That request gets its first result again, from
     any node. Another one gets `IdempotencyKeyReusedError`. `kvcore.idempotency` says for how long.
+    `requester` is as in `Write`.
     """
 
     operations: Sequence[Operation]
     idempotency_key: bytes = b""
     caller: str = ""
+    requester: Requester | None = None
 
 
 TransactionResult = list[Entry | None] | KvcoreError

@@ -12,6 +12,7 @@ from kvcore.errors import DiskFullError, KvcoreError, UnavailableError, copy_err
 from kvcore.model import ApplyResult, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated_apply
 from kvcore.node.tiers.tier import Tier
@@ -52,10 +53,12 @@ class DirectWriter:
         await self._batcher.aclose()
         await self._large_batcher.aclose()
 
-    async def store(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError]:
-        """Return a result or an error for each mutation. `deadline_at` is a time of the event loop."""
+    async def store(
+        self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester] = ()
+    ) -> list[ApplyResult | KvcoreError]:
+        """Return a result or an error for each mutation. See `Batcher.iter_results` for the other arguments."""
         is_large = any(write.entry.is_large for write in writes)
-        return await (self._large_batcher if is_large else self._batcher).many(writes, deadline_at)
+        return await (self._large_batcher if is_large else self._batcher).many(writes, deadline_at, requesters)
 
     async def _apply_batch(
         self, apply: ApplyFunction, writes: Sequence[Mutation]

@@ -19,6 +19,7 @@ from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus,
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.requester import Requester, abandoned_error, get_requester, poll_requesters
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter
 from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult, check_write
@@ -30,7 +31,9 @@ __all__ = ("WritePath",)
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
 
-_Send = Callable[[Sequence[Mutation], float], Awaitable[Sequence[ApplyResult | KvcoreError | None]]]
+_Send = Callable[
+    [Sequence[Mutation], float, Sequence[Requester]], Awaitable[Sequence[ApplyResult | KvcoreError | None]]
+]
 
 
 class _PendingWrite(msgspec.Struct, gc=False):
@@ -115,7 +118,9 @@ class WritePath:
             else:
                 results[key] = RestoreStatus(entry.version, "expired")
         deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
-        apply_results = await self._direct_writer.store(mutations, deadline_at)
+        requester = get_requester()
+        poll_requesters([requester])
+        apply_results = await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
         for mutation, result in zip(mutations, apply_results, strict=True):
             if isinstance(result, KvcoreError):
                 results[mutation.key] = result
@@ -134,10 +139,11 @@ class WritePath:
         if queued_writer and ack == "accepted" and not _has_large_value(writes):
             send = queued_writer.accept
         with await self._cache.reserve([pending.write.key for pending in writes]) as leases:
-            mutations = self._build_mutations(writes, leases, started_ms)
+            mutations, requesters = self._build_mutations(writes, leases, started_ms)
             if len(mutations) < len(writes):
                 writes = _without_result(writes)
-            for pending, mutation, result in zip(writes, mutations, await send(mutations, deadline_at), strict=True):
+            results = await send(mutations, deadline_at, requesters)
+            for pending, mutation, result in zip(writes, mutations, results, strict=True):
                 if result is None:
                     pending.result = WriteResult(mutation.entry.version, stored=False)
                 elif isinstance(result, ApplyResult):
@@ -148,11 +154,22 @@ class WritePath:
                 if mutation.lease_id:  # the writer has filled, dropped or released it
                     leases.open.discard(mutation.key)
 
-    def _build_mutations(self, writes: list[_PendingWrite], leases: Leases, started_ms: int) -> list[Mutation]:
-        """Give each write a version above all that are known of its key. Writes that cannot have one get an error."""
+    def _build_mutations(
+        self, writes: list[_PendingWrite], leases: Leases, started_ms: int
+    ) -> tuple[list[Mutation], list[Requester]]:
+        """Give each write a version above all that are known of its key. Return the mutations and their clients.
+
+        Writes that are abandoned, or cannot have a version, get an error.
+        """
         traceparent, now_ms = REQUEST_CONTEXT.get().traceparent, self._clock.now_ms()
+        current = get_requester()
+        requesters = [pending.write.requester or current for pending in writes]
+        poll_requesters(requesters)  # after reading the clock: see `kvcore.node.requester`
         mutations: list[Mutation] = []
-        for pending in writes:
+        for pending, requester in zip(writes, requesters, strict=True):
+            if requester.is_gone:
+                pending.result = abandoned_error()
+                continue
             write = pending.write
             try:
                 if (newest := max(leases.versions.get(write.key, ZERO), pending.superseded_by)) != ZERO:
@@ -165,7 +182,9 @@ class WritePath:
             entry = Entry(version, write.value, write.media_type, expires_at_ms)
             trace = write.traceparent or traceparent
             mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
-        return mutations
+        if len(mutations) < len(writes):
+            requesters = [pending.write.requester or current for pending in _without_result(writes)]
+        return mutations, requesters
 
     def _handle_result(
         self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult

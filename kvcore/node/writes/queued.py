@@ -16,6 +16,7 @@ from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
 from kvcore.model import BELOW_HORIZON, FENCED, ApplyResult, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
+from kvcore.node.requester import Requester
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated, result_of_repeat
 from kvcore.node.tiers.tier import Tier, with_none_results
@@ -46,9 +47,11 @@ class QueuedWriter:
         """Wait for running calls."""
         await self._publish.aclose()
 
-    async def accept(self, writes: Sequence[Mutation], deadline_at: float) -> list[ApplyResult | KvcoreError | None]:
+    async def accept(
+        self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester]
+    ) -> list[ApplyResult | KvcoreError | None]:
         """Put mutations on the queue or, if it is down, store them. None: the queue has accepted the mutation."""
-        errors = await self._publish.many(writes, deadline_at)
+        errors = await self._publish.many(writes, deadline_at, requesters)
         results: list[ApplyResult | KvcoreError | None] = list(errors)
         queued = [write for write, error in zip(writes, errors, strict=True) if error is None]
         self._metrics.by_destination["queue"].inc(len(queued))
@@ -61,7 +64,9 @@ class QueuedWriter:
             for position, error in enumerate(errors)
             if isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
         }
-        store_results = await self._direct_writer.store([writes[position] for position in failed], deadline_at)
+        store_results = await self._direct_writer.store(
+            [writes[position] for position in failed], deadline_at, [requesters[position] for position in failed]
+        )
         for (position, error), result in zip(failed.items(), store_results, strict=True):
             may_be_queued = error.outcome == "unknown"
             if isinstance(result, ApplyResult):

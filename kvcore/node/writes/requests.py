@@ -9,6 +9,7 @@ import msgspec
 
 from kvcore.errors import KvcoreError, RequestError
 from kvcore.model import JSON, MAX_TTL_S, Entry, Version
+from kvcore.node.requester import Requester
 from kvcore.validation.entries import EntryValidator
 
 __all__ = (
@@ -47,7 +48,8 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     """A put, or a delete if `value` is None.
 
     `ttl_s` is in whole seconds. With a `condition`, the write is a transaction of one operation, and may have an
-    `idempotency_key`: see `TransactionRequest`. `traceparent` is its trace, if that is not the current task's.
+    `idempotency_key`: see `TransactionRequest`. `traceparent` and `requester` are its trace and its client, if those
+    are not the current task's.
     """
 
     key: str
@@ -57,6 +59,7 @@ class Write(msgspec.Struct, frozen=True, gc=False):
     condition: Condition | None = None
     idempotency_key: bytes = b""
     traceparent: str = ""
+    requester: Requester | None = None
 
 
 class WriteResult(msgspec.Struct, frozen=True, gc=False):
