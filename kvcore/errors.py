@@ -15,6 +15,7 @@
     │   ├── WrongTypeError          the value is not a counter, or not JSON
     │   ├── CounterOverflowError    the result does not fit into 64 bits
     │   ├── IdempotencyKeyReusedError  another request has used this idempotency key
+    │   ├── RefusedError            a plugin refuses this write
     │   ├── RejectedError           the store refuses this write
     │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
@@ -70,6 +71,7 @@ __all__ = (
     "PluginError",
     "RateLimitedError",
     "ReadOnlyError",
+    "RefusedError",
     "RejectedError",
     "RequestError",
     "ResponseTooLargeError",
@@ -154,6 +156,10 @@ class CounterOverflowError(RequestError):
 
 class IdempotencyKeyReusedError(RequestError):
     """The same token has used this idempotency key for another request. Nothing was changed."""
+
+
+class RefusedError(RequestError):
+    """A plugin refuses the write. The message names the plugin and its reason."""
 
 
 class RejectedError(RequestError):

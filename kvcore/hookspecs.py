@@ -10,7 +10,7 @@ the same plugin returns from `kvcore_settings`, or None if it has none.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any
 
 import pluggy
@@ -81,3 +81,13 @@ def kvcore_routes(settings: Any, plugin_settings: Any) -> Iterable[Any] | None:
 @hookspec
 def kvcore_commands() -> Iterable[typer.Typer]:  # type: ignore[empty-body]  # a specification has no body
     """Return command groups for `kvctl`: Typer apps with a `name` that no other command has."""
+
+
+@hookspec
+def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], None] | None:
+    """Return a function that gets each `ProposedWrite` before it is queued or stored, or None to check nothing.
+
+    The function returns None to allow the write, and raises `RefusedError` with the reason to refuse it. Any other
+    exception or result refuses it too. It must be fast, do no I/O and change nothing: it may run in any thread, while
+    the store holds locks, and several times for one write. If this hook fails, the node does not start.
+    """

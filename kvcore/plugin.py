@@ -83,6 +83,7 @@ from kvcore.errors import (
     OverloadedError,
     PluginError,
     ReadOnlyError,
+    RefusedError,
     RejectedError,
     RequestError,
     SettingsError,
@@ -107,6 +108,7 @@ from kvcore.model import (
     version_stamp,
 )
 from kvcore.node.transactions.operations import Check, Get, Patch
+from kvcore.node.writes.checks import ProposedWrite
 from kvcore.node.writes.requests import ABSENT, PRESENT, Condition, Write, WriteResult
 from kvcore.reloading import ReloadedFile, ReloadedFiles
 from kvcore.secret import Secret
@@ -179,6 +181,7 @@ __all__ = (
     "PluginError",
     "PoolStats",
     "Probes",
+    "ProposedWrite",
     "PurgeResult",
     "Queue",
     "QueueStats",
@@ -187,6 +190,7 @@ __all__ = (
     "ReadResult",
     "RecordId",
     "RefreshRequest",
+    "RefusedError",
     "RejectedError",
     "ReloadedFile",
     "ReloadedFiles",

@@ -79,6 +79,7 @@ def check(
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     check_exposure(resolved)
+    plugins.collect("kvcore_check_write", resolved)
     asyncio.run(_open_authenticator(resolved, plugins))
     settings = resolved.settings
     if settings.http.tls_cert_file is not None:
@@ -198,6 +199,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     build_plugin_commands(registry, cast("TyperGroup", ctx.find_root().command).commands)
     try:
         resolved = resolve(registry)
+        registry.collect("kvcore_check_write", resolved)
         if any("kvcore_routes" in plugin.hooks for plugin in registry.listing()):
             require_server()
             from kvcore.http.app import build_routes

@@ -39,6 +39,7 @@ from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier, ping
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.registry import PluginRegistry
 from kvcore.secret import redact, redact_all
 from kvcore.tracing import Tracer
@@ -226,6 +227,7 @@ async def open_node(
     """
     check_exposure(resolved)
     settings = resolved.settings
+    checks = _build_checks(resolved, plugins)
     if clock is None:
         is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
         clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
@@ -245,6 +247,7 @@ async def open_node(
             queue=queue,
             store=store,
             metrics=metrics,
+            checks=checks,
             on_applied=on_applied,
         )
         stack.push_async_callback(service.aclose)
@@ -254,7 +257,7 @@ async def open_node(
             )
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
-        administration = Administration(tiers, metrics)
+        administration = Administration(tiers, metrics, checks)
         if administration.cache_statistics and Capability.READ_COUNTS in tiers["cache"].backend.capabilities:
             stack.push_async_callback(administration.cache_statistics.send)
             await stack.enter_async_context(run_task("cache statistics", administration.cache_statistics.run))
@@ -378,6 +381,11 @@ async def _try_to_connect(store: Tier[Store]) -> None:
     """Give the store time to learn its identity, so that the first requests can use all tiers."""
     with suppress(UnavailableError):
         await store.without_breaker().guarded_slow("now_ms", _IDENTITY_TIMEOUT_S, store.backend.now_ms)()
+
+
+def _build_checks(resolved: ResolvedSettings, plugins: PluginRegistry) -> WriteChecks | None:
+    checks = plugins.collect("kvcore_check_write", resolved)
+    return WriteChecks(checks) if checks else None
 
 
 def _build_on_applied(feed: Feed | None) -> Callable[[Sequence[Mutation]], None]:

@@ -32,6 +32,7 @@ from kvcore.node.transactions.operations import Check, Get, Operation, Patch, Tr
 from kvcore.node.transactions.path import ResultCallback, TransactionPath
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.path import WritePath
 from kvcore.node.writes.queued import QueuedWriter
@@ -71,6 +72,9 @@ class KeyValueService:
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
 
+    `caller` names who writes, usually a token. It owns the idempotency keys, and the `checks` of plugins see it. A
+    write that they refuse gets `RefusedError`, which is a `RequestError`.
+
     A write whose client has gone gets `UnavailableError`: see `kvcore.node.requester`.
     """
 
@@ -83,6 +87,7 @@ class KeyValueService:
         queue: Tier[Queue] | None,
         store: Tier[Store],
         metrics: Metrics,
+        checks: WriteChecks | None = None,
         on_applied: Callable[[Sequence[Mutation]], None] = lambda mutations: None,
     ) -> None:
         self.validator = EntryValidator(
@@ -110,6 +115,7 @@ class KeyValueService:
             clock=clock,
             cache=cache,
             validator=validator,
+            checks=checks,
             direct_writer=direct_writer,
             queued_writer=queued_writer,
             metrics=metrics,
@@ -127,12 +133,13 @@ class KeyValueService:
             cache=cache,
             store=store,
             validator=validator,
+            checks=checks,
             backlog=backlog,
             metrics=metrics,
             observer=observer,
         )
         self._prefixes = PrefixOperations(
-            cache, store, clock=clock, validator=validator, write_path=self._write_path, backlog=backlog
+            cache, store, clock=clock, validator=validator, checks=checks, write_path=self._write_path, backlog=backlog
         )
 
     async def aclose(self) -> None:
@@ -226,8 +233,8 @@ class KeyValueService:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
         `ack` is the least that a result may mean; None: `default_ack`. A conditional write is a transaction, and so is
-        always stored. `caller` owns the idempotency keys. If all writes are conditional, or none, and some need more
-        time, `on_early_result` may first get the results of the others.
+        always stored. If all writes are conditional, or none, and some need more time,
+        `on_early_result` may first get the results of the others.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
@@ -235,7 +242,7 @@ class KeyValueService:
         ack = ack or self.default_ack
         conditional = [position for position, write in enumerate(writes) if write.condition is not None]
         if not conditional:
-            return await self._write_path.write(writes, ack=ack, on_early_result=on_early_result)
+            return await self._write_path.write(writes, ack=ack, caller=caller, on_early_result=on_early_result)
         if len(conditional) == len(writes):
             return await self._transact_each(writes, caller, _to_write_result, on_early_result)
         results: dict[int, WriteResult | KvcoreError] = {}
@@ -309,7 +316,7 @@ class KeyValueService:
         return list(map(convert, results))
 
     async def delete_prefix(
-        self, prefix: str, *, after: str | None = None, limit: int, ack: Ack | None = None
+        self, prefix: str, *, after: str | None = None, limit: int, ack: Ack | None = None, caller: str = ""
     ) -> ScanPage:
         """Delete a page of the keys that begin with a prefix, and return that page.
 
@@ -320,9 +327,9 @@ class KeyValueService:
             UnsupportedError: the store cannot list keys, or this node has a queue and the store has no fences.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
         """
-        return await self._prefixes.delete(prefix, after=after, limit=limit, ack=ack or self.default_ack)
+        return await self._prefixes.delete(prefix, after=after, limit=limit, ack=ack or self.default_ack, caller=caller)
 
-    async def restore(self, entries: Mapping[str, Entry]) -> list[RestoreStatus | KvcoreError]:
+    async def restore(self, entries: Mapping[str, Entry], *, caller: str = "") -> list[RestoreStatus | KvcoreError]:
         """Write entries with the versions and expiry times that they had, unless the store has newer ones.
 
         A restored entry is stored. Restoring it again is safe. The cache gets no entry that it did not have.
@@ -330,7 +337,7 @@ class KeyValueService:
         Errors of single keys: `RequestError` (the entry can never be restored), `UnavailableError` (`outcome` says
         whether it may have been restored).
         """
-        return await self._write_path.restore(entries)
+        return await self._write_path.restore(entries, caller)
 
 
 def _to_entry(result: TransactionResult) -> Entry | KvcoreError:

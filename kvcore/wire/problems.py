@@ -22,6 +22,7 @@ from kvcore.errors import (
     KvcoreError,
     OverloadedError,
     RateLimitedError,
+    RefusedError,
     RejectedError,
     RequestError,
     ResponseTooLargeError,
@@ -143,6 +144,14 @@ _TYPES: Final = (
         "This token has used the `Idempotency-Key` for another request. Nothing was changed. Use a new key for each new"
         " request, and send a retry exactly as before.",
         IdempotencyKeyReusedError,
+    ),
+    ProblemType(
+        "refused-by-plugin",
+        422,
+        "Refused by a plugin",
+        "A plugin refuses this write, or crashed while it checked it. `detail` names the plugin and its reason. The key"
+        " was not changed.",
+        RefusedError,
     ),
     ProblemType(
         "cursor-expired",

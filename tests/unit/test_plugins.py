@@ -75,6 +75,7 @@ RESULTS: dict[str, Callable[[str], Any]] = {
     "kvcore_tracers": lambda name: [TracerFactory(name=name, settings=FakeSettings, open=OPEN)],
     "kvcore_routes": lambda name: [Router(name, route_handlers=[])],
     "kvcore_commands": lambda name: [typer.Typer(name=name)],
+    "kvcore_check_write": lambda name: lambda write: None,
     "kvcore_settings": lambda name: msgspec.defstruct(name, []),
 }
 every_hook = pytest.mark.parametrize("hook", RESULTS)

@@ -131,7 +131,7 @@ class MaintenanceController(_AdminController):
         """
         entries = await body.parse_many(parser, limits, _parse_entry)
         with _audit_log(grant, "restore entries") as audit:
-            results = list(map(_restore_result, entries, await service.restore(entries)))
+            results = list(map(_restore_result, entries, await service.restore(entries, caller=grant.name)))
             audit.result = _summarize(results)
         return wire.RestoreResults(results)
 
@@ -184,7 +184,7 @@ class DeadLetterController(_AdminController):
         They do not replace newer writes.
         """
         with _audit_log(grant, "replay dead letters") as audit:
-            count = await administration.replay(data.ids)
+            count = await administration.replay(data.ids, caller=grant.name)
             audit.result = f"{count} of {len(data.ids)}"
         return Data(wire.Replayed(count))
 

@@ -79,7 +79,9 @@ class KeysController(Controller):
         parse_write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
         grant.check("write", query.prefix)
         await throttle.wait_for_keys(query.limit)
-        page = await service.delete_prefix(query.prefix, after=_parse_position(query), limit=query.limit, ack=query.ack)
+        page = await service.delete_prefix(
+            query.prefix, after=_parse_position(query), limit=query.limit, ack=query.ack, caller=grant.name
+        )
         return DeletedPage(DeletedCount(len(page.items)), _build_cursor(query, page.after))
 
 

@@ -27,6 +27,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.wire.admin import MAX_DEAD_LETTERS
 
 __all__ = ("Administration",)
@@ -41,7 +42,8 @@ _PROBE_TIMEOUT_S: Final = 5.0
 class Administration:
     """Operations on the tiers of a running node."""
 
-    def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics) -> None:
+    def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics, checks: WriteChecks | None = None) -> None:
+        self._checks = checks
         self._queue: Tier[Queue] | None = tiers.get("queue")
         self._cache: Tier[Cache] | None = tiers.get("cache")
         self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
@@ -131,14 +133,25 @@ class Administration:
         """Return a dead letter if it is among the first `MAX_DEAD_LETTERS`. Raises the errors of `dead_letters`."""
         return next((letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id == id), None)
 
-    async def replay(self, ids: Sequence[str]) -> int:
+    async def replay(self, ids: Sequence[str], *, caller: str = "") -> int:
         """Put dead letters back on the queue. Return how many were found.
 
         Raises:
+            RefusedError: a plugin refuses one of them. None was replayed.
             UnsupportedError: there is no queue, or it does not support dead letters.
             UnavailableError: the queue does not respond. Retrying is safe.
         """
         queue, letters = self._require_dead_letters()
+        if self._checks is not None:  # they passed the checks once, but the rules may have changed
+            wanted, now_ms = set(ids), time.time_ns() // 1_000_000
+            found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
+            refusals = await self._checks.find_refusals(
+                ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now_ms) for letter in found
+            )
+            for letter, refusal in zip(found, refusals, strict=True):
+                if refusal is not None:
+                    raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
+            ids = [letter.id for letter in found]
         return await queue.guarded_slow("replay", _SLOW_OPERATION_TIMEOUT_S, letters.replay)(ids)
 
     async def discard(self, ids: Sequence[str]) -> int:

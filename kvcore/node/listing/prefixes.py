@@ -16,6 +16,7 @@ from kvcore.node.memory import RESERVATION
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
+from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.path import WritePath
 from kvcore.node.writes.requests import Write
 from kvcore.validation.entries import EntryValidator
@@ -26,6 +27,9 @@ _PREFIX_TIMEOUT_S: Final = 2.0
 """The timeout of each call that prepares a deletion by prefix."""
 _MAX_SCAN_MS: Final = 30_000
 """A scan of the cache must end before the cache forgets its floor."""
+_CHECKED_PAGES: Final = 100
+_CHECKED_PAGE_KEYS: Final = 1000
+"""Plugins check so many keys before a deletion begins. Without a limit, a large prefix could never be deleted."""
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
 
@@ -40,6 +44,7 @@ class PrefixOperations:
         *,
         clock: HybridClock,
         validator: EntryValidator,
+        checks: WriteChecks | None,
         write_path: WritePath,
         backlog: Backlog,
     ) -> None:
@@ -47,6 +52,7 @@ class PrefixOperations:
         self._store = store
         self._clock = clock
         self._validator = validator
+        self._checks = checks
         self._write_path = write_path
         self._backlog = backlog
         self._guarded_scan = store.guarded("scan", self._scan_store)
@@ -63,16 +69,22 @@ class PrefixOperations:
         with read_only_call():
             return await scan_folder(self._scan, request)
 
-    async def delete(self, prefix: str, *, after: str | None, limit: int, ack: Ack) -> ScanPage:
+    async def delete(self, prefix: str, *, after: str | None, limit: int, ack: Ack, caller: str) -> ScanPage:
         """Delete a page of keys, and return it. See `KeyValueService.delete_prefix`."""
         self._check_prefix(prefix)
+        if self._checks is not None:
+            await self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
         may_have_applied = self._backlog.has_queue and after is None
         if may_have_applied:
-            await self._fence(prefix)
+            await self._fence(prefix, caller)
+        elif after is None:
+            await self._check_keys(prefix, caller)
         try:
             page = await self.scan(prefix, KeyRange(), after=after, limit=limit)
             self._clock.observe_all(metadata.version for metadata in page.items)
-            results = await self._write_path.write([Write(metadata.key) for metadata in page.items], ack=ack)
+            results = await self._write_path.write(
+                [Write(metadata.key) for metadata in page.items], ack=ack, caller=caller
+            )
             may_have_applied |= any(
                 not isinstance(result, UnavailableError) or result.outcome == "unknown" for result in results
             )
@@ -101,7 +113,19 @@ class PrefixOperations:
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
         return await require(self._store.backend, Capability.LISTING).scan(key_range, limit)
 
-    async def _fence(self, prefix: str) -> None:
+    async def _check_keys(self, prefix: str, caller: str) -> None:
+        """Raise RefusedError if a plugin refuses to delete one of the first keys, so that nothing is deleted."""
+        if self._checks is None:
+            return
+        after = None
+        for _ in range(_CHECKED_PAGES):
+            with read_only_call():
+                page = await self._guarded_scan(KeyRange().with_prefix(prefix).after(after), _CHECKED_PAGE_KEYS)
+            await self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
+            if (after := page.after) is None:
+                return
+
+    async def _fence(self, prefix: str, caller: str) -> None:
         """Store the accepted writes under a prefix, so that a listing finds them.
 
         Fence off those that the cache lost.
@@ -113,6 +137,7 @@ class PrefixOperations:
                 await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
+        await self._check_keys(prefix, caller)  # before the fence, which drops queued writes
         requester = get_requester()
         poll_requesters([requester])  # a late fence would stop the writes that the client has queued since it left
         if requester.is_gone:

@@ -6,6 +6,7 @@ except that it notes which clients have gone.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
@@ -17,6 +18,7 @@ from kvcore.errors import (
     ClockSkewError,
     FailedCondition,
     KeyNotFoundError,
+    RefusedError,
     RequestError,
     ResponseTooLargeError,
     TooMuchWorkError,
@@ -38,6 +40,7 @@ from kvcore.node.transactions.operations import (
     conditions_error,
 )
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
+from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.requests import Write
 from kvcore.validation.entries import EntryValidator
 
@@ -67,6 +70,10 @@ _SHARED_STEPS: Final = 512 << 10
 """What the first requests of an ordinary group may use together, before any becomes costly."""
 _CHEAP_STEPS: Final = 16 << 10
 """What each request of an ordinary group may use. It takes about as long as the rest of a request."""
+_STEPS_PER_S: Final = 10 * _REQUEST_STEPS
+"""Converts the time that the checks of plugins take, so that it ends a group too."""
+_MAX_CHECK_S: Final = 1.0
+"""A request is refused if its checks take longer, because they hold the store's locks."""
 
 
 class Deferral(msgspec.Struct, frozen=True):
@@ -239,6 +246,7 @@ class Evaluation:
         now_ms: int,
         has_queue: bool,
         validator: EntryValidator,
+        checks: WriteChecks | None,
         max_bytes: int,
     ) -> None:
         self.results: list[TransactionResult | Deferral] = []
@@ -257,6 +265,7 @@ class Evaluation:
         self._stamp_ms = clock.now_ms()  # before `run` polls: see `kvcore.node.requester`
         self._has_queue = has_queue
         self._validator = validator
+        self._checks = checks
         self._max_bytes = max_bytes
         self._request_bytes = 0
         self._group_steps = 0
@@ -383,10 +392,35 @@ class Evaluation:
                     return operation_error(error, index, is_batch=pending.is_batch)
         if failures:
             return conditions_error(failures, is_batch=pending.is_batch)
+        if self._checks is not None and (refusal := self._check(self._checks, pending, written)):
+            return refusal
         if deferral := self._take_room(pending, entries):
             return deferral
         self._keep_writes(pending, written)
         return entries
+
+    def _check(
+        self, checks: WriteChecks, pending: PendingTransaction, written: Mapping[str, Entry]
+    ) -> RequestError | None:
+        """Return the error of a request if a plugin refuses the last entry that it gives a key.
+
+        Plain writes could be checked earlier. But a retry must find its saved result first, whatever plugins say now.
+        """
+        started_at = time.perf_counter()
+        try:
+            for key, entry in written.items():
+                if time.perf_counter() - started_at > _MAX_CHECK_S:
+                    return RefusedError("the plugins need too long to check this transaction: use fewer operations")
+                if refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, pending.caller, self._now_ms)):
+                    index = max(
+                        index
+                        for index, operation in enumerate(pending.operations)
+                        if operation.key == key and isinstance(operation, Write | Patch)
+                    )
+                    return operation_error(refusal, index, is_batch=pending.is_batch)
+            return None
+        finally:
+            self._group_steps += int((time.perf_counter() - started_at) * _STEPS_PER_S)
 
     def _keep_writes(self, pending: PendingTransaction, written: Mapping[str, Entry]) -> None:
         for key, entry in written.items():

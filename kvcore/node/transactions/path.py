@@ -52,6 +52,7 @@ from kvcore.node.transactions.json_values import COUNTER_RANGE
 from kvcore.node.transactions.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.requests import Write, check_ttl, check_write
 from kvcore.tracing import REQUEST_CONTEXT
 from kvcore.validation.entries import EntryValidator
@@ -105,6 +106,7 @@ class TransactionPath:
         cache: CacheCoordinator,
         store: Tier[Store],
         validator: EntryValidator,
+        checks: WriteChecks | None,
         backlog: Backlog,
         metrics: Metrics,
         observer: WriteObserver,
@@ -115,6 +117,7 @@ class TransactionPath:
         self._clock = clock
         self._cache = cache
         self._validator = validator
+        self._checks = checks
         self._backlog = backlog
         self._metrics = metrics.writes
         self._observer = observer
@@ -366,6 +369,7 @@ class TransactionPath:
                 now_ms=now_ms,
                 has_queue=self._backlog.has_queue,
                 validator=validator,
+                checks=self._checks,
                 max_bytes=self._max_bytes,
             )
             evaluation.run(group, loop_time())

@@ -26,6 +26,7 @@ from kvcore.errors import (
     IdempotencyKeyReusedError,
     KeyNotFoundError,
     KvcoreError,
+    RefusedError,
     ResponseTooLargeError,
     TooMuchWorkError,
     ValueTooLargeError,
@@ -60,6 +61,7 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "value-size": ValueTooLargeError,
     "response-size": ResponseTooLargeError,
     "work": TooMuchWorkError,
+    "refused": RefusedError,
 }
 """The errors that depend on what the store has, so that a retry could end differently. So does a failed condition."""
 

@@ -20,6 +20,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester, abandoned_error, get_requester, poll_requesters
+from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.direct import DirectWriter
 from kvcore.node.writes.queued import QueuedWriter
 from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult, check_write
@@ -55,6 +56,7 @@ class WritePath:
         clock: HybridClock,
         cache: CacheCoordinator,
         validator: EntryValidator,
+        checks: WriteChecks | None,
         direct_writer: DirectWriter,
         queued_writer: QueuedWriter | None,
         metrics: Metrics,
@@ -63,6 +65,7 @@ class WritePath:
         self._clock = clock
         self._cache = cache
         self._validator = validator
+        self._checks = checks
         self._direct_writer = direct_writer
         self._queued_writer = queued_writer
         self._metrics = metrics.writes
@@ -74,7 +77,7 @@ class WritePath:
         await self._direct_writer.aclose()
 
     async def write(
-        self, writes: Iterable[Write], *, ack: Ack, on_early_result: EarlyResultCallback | None = None
+        self, writes: Iterable[Write], *, ack: Ack, caller: str, on_early_result: EarlyResultCallback | None = None
     ) -> list[WriteResult | KvcoreError]:
         """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
         pending_writes = list(map(_PendingWrite, writes, itertools.count()))
@@ -83,6 +86,8 @@ class WritePath:
                 check_write(pending.write, self._validator)
             except RequestError as error:
                 pending.result = error
+        if self._checks is not None:
+            await _run_checks(self._checks, _without_result(pending_writes), caller)
         loop = asyncio.get_running_loop()
         deadline_at, started_ms = loop.time() + self._settings.limits.write_deadline_s, self._clock.now_ms()
         delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
@@ -101,7 +106,7 @@ class WritePath:
             for pending in pending_writes
         ]
 
-    async def restore(self, entries: Mapping[str, Entry]) -> list[RestoreStatus | KvcoreError]:
+    async def restore(self, entries: Mapping[str, Entry], caller: str) -> list[RestoreStatus | KvcoreError]:
         """Store entries with their original versions. See `KeyValueService.restore`."""
         results: dict[str, RestoreStatus | KvcoreError] = {}
         mutations: list[Mutation] = []
@@ -117,6 +122,13 @@ class WritePath:
                 mutations.append(Mutation(key, entry, traceparent=REQUEST_CONTEXT.get().traceparent, restored=True))
             else:
                 results[key] = RestoreStatus(entry.version, "expired")
+        if self._checks is not None:
+            now_ms = self._clock.now_ms()
+            refusals = await self._checks.find_refusals(
+                ProposedWrite.from_entry(mutation.key, mutation.entry, caller, now_ms) for mutation in mutations
+            )
+            results |= {mutation.key: error for mutation, error in zip(mutations, refusals, strict=True) if error}
+            mutations = [mutation for mutation in mutations if mutation.key not in results]
         deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
         requester = get_requester()
         poll_requesters([requester])
@@ -204,6 +216,16 @@ class WritePath:
         is_concurrent = pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
         pending.superseded_by = result.version
         return WriteResult(mutation.version, stored=True) if is_concurrent and not result.reason else None
+
+
+async def _run_checks(checks: WriteChecks, writes: list[_PendingWrite], caller: str) -> None:
+    """Set the results of the writes that a plugin refuses."""
+    refusals = await checks.find_refusals(
+        ProposedWrite(write.key, write.value, write.media_type, write.ttl_s, caller)
+        for write in (pending.write for pending in writes)
+    )
+    for pending, refusal in zip(writes, refusals, strict=True):
+        pending.result = refusal
 
 
 def _has_large_value(writes: list[_PendingWrite]) -> bool:

@@ -16,7 +16,7 @@ import { focusTree, getChecked, removeFolder, updateTree } from "./tree.js";
 
 const MAX_LISTED_FAILURES = 10;
 /** These concern one key or folder. After any other error, the next requests would fail too. */
-const LOCAL_STATUSES = [400, 403, 409, 412];
+const LOCAL_STATUSES = [400, 403, 409, 412, 422];
 
 let isBusy = false;
 
