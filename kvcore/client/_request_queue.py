@@ -10,6 +10,7 @@ import msgspec
 
 from kvcore.client._batch_operations import (
     Get,
+    Increment,
     build_batch_call,
     encode_operation,
     needs_single_read,
@@ -50,7 +51,7 @@ class Waiter(msgspec.Struct, eq=False):
 class Group:
     """The calls that share one request. A single call sends its own request."""
 
-    __slots__ = ("_indexes", "_joins", "_operations", "deadline_at", "queue_key", "remaining", "task", "waiters")
+    __slots__ = ("_joins", "_operations", "deadline_at", "queue_key", "remaining", "task", "waiters")
 
     def __init__(self, queue_key: Hashable) -> None:
         self.queue_key = queue_key
@@ -62,12 +63,13 @@ class Group:
     def build_batch(self) -> Call[ReceivedResponse] | None:
         """Return the request of the joined calls, or None if one of them is invalid.
 
-        Reads of one key share an operation.
+        Reads of one key share an operation. Increments of one key do not: each keeps its own idempotency key, so it
+        counts once, whichever calls share its retry.
         """
         joins = self._joins = cast("list[Join]", [waiter.attempt.call.join for waiter in self.waiters])
-        operations = {join.operation.key: join.operation for join in joins}
-        self._operations = list(operations.values())
-        self._indexes = {key: index for index, key in enumerate(operations)}
+        self._operations = [join.operation for join in joins]
+        if joins[0].kind == "read":
+            self._operations = list({operation.key: operation for operation in self._operations}.values())
         try:
             payloads = list(map(encode_operation, self._operations))
         except RequestError:
@@ -85,7 +87,10 @@ class Group:
             except KvcoreError as error:
                 reply = error
             else:
-                return [_get_reply(join, results[self._indexes[join.operation.key]]) for join in self._joins]
+                if len(results) < len(self._joins):
+                    by_key = dict(zip((operation.key for operation in self._operations), results, strict=True))
+                    results = [by_key[join.operation.key] for join in self._joins]
+                return list(map(_get_reply, self._joins, results))
         if isinstance(reply, KvcoreError):
             return [copy_error(reply) for _ in self.waiters]
         # A refused batch has changed nothing. Its cause may be a single call, or a limit for batches.
@@ -162,18 +167,23 @@ class RequestQueue:
 
     def _take_group(self, queue_key: Hashable, waiters: deque[Waiter]) -> Group:
         group = Group(queue_key)
-        keys: set[str] = set()
-        size = 0
-        while waiters and len(keys) < self._max_operations and size < _MAX_BYTES:
+        first_by_key: dict[str, object] = {}
+        count = size = 0
+        while waiters and count < self._max_operations and size < _MAX_BYTES:
             waiter = waiters[0]
             call = waiter.attempt.call
             if not waiter.future.done():
                 if call.join is not None:
-                    key = call.join.operation.key
-                    if call.is_write and key in keys:  # a batch can have each key only once
+                    operation = call.join.operation
+                    first = first_by_key.get(operation.key)
+                    if first is None:
+                        first_by_key[operation.key] = operation
+                        count += 1
+                    elif isinstance(first, Increment) and isinstance(operation, Increment):
+                        count += 1
+                    elif call.is_write:  # in a batch, only increments can share a key
                         break
-                    keys.add(key)
-                    size += len(key) + len(call.body or b"")
+                    size += len(operation.key) + len(call.body or b"")
                 elif group.waiters:
                     break
                 waiter.group = group

@@ -20,7 +20,7 @@ from kvcore.http.problems import BodyTooLargeError
 from kvcore.validation.errors import InvalidRequestError, truncate_message
 from kvcore.validation.json_errors import describe_invalid_utf8
 from kvcore.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body, decode_unchecked
-from kvcore.wire.kv import PatchBody, PatchData, PutBody, PutData
+from kvcore.wire.kv import PatchBody, PatchData, PatchFields, PutBody, PutData
 from kvcore.wire.problems import ProblemName
 
 __all__ = (
@@ -321,17 +321,26 @@ def _check_count(count: int, name: str, limits: LimitSettings) -> None:
 def convert_many(name: str, items: Sequence[Any], convert: Callable[[Any], T], *, unique_keys: bool) -> list[T]:
     """Convert the operations or entries in the member `name` of a body.
 
+    With `unique_keys`, only increments can share a key. Their sum does not depend on their order.
+
     Raises:
         InvalidRequestError: an item is invalid. The message has its position.
     """
     converted: list[T] = []
-    keys: set[str] = set()
+    first_by_key: dict[str, object] = {}
     for item in items:
         try:
-            if unique_keys and item.key in keys:
-                raise InvalidRequestError("a request can have each key only once")
-            keys.add(item.key)
+            if unique_keys:
+                first = first_by_key.get(item.key)
+                if first is None:
+                    first_by_key[item.key] = item
+                elif not (_is_increment(first) and _is_increment(item)):
+                    raise InvalidRequestError("a request can have each key only once, except in increments")
             converted.append(convert(item))
         except InvalidRequestError as error:
             raise error.with_message(f"in the body: {error} - at `$.{name}[{len(converted)}]`") from None
     return converted
+
+
+def _is_increment(item: object) -> bool:
+    return isinstance(item, PatchFields) and item.increment is not msgspec.UNSET

@@ -37,7 +37,10 @@ __all__ = (
 )
 
 BatchKey = Annotated[
-    str, Meta(description="The key: 1 to 65,536 bytes of UTF-8 without NUL. Only a transaction can have a key twice.")
+    str,
+    Meta(
+        description="The key: 1 to 65,536 bytes of UTF-8 without NUL. Outside a transaction, only increments can share a key."
+    ),
 ]
 """It has no pattern: an invalid key fails alone, not the whole request."""
 IfMatch = Annotated[

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from uuid import uuid4
 
 import httpx
 import pytest
@@ -156,3 +157,14 @@ def test_a_batch_is_sent_as_json_without_conditions(client: httpx.Client) -> Non
         response = client.post("/batch", content=content, headers=JSON | {header: "*"})
         assert parse_problem(response) == (400, "invalid-request"), header
     assert get(client, "wrong batch").status_code == 404
+
+
+def test_only_increments_can_share_a_key(client: httpx.Client, key: str) -> None:
+    """Each has its own result. One that repeats an idempotency key does not count again."""
+    increment = {"op": "patch", "key": key, "increment": 1}
+    once = increment | {"idempotency_key": uuid4().hex}
+    first, overflow, second, repeat = batch(client, once, increment | {"increment": 2**63 - 1}, increment, once)
+    assert (first["value"], overflow["status"], second["value"], repeat) == (1, 409, 2, first)
+    for other in ({"op": "get", "key": key}, {"op": "delete", "key": key}, {"op": "patch", "key": key, "ttl": 5}):
+        for operations in ([increment, other], [other, increment], [other, other]):
+            assert client.post("/batch", json={"operations": operations}).status_code == 400

@@ -19,6 +19,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from fractions import Fraction
+from itertools import accumulate
 from types import MappingProxyType
 from typing import Any
 from uuid import uuid4
@@ -32,7 +33,8 @@ from deploy.servers import NginxProxy
 from deploy.servers.nodes import NodeProcess
 from deploy.servers.ports import HOST, free_port
 from kvcore.client import AsyncClient, Check, Client, Get, Increment, Put, Retries, Value, Written
-from kvcore.errors import InvalidKeyError, KvcoreError, RequestError
+from kvcore.client._aiohttp import AiohttpTransport
+from kvcore.errors import InvalidKeyError, KvcoreError, RequestError, UnavailableError
 from kvcore.testing.waiting import eventually
 from tests.api.calls import Endpoint
 from tests.support.adapters import get_client_ports
@@ -263,6 +265,28 @@ async def test_ten_thousand_tasks_succeed(embedded: NodeProcess, keys: list[str]
         assert list(map(parse, await reads)) == keys * 400
         assert [written.key for written in await writes] == [f"{key}/new/{number}" for number in range(1800)]
         assert sorted(map(parse, counts)) == list(range(1, 201))
+
+
+async def test_joined_increments_count_once(node: Endpoint, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their response is lost, and one caller is cancelled. Each of the others retries, and gets its own count."""
+    send, sizes = AiohttpTransport.send, list[int]()
+
+    async def lose_first_response(transport: AiohttpTransport, call: Any, *limits: float) -> object:
+        response = await send(transport, call, *limits)
+        sizes.append(call.body.count(b'"increment"'))
+        if len(sizes) == 1:
+            tasks[0].cancel()
+            raise UnavailableError("the connection was reset")
+        return response
+
+    async with AsyncClient(node.url) as client:
+        with monkeypatch.context() as patch:
+            patch.setattr(AiohttpTransport, "send", lose_first_response)
+            tasks = [asyncio.create_task(client.increment(key, amount)) for amount in range(1, 21)]
+            values = await asyncio.gather(*tasks[1:])
+        assert (sizes[0], sum(sizes[1:])) == (20, 19)
+        assert list(map(parse, values)) == list(accumulate(range(1, 21)))[1:]
+        assert parse(await client.get(key, from_store=True)) == 210
 
 
 async def test_watches_do_not_take_the_connections_of_other_calls(embedded: NodeProcess, key: str) -> None:

@@ -96,7 +96,7 @@ class BatchController(Controller):
 
         With `atomic`, they are a transaction: they run in order, and all take effect or none. If conditions fail, the
         response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no
-        order.
+        order. So only increments can share a key.
         """
         runner, headers = BatchRunner(service, limits, metrics, throttle, grant, query.ack), request.scope["headers"]
         idempotency_key = runner.check_head(headers)
@@ -168,38 +168,35 @@ class BatchRunner(msgspec.Struct, frozen=True):
     async def run_independently(self, operations: Sequence[Operation], headers: RawHeaders) -> Response:
         """Run a batch that is not atomic, with one call to the service for each kind of operation."""
         await self.throttle.wait_for_keys(len(operations))
-        results: dict[str, Entry | WriteResult | KvcoreError | None] = {}
-        keys: list[str] = []
-        writes: list[Write] = []
-        patches: list[Patch] = []
-        for operation in operations:
+        results: list[Entry | WriteResult | KvcoreError | None] = [None] * len(operations)
+        keys: dict[int, str] = {}
+        writes: dict[int, Write] = {}
+        patches: dict[int, Patch] = {}
+        for index, operation in enumerate(operations):
             try:
                 self._authorize(operation)
             except ForbiddenError as error:
-                results[operation.key] = error
+                results[index] = error
                 continue
             if isinstance(operation, Get):
-                keys.append(operation.key)
+                keys[index] = operation.key
             elif isinstance(operation, Write):
-                writes.append(operation)
+                writes[index] = operation
             elif isinstance(operation, Patch):
-                patches.append(operation)
+                patches[index] = operation
         calls: list[Awaitable[Sequence[Any]]] = []
+        caller, max_bytes = self.grant.name, self.limits.page_bytes
         if keys:
-            calls.append(self.service.read(keys, from_store=bypasses_cache(headers), max_bytes=self.limits.page_bytes))
+            calls.append(self.service.read([*keys.values()], from_store=bypasses_cache(headers), max_bytes=max_bytes))
         if writes:
-            calls.append(self.service.write(writes, ack=self.ack, caller=self.grant.name))
+            calls.append(self.service.write([*writes.values()], ack=self.ack, caller=caller))
         if patches:
-            calls.append(self.service.patch(patches, caller=self.grant.name, max_bytes=self.limits.page_bytes))
+            calls.append(self.service.patch(patches.values(), caller=caller, max_bytes=max_bytes))
         # Most batches have one kind of operation, which needs no task.
         returned = await calls[0] if len(calls) == 1 else chain.from_iterable(await asyncio.gather(*calls))
-        for key, result in zip(
-            [*keys, *(write.key for write in writes), *(patch.key for patch in patches)], returned, strict=True
-        ):
-            results[key] = result.entry if isinstance(result, ReadResult) else result
-        return _refuse_without_room(results.values()) or self._respond(
-            operations, [_build_result(operation, results[operation.key]) for operation in operations]
-        )
+        for index, result in zip([*keys, *writes, *patches], returned, strict=True):
+            results[index] = result.entry if isinstance(result, ReadResult) else result
+        return _refuse_without_room(results) or self._respond(operations, list(map(_build_result, operations, results)))
 
     def _authorize(self, operation: Operation) -> None:
         if not isinstance(operation, Write):

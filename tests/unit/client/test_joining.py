@@ -98,6 +98,14 @@ async def test_only_calls_of_one_kind_share_a_batch(node: FakeNode) -> None:
     assert (requests["cd"].headers["cache-control"], "cache-control" in requests["ab"].headers) == ("no-cache", False)
 
 
+async def test_increments_of_one_key_share_a_batch_within_its_limit(node: FakeNode) -> None:
+    """Any other write of that key starts the next batch."""
+    node.respond_with(problem(429, "rate-limited"))
+    client = connect(node, Retries(tries=1))
+    await gather(*(client.increment("a") for _ in range(253)), client.expire("a", 5), client.increment("a"))
+    assert sorted(len(get_keys(request)) for request in node.requests) == [1, 1, 3, 250]
+
+
 async def test_each_call_follows_its_own_retry_rules(node: FakeNode) -> None:
     """After a lost response, only the writes that are safe to repeat are sent again, with the same idempotency key."""
     node.respond_with(httpx.ReadError("reset"), echo)
