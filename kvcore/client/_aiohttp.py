@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s
+from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s, split_upload
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
@@ -116,11 +116,13 @@ def _remove_finalizer(connector_class: type[aiohttp.TCPConnector]) -> Any:
     return type(connector_class.__name__, (connector_class,), {"__del__": lambda _: None})
 
 
-async def _upload(body: bytes, timer: asyncio.Timeout, timeout_s: float, deadline_at: float) -> AsyncIterator[bytes]:
+async def _upload(
+    body: bytes, timer: asyncio.Timeout, timeout_s: float, deadline_at: float
+) -> AsyncIterator[memoryview]:
     """Yield a body in chunks, and restart the timeout with each."""
-    for start in range(0, len(body), UPLOAD_CHUNK_BYTES):
+    for chunk in split_upload(body):
         try:
             timer.reschedule(min(asyncio.get_running_loop().time() + timeout_s, deadline_at))
         except RuntimeError:  # the response has come before the end of the upload
             return
-        yield body[start : start + UPLOAD_CHUNK_BYTES]
+        yield chunk

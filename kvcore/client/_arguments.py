@@ -211,7 +211,8 @@ def build_embedded_value(key: str, value: bytes, media_type: str) -> dict[str, A
     if media_type == JSON:
         try:
             _skip_json(value)  # invalid JSON could end the document that contains it
-            value.decode()
+            if not value.isascii():  # decoding makes a copy
+                value.decode()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise RequestError(f"the value of {key!r} is not valid JSON: {error}") from None
     return embed_value(value, as_json=media_type == JSON and value.strip(b" \t\r\n") == value)

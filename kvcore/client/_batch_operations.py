@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -38,6 +38,7 @@ __all__ = (
     "Put",
     "Result",
     "Written",
+    "build_batch_body",
     "build_batch_call",
     "build_patch",
     "encode_json",
@@ -206,6 +207,13 @@ def _build_operation(key: str, operation: Put | Delete | Patch | Check) -> wire.
     return wire.PatchOperation(**members, **build_patch(operation))
 
 
+def build_batch_body(payloads: Iterable[bytes], *, is_atomic: bool = False) -> bytes:
+    """Return the body for encoded operations. It copies each only once."""
+    parts = [part for payload in payloads for part in (b",", payload)]
+    parts[:1] = [b'{"atomic":true,"operations":[' if is_atomic else b'{"operations":[']
+    return b"".join([*parts, b"]}"])
+
+
 def build_batch_call(
     payloads: Sequence[bytes], parse: Callable[[ReceivedResponse], T], *, ack: Ack | None, from_store: bool
 ) -> Call[T]:
@@ -214,7 +222,7 @@ def build_batch_call(
         method="POST",
         target="/batch" + build_query(ack=ack),
         headers={"Content-Type": JSON} | ({"Cache-Control": "no-cache"} if from_store else {}),
-        body=b'{"operations":[%s]}' % b",".join(payloads),
+        body=build_batch_body(payloads),
         parse=parse,
     )
 

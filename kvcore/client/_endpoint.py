@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import ssl
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from importlib.util import find_spec
 from ipaddress import ip_address, ip_network
 from typing import Final, Self
@@ -21,7 +21,7 @@ from kvcore.environment import is_loopback
 from kvcore.errors import RequestError, SettingsError, UnavailableError
 from kvcore.secret import Secret, has_password
 
-__all__ = ("UPLOAD_CHUNK_BYTES", "Endpoint", "Url", "get_connect_timeout_s", "get_proxy")
+__all__ = ("UPLOAD_CHUNK_BYTES", "Endpoint", "Url", "get_connect_timeout_s", "get_proxy", "split_upload")
 
 UPLOAD_CHUNK_BYTES: Final = 64 << 10
 """A larger body is sent in parts, so that the timeout ends a stalled upload, and not a slow one."""
@@ -161,6 +161,13 @@ def get_connect_timeout_s(timeout_s: float) -> float:
     It ends before the attempt does, so its failure is known as "not-applied".
     """
     return min(timeout_s * 0.9, _MAX_CONNECT_TIMEOUT_S)
+
+
+def split_upload(body: bytes) -> Iterator[memoryview]:
+    """Yield the parts of a large body, without copying them."""
+    view = memoryview(body)
+    for start in range(0, len(body), UPLOAD_CHUNK_BYTES):
+        yield view[start : start + UPLOAD_CHUNK_BYTES]
 
 
 def _parse_node_url(text: str) -> Url:

@@ -13,7 +13,7 @@ from typing import Any, Final
 import urllib3
 from urllib3.exceptions import HTTPError, ReadTimeoutError
 
-from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s
+from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s, split_upload
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
@@ -47,7 +47,7 @@ class Urllib3Transport:
         headers = {**self._endpoint.headers, **call.headers}
         body: Any = call.body
         if body is not None and len(body) > UPLOAD_CHUNK_BYTES:
-            headers["Content-Length"], body = str(len(body)), io.BytesIO(body)
+            headers["Content-Length"], body = str(len(body)), split_upload(body)
         previous = _deadline_at.set(monotonic() + deadline_s)
         try:
             response = self._pool.urlopen(

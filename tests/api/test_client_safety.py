@@ -6,12 +6,14 @@ import asyncio
 import dataclasses
 import enum
 import gc
+import inspect
 import multiprocessing
 import pickle
 import random
 import signal
 import subprocess
 import sys
+import tracemalloc
 from collections import UserString
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -351,6 +353,29 @@ async def test_a_joined_call_has_the_result_of_a_single_one(node: Endpoint, key:
         for number, call in enumerate(calls):
             single = await run(call, [f"{key}/{number}"])
             assert await run(call, [f"{key}/{number}a", f"{key}/{number}b"]) == single * 2, number
+
+
+async def test_a_large_value_is_not_copied_more_than_needed(embedded: NodeProcess, key: str) -> None:
+    """A write sends the caller's bytes. A read builds its result, which aiohttp joins from parts."""
+    data = b'"%s"' % (b"x" * 1_000_000)
+
+    async def count_copies(call: Callable[[], object]) -> int:
+        tracemalloc.start()
+        try:
+            if inspect.isawaitable(result := call()):
+                await result
+            return tracemalloc.get_traced_memory()[1] // len(data)
+        finally:
+            tracemalloc.stop()
+
+    with Client(embedded.url) as client:
+        async with AsyncClient(embedded.url) as async_client:
+            assert client.get(key) is await async_client.get(key) is None
+            assert await count_copies(lambda: client.put(key, data)) == 0
+            assert await count_copies(lambda: async_client.put(key, data)) == 0
+            assert await count_copies(lambda: client.get(key)) == 1
+            assert await count_copies(lambda: async_client.get(key)) <= 2
+            assert await count_copies(lambda: client.put_many({key: data}, media_type="application/json")) == 2
 
 
 def test_many_keys_at_once(node: Endpoint, key: str) -> None:
