@@ -37,6 +37,8 @@ DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
 _MAX_LOCK_WATCHES: Final = 50
 """Each takes a connection, and is woken by every release."""
+_SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]
+"""gevent replaces `SSLContext` with a subclass. A context from before its patches is not an instance of that."""
 
 
 class _BaseClient(Generic[Pool]):
@@ -58,7 +60,9 @@ class _BaseClient(Generic[Pool]):
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         _check_type("retries", retries, Retries, "a Retries, such as kvcore.client.Retries(tries=3)")
-        _check_type("ssl_context", ssl_context, SSLContext, "an SSLContext, such as ssl.create_default_context()")
+        _check_type(
+            "ssl_context", ssl_context, _SSL_CONTEXT_BASE, "an SSLContext, such as ssl.create_default_context()"
+        )
         _check_type("headers", headers, Mapping, "a mapping, such as {'X-Tenant': 'shop'}")
         for name, function in (("transport", transport), ("sleep", sleep), ("clock", clock)):
             _check_type(name, function, Callable, "a function")

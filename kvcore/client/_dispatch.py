@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._request_queue import Group, RequestQueue, Waiter
 from kvcore.client._responses import ReceivedResponse
-from kvcore.client._retry import Attempt, Call
+from kvcore.client._retry import SEND_ALONE, Attempt, Call
 from kvcore.errors import KvcoreError, UnavailableError, unwrap
 
 __all__ = ("AsyncDispatcher", "AsyncTransport", "Dispatcher", "Transport")
@@ -123,6 +123,7 @@ class Dispatcher:
         while self._queue and (group := self._queue.take()):
             # The sender cannot leave before the response, so it must be the caller that may wait longest.
             max(group.waiters, key=_get_deadline).future.set_result(_SEND)
+            group.has_sender = True
 
     def _leave(self, thread: int) -> None:
         with self._lock:
@@ -130,7 +131,8 @@ class Dispatcher:
                 return
             if not waiter.future.done():
                 waiter.future.set_result(self._endpoint.response_error(_INTERRUPTED))
-            if waiter.group and (waiter.future.result is _SEND or len(waiter.group.waiters) == 1):
+            # A group has no sender if an exception from a signal handler has interrupted `_start_requests`.
+            if waiter.group and (waiter.future.result is _SEND or not waiter.group.has_sender):
                 _fail(waiter.group, self._endpoint)
                 self._queue.release(waiter.group)
             self._start_requests()
@@ -259,10 +261,11 @@ def _wake(group: Group, replies: list[object]) -> None:
 
 
 def _fail(group: Group, endpoint: Endpoint, cause: str = "") -> None:
-    """Wake the callers that still wait, although their request has ended."""
+    """Wake the callers that still wait, although their request has ended. For a read, this does not count as a try."""
     for waiter in group.waiters:
         if not waiter.future.done():
-            waiter.future.set_result(endpoint.response_error(_INTERRUPTED + cause))
+            is_joined_read = (join := waiter.attempt.call.join) is not None and join.kind == "read"
+            waiter.future.set_result(SEND_ALONE if is_joined_read else endpoint.response_error(_INTERRUPTED + cause))
 
 
 def _expire(waiter: Waiter, endpoint: Endpoint) -> None:

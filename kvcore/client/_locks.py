@@ -106,6 +106,8 @@ class Lock(_BaseLock[threading.Event]):
         try:
             while self._state.is_active():
                 self._stopped.wait(self._state.renewal_delay_s())
+                if self._is_inherited():  # a greenlet survives a fork, and would keep the lock of a dead parent
+                    return
                 self._run_steps(self._state.renew())
         except Exception as error:  # noqa: BLE001 - for example, the client was closed
             self._state.lose(f"its renewal failed: {error!r}")

@@ -51,7 +51,7 @@ class Waiter(msgspec.Struct, eq=False):
 class Group:
     """The calls that share one request. A single call sends its own request."""
 
-    __slots__ = ("_joins", "_operations", "deadline_at", "queue_key", "remaining", "task", "waiters")
+    __slots__ = ("_joins", "_operations", "deadline_at", "has_sender", "queue_key", "remaining", "task", "waiters")
 
     def __init__(self, queue_key: Hashable) -> None:
         self.queue_key = queue_key
@@ -59,6 +59,7 @@ class Group:
         self.remaining = 0
         self.deadline_at = 0.0
         self.task: Any = None
+        self.has_sender = False
 
     def build_batch(self) -> Call[ReceivedResponse] | None:
         """Return the request of the joined calls, or None if one of them is invalid.

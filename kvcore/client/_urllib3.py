@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import io
 import queue
+import socket
+import ssl
 from contextvars import ContextVar
 from functools import lru_cache
 from http.client import HTTPException, HTTPResponse
@@ -12,6 +14,7 @@ from typing import Any, Final
 
 import urllib3
 from urllib3.exceptions import HTTPError, ReadTimeoutError
+from urllib3.util.ssltransport import SSLTransport
 
 from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s, split_upload
 from kvcore.client._responses import ReceivedResponse
@@ -94,6 +97,25 @@ class _IdleConnections:
         return len(self._connections)
 
 
+class _BorrowedContext:
+    """An SSL context for urllib3 that also works if gevent patches `ssl` after the context was created.
+
+    Setting `verify_mode` on such a context recurses without end. urllib3 sets it for each connection, so it sets it on
+    this object instead.
+    """
+
+    def __init__(self, context: ssl.SSLContext) -> None:
+        self._context = context
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._context, name)
+
+    def wrap_socket(self, sock: socket.socket, server_hostname: str | None) -> Any:
+        if issubclass(self._context.sslsocket_class, ssl.SSLSocket):
+            return self._context.wrap_socket(sock, server_hostname=server_hostname)
+        return SSLTransport(sock, self._context, server_hostname)  # its own sockets would block all greenlets
+
+
 class _Reader(io.RawIOBase):
     """Reads a socket until the deadline."""
 
@@ -135,6 +157,12 @@ def _extend_pool(pool_class: Any, endpoint: Endpoint) -> Any:
 
     class Connection(pool_class.ConnectionCls):  # type: ignore[misc]  # one of urllib3's connections
         response_class = _HttpResponse
+        _socket_class: type | None = None
+
+        @property
+        def is_connected(self) -> bool:
+            # A socket from before gevent's patches would block all greenlets.
+            return self._socket_class is socket.socket and super().is_connected
 
         def send(self, data: Any) -> None:
             if self.sock is not None:
@@ -148,7 +176,7 @@ def _extend_pool(pool_class: Any, endpoint: Endpoint) -> Any:
                 super().connect()
             except (OSError, ValueError, HTTPError, HTTPException) as error:
                 raise endpoint.connect_error(_describe_error(error)) from None
-            self.timeout = timeout_s
+            self.timeout, self._socket_class = timeout_s, socket.socket
             self.sock.settimeout(timeout_s)
 
     return type(pool_class.__name__, (pool_class,), {"ConnectionCls": Connection, "QueueCls": _IdleConnections})
@@ -168,7 +196,8 @@ def _build_timeout(timeout_s: float) -> urllib3.Timeout:
 def _build_manager(endpoint: Endpoint) -> urllib3.PoolManager:
     proxy = endpoint.proxy
     options: dict[str, Any] = {}
-    if context := endpoint.ssl_context:
+    context: Any = endpoint.ssl_context and _BorrowedContext(endpoint.ssl_context)
+    if context:
         options |= {"ssl_context": context, "cert_reqs": context.verify_mode}
         if not context.check_hostname:
             options["assert_hostname"] = False

@@ -6,7 +6,7 @@ import asyncio
 import json
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,7 @@ import httpx
 import pytest
 
 from kvcore.client import AsyncClient, Client, Retries
+from kvcore.client._request_queue import Waiter
 from kvcore.errors import RateLimitedError, RequestError, UnavailableError
 from kvcore.testing.waiting import eventually
 from tests.support.fake_node import (
@@ -210,7 +211,7 @@ async def test_a_call_that_waits_for_a_connection_keeps_its_deadline() -> None:
 
 @pytest.mark.parametrize("interrupts", [False, True])
 async def test_threads_that_wait_for_a_connection_share_a_batch(interrupts: bool) -> None:
-    """If the thread that sends it is interrupted, the others retry."""
+    """If the thread that sends it is interrupted, the others read alone, even without retries."""
     requests: list[list[str]] = []
     is_released = threading.Event()
 
@@ -221,7 +222,9 @@ async def test_threads_that_wait_for_a_connection_share_a_batch(interrupts: bool
             raise KeyboardInterrupt
         return echo(request)
 
-    client = Client("http://node", transport=partial(FakeTransport, handle), retries=QUICK, max_connections=1)
+    client = Client(
+        "http://node", transport=partial(FakeTransport, handle), retries=Retries(tries=1), max_connections=1
+    )
     with ThreadPoolExecutor(4) as pool:
         futures = {key: pool.submit(client.get, key) for key in "abcd"}
         await eventually(
@@ -254,3 +257,27 @@ def test_a_thread_that_waits_for_a_connection_keeps_its_deadline() -> None:
         is_released.set()
     assert client.get("c")
     assert (raised.value.outcome, list(map(get_keys, requests))) == ("not-applied", [["a"], ["c"]])
+
+
+def test_a_group_without_a_sender_frees_its_connection(node: FakeNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C can come after a thread has taken a group, and before it has chosen the sender."""
+    node.respond_with(echo)
+    client = Client(
+        "http://node", transport=partial(FakeTransport, node), retries=Retries(deadline_s=5), max_connections=1
+    )
+    queue = client._connections.get()._queue
+    add = queue.add
+
+    def add_with_another_thread(waiter: Waiter) -> None:
+        add(waiter)
+        add(Waiter(waiter.attempt, waiter.deadline_at, Future()))
+
+    def interrupt(_: object) -> None:
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(queue, "add", add_with_another_thread)
+        patch.setattr("kvcore.client._dispatch._get_deadline", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            client.get("a")
+    assert client.get("b")
