@@ -17,7 +17,7 @@ from kvcore import __version__
 from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _lock, _node, _patches, _token, _top, _transfer, _watch
 from kvcore.cli._arguments import FreeTextCommand
 from kvcore.cli._habits import COMMAND_HINTS, OPTION_HINTS, SYNONYMS, refuse_host_option, translate_command
-from kvcore.cli._output import AsJson, ExitCode, print_message, show
+from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli._status import status
 from kvcore.cli._tls import TLS_OPTIONS, add_tls_options
 from kvcore.environment import get_kvcore_variables
@@ -37,7 +37,7 @@ def _edit_usage_errors(ctx: Any) -> Iterator[None]:
         yield
     except Exception as error:  # the class is Click's or Typer's, depending on the version of Typer
         if hasattr(error, "format_message") and hasattr(error, "message"):
-            message = redact(error.message)
+            message = escape_controls(redact(error.message))
             if ctx.meta.get("kvcore.may_have_password") and "unexpected extra argument" in message:
                 message = "Got unexpected extra arguments. They may have a password, so they are not shown."
             if message.startswith("No such option") and (hint := OPTION_HINTS.get(getattr(error, "option_name", ""))):

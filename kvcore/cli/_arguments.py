@@ -11,6 +11,7 @@ import typer
 from typer.core import TyperCommand
 
 from kvcore.cli._habits import OPTION_HINTS, refuse_host_option, translate_set_options
+from kvcore.cli._output import is_escaped_key
 from kvcore.errors import copy_error
 from kvcore.secret import redact
 
@@ -51,6 +52,15 @@ def _has_terminal() -> bool:
     return sys.stdin.isatty()
 
 
+def _refuse_escaped_keys(ctx: Any, keys: list[str]) -> None:
+    """Fail if xargs or a shell has passed on the output of `list` in a form that names another key."""
+    for key in filter(is_escaped_key, keys):
+        ctx.fail(
+            f"{key!r} looks like a key that `kvctl list` has escaped. To get exact keys, use `list --json`."
+            " If it is the key itself, put -- before it."
+        )
+
+
 class FreeTextCommand(TyperCommand):
     """A command whose arguments may begin with a hyphen, such as -5 or a PEM certificate.
 
@@ -64,8 +74,10 @@ class FreeTextCommand(TyperCommand):
         if options[-1:] == [_MISSING_VALUE]:
             return super().parse_args(ctx, options[:-1])  # which raises the error
         if not ctx.resilient_parsing:
+            keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
+            _refuse_escaped_keys(ctx, keys)
             if len(positionals) + len(text) > 1:
-                self._refuse_short_options(ctx, positionals)
+                self._refuse_short_options(ctx, keys)
             if self.name == "put":
                 positionals, options = positionals[:2], options + translate_set_options(ctx, positionals[2:])
             self._refuse_repeated_options(ctx, options)
@@ -79,12 +91,11 @@ class FreeTextCommand(TyperCommand):
                 ) from None
             raise
 
-    def _refuse_short_options(self, ctx: Any, positionals: list[str]) -> None:
+    def _refuse_short_options(self, ctx: Any, keys: list[str]) -> None:
         """Fail if a key looks like an option.
 
         `delete k -p 6379` must not delete three keys, nor `put -x k` write -x.
         """
-        keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
         for word in filter(_SHORT_OPTION.fullmatch, keys):
             hint = OPTION_HINTS.get(word[:2], "If it is a key, put -- before it.")
             ctx.fail(f"No such option: {word[:2]}. {hint}")

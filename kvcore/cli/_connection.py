@@ -6,6 +6,7 @@ import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Final
 from urllib.parse import urlsplit
@@ -128,8 +129,12 @@ def read_token(file: Path | None) -> str | None:
     if file is None:
         return os.environ.get(TOKEN_VARIABLE) or None
     try:
-        return decode_text(file.read_bytes()).encode("ascii").decode().strip()
+        content = _read_pipe(file) if file.is_fifo() else file.read_bytes()
+        return decode_text(content).encode("ascii").decode().strip()
     except OSError as error:
         raise SettingsError(f"cannot read the token file {file}: {error.strerror}") from None
     except UnicodeError:
         raise SettingsError(f"the token file {file} must contain a token and nothing else") from None
+
+
+_read_pipe: Final = cache(Path.read_bytes)  # a command may open two clients, but a pipe can be read only once

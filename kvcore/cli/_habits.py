@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 from typing import Any, Final
 
 from kvcore.cli._output import print_message
@@ -12,6 +13,7 @@ __all__ = (
     "OPTION_HINTS",
     "SYNONYMS",
     "hint_at_pattern",
+    "hint_at_prefix",
     "refuse_host_option",
     "translate_command",
     "translate_set_options",
@@ -127,3 +129,11 @@ def hint_at_pattern(text: str) -> None:
     if match := re.search(r"[*?]|\[.+\]", text):
         prefix = text[: match.start()]
         print_message(f"{text!r} is not a pattern. For all keys that begin with {prefix!r}, use --prefix {prefix!r}")
+
+
+def hint_at_prefix(key: str) -> None:
+    """Print a hint if a key that does not exist looks like a folder or a pattern."""
+    if key.endswith(("/", ":")):
+        print_message(f"for all keys that begin with {key!r}, use --prefix {shlex.quote(key)}")
+    else:
+        hint_at_pattern(key)

@@ -17,13 +17,14 @@ import typer
 
 from kvcore.cli._arguments import Yes, confirm, parse_duration
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
-from kvcore.cli._habits import hint_at_pattern
+from kvcore.cli._habits import hint_at_pattern, hint_at_prefix
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
     ValueFile,
     format_key,
     format_table,
+    format_text,
     print_message,
     progress_bar,
     save_value,
@@ -33,7 +34,7 @@ from kvcore.cli._output import (
 )
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
-from kvcore.errors import KvcoreError
+from kvcore.errors import ConditionFailedError, KvcoreError
 from kvcore.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
@@ -57,6 +58,7 @@ __all__ = (
 T = TypeVar("T")
 
 _PAGE_SIZE: Final = 1000
+_CHECK_TIMEOUT_S: Final = 2.0
 
 
 def _check_version(text: str | None) -> str | None:
@@ -250,7 +252,7 @@ def put(
             if_absent=if_none_match,
             idempotency_key=effective_key or False,
         )
-    _show_write_result(result, "stored", as_json=as_json)
+    show(*_describe_write(result, "stored"), as_json=as_json)
 
 
 def delete(
@@ -269,7 +271,8 @@ def delete(
 ) -> None:
     """Delete keys, by name or with --prefix.
 
-    It also succeeds if a key does not exist. If a condition is not met, nothing is deleted and the exit code is 4.
+    If a key does not exist, kvctl says so and succeeds. If a condition is not met, nothing is deleted and the exit code
+    is 4.
     Several keys are not a range or a transaction: if one fails, the others are deleted and the exit code is 1.
 
     \b
@@ -280,12 +283,10 @@ def delete(
     keys = _check_keys_or_prefix(keys, prefix)
     if len(keys) != 1:
         _refuse_options("it needs exactly one KEY", if_match=if_match, idempotency_key=idempotency_key)
-    for key in keys:
-        if "*" in key:  # the response does not say whether the key existed
-            hint_at_pattern(key)
+    absent = _find_absent_keys(url, token_file, keys) if keys and if_match is None else set()
     if len(keys) > 1:
         with open_client(url, token_file) as client:
-            _delete_several(client, keys, ack, as_json=as_json)
+            _delete_several(client, keys, absent, ack, as_json=as_json)
         return
     if prefix is not None:
         confirm(f"Delete {f'all keys that begin with {prefix!r}' if prefix else 'ALL keys'} at {url}?", yes=yes)
@@ -298,7 +299,8 @@ def delete(
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=if_match is not None)
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.delete(keys[0], ack=ack, if_match=if_match, idempotency_key=effective_key or False)
-    _show_write_result(result, "deleted", as_json=as_json)
+    show(*_describe_delete(result, absent), as_json=as_json)
+    _print_absent(absent)
 
 
 def list_keys(
@@ -323,9 +325,11 @@ def list_keys(
 ) -> None:
     """List keys in the order of their bytes, one per line.
 
-    A key is printed as a JSON string if it contains control characters or begins with a quote. If --limit ends the
-    listing early, the cursor is printed on stderr, or with --json as the member "cursor" of the last line.
-    With --json, a folder has the member "prefix" instead of "key".
+    A key is printed as a JSON string if it begins with a hyphen, or has a space, a quote, a backslash or a control
+    character. So xargs cannot take it for an option or for several keys.
+
+    If --limit ends the listing early, the cursor is printed on stderr, or with --json as the member "cursor" of the
+    last line. With --json, a folder has the member "prefix" instead of "key".
 
     \b
     kvctl list
@@ -425,18 +429,42 @@ def _show_values_as_json(values: Iterable[tuple[str, Value]], missing: list[str]
     return len(found)
 
 
-def _delete_several(client: Client, keys: list[str], ack: Ack, *, as_json: bool) -> None:
+def _find_absent_keys(url: str, token_file: TokenFile, keys: list[str]) -> set[str]:
+    """Return the keys that are known not to exist. The response to a delete does not tell.
+
+    This must not hold up the delete: the token may only write, or the store may be down while the queue works.
+    """
+    from kvcore.client import Check, Retries
+
+    absent: set[str] = set()
+    with open_client(url, token_file, retries=Retries(tries=1, deadline_s=_CHECK_TIMEOUT_S)) as client:
+        for start in range(0, len(keys), _PAGE_SIZE):
+            try:  # unlike reads, checks transfer no values
+                client.transaction(Check(key, if_match="*") for key in keys[start : start + _PAGE_SIZE])
+            except ConditionFailedError as error:
+                absent.update(failure.key for failure in error.operations)
+            except KvcoreError:
+                break
+    return absent
+
+
+def _print_absent(keys: Iterable[str]) -> None:
+    for key in sorted(keys):
+        print_message(f"the key {key!r} did not exist")
+        hint_at_prefix(key)
+
+
+def _delete_several(client: Client, keys: list[str], absent: set[str], ack: Ack, *, as_json: bool) -> None:
     from kvcore.client import Delete, Written
 
     keys = list(dict.fromkeys(keys))
     results = dict(zip(keys, client.batch(map(Delete, keys), ack=ack), strict=True))
-    deleted = {
-        key: _describe_write(result, "deleted") for key, result in results.items() if isinstance(result, Written)
-    }
+    deleted = {key: _describe_delete(result, absent) for key, result in results.items() if isinstance(result, Written)}
     failed = _list_failures(results)
     if as_json or deleted:
         lines = "\n".join(f"{format_key(key)}\t{text}" for key, (_, text) in deleted.items())
         show({"keys": [members for members, _ in deleted.values()], "failed": failed}, lines, as_json=as_json)
+    _print_absent(absent & deleted.keys())
     _exit_if_failed(failed)
 
 
@@ -461,8 +489,9 @@ def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
     return {**json_decoder(dict[str, msgspec.Raw]).decode(msgspec.json.encode(entry)), "cursor": cursor}
 
 
-def _show_write_result(result: Written, stored_label: str, *, as_json: bool) -> None:
-    show(*_describe_write(result, stored_label), as_json=as_json)
+def _describe_delete(result: Written, absent: set[str]) -> tuple[dict[str, object], str]:
+    members, text = _describe_write(result, "deleted")
+    return (members | {"existed": False}, f"absent {result.version}") if result.key in absent else (members, text)
 
 
 def _describe_write(result: Written, stored_label: str) -> tuple[dict[str, object], str]:
@@ -497,7 +526,7 @@ def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> 
 
 def _print_missing(key: str) -> None:
     print_message(f"the key {key!r} does not exist")
-    hint_at_pattern(key)
+    hint_at_prefix(key)
 
 
 def _exit_if_missing(key: str, result: T | None) -> T:
@@ -528,13 +557,13 @@ def _format_value(value: Value) -> str:
 
 
 def _format_value_line(value: Value) -> str:
-    """Return a value on one line. Text is quoted as a key would be, and binary data is only described."""
+    """Return a value on one line. Text is quoted if necessary, and binary data is only described."""
     import msgspec
 
     try:
         if value.is_json and not value.data.lstrip().startswith(b'"'):
             return msgspec.json.format(value.data, indent=-1).decode()
-        return format_key(_format_value(value) if value.is_json else value.data.decode())
+        return format_text(_format_value(value) if value.is_json else value.data.decode())
     except (msgspec.DecodeError, UnicodeDecodeError):
         return f"({len(value.data):,} bytes of {value.media_type})"
 

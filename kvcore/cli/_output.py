@@ -29,12 +29,15 @@ __all__ = (
     "format_json_line",
     "format_key",
     "format_table",
+    "format_text",
+    "is_escaped_key",
     "print_message",
     "progress_bar",
     "save_value",
     "show",
     "value_to_dict",
     "write",
+    "write_json_lines",
     "write_value",
 )
 
@@ -44,6 +47,7 @@ _CONTROL: Final = re.compile(
 """Characters that control a terminal or change the direction of text. Tabs and line ends are allowed."""
 _LINE_END: Final = re.compile(r"[\t\r\n]")
 _BREAKS_LINE: Final = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028\u2029]")
+_ESCAPED_IN_KEY: Final = re.compile(rf'^-|["\\]|[^\S ]|{_CONTROL.pattern}')
 
 
 class ExitCode(IntEnum):
@@ -90,7 +94,7 @@ def format_json_line(result: Any) -> str:
     import msgspec
 
     document = msgspec.json.format(msgspec.json.encode(result), indent=-1).decode()
-    return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", document)
+    return _CONTROL.sub(_escape_for_json, document)
 
 
 def print_message(message: str) -> None:
@@ -109,8 +113,23 @@ def escape_line(text: str) -> str:
 
 
 def format_key(key: str) -> str:
-    """Return a key as it is, or as a JSON string if it would break the line or look like one."""
-    return json.dumps(key) if key.startswith('"') or _BREAKS_LINE.search(key) else key
+    r"""Return a key as it is, or as a JSON string if xargs or a terminal would take it for something else.
+
+    xargs removes the quotes, and keeps what is between them as one argument. `\"` would end that argument, so all
+    escapes have the form `\uXXXX`. `is_escaped_key` recognizes them.
+    """
+    escaped = _ESCAPED_IN_KEY.sub(_escape_for_json, key)
+    return f'"{escaped}"' if escaped != key or " " in key or "'" in key else key
+
+
+def is_escaped_key(argument: str) -> bool:
+    """Return True if an argument still has a quote or an escape of `format_key`, and so is not the key itself."""
+    return re.search(r'^"|\\u[0-9a-f]{4}', argument) is not None
+
+
+def format_text(text: str) -> str:
+    """Return text as it is, or as a JSON string if it would break the line or look like one."""
+    return json.dumps(text) if text.startswith('"') or _BREAKS_LINE.search(text) else text
 
 
 def format_table(rows: Sequence[tuple[str, ...]]) -> str:
@@ -123,6 +142,10 @@ def format_table(rows: Sequence[tuple[str, ...]]) -> str:
 def _escape_match(match: re.Match[str]) -> str:
     code_point = ord(match[0])
     return f"\\x{code_point:02x}" if code_point < 0x100 else f"\\u{code_point:04x}"
+
+
+def _escape_for_json(match: re.Match[str]) -> str:
+    return f"\\u{ord(match[0]):04x}"
 
 
 def _stdout_is_terminal() -> bool:
@@ -148,6 +171,11 @@ def write(data: bytes) -> None:
         # Discard what is still in the buffer, or Python would try to write it again when it exits.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         raise SettingsError(f"cannot write to stdout: {error.strerror}") from None
+
+
+def write_json_lines(lines: bytes) -> None:
+    """Write JSON to stdout unchanged, or to a terminal with control characters escaped."""
+    write(_CONTROL.sub(_escape_for_json, lines.decode()).encode() if _stdout_is_terminal() else lines)
 
 
 def write_value(data: bytes) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import msgspec
 import typer
@@ -15,7 +15,10 @@ from kvcore.cli._keys import IdempotencyKey, IfMatch, IfNoneMatch, Key, parse_tt
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
-from kvcore.errors import ValueGoneError
+from kvcore.errors import ValueGoneError, WrongTypeError
+
+if TYPE_CHECKING:
+    from kvcore.client import Value
 
 __all__ = ("expire", "increment", "merge")
 
@@ -52,7 +55,7 @@ def increment(
         value = client.increment(
             key, by, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
         )
-    show({"key": key, **value_to_dict(value)}, value.text(), as_json=as_json)
+    _show_patched_value(key, value, ttl, as_json=as_json)
 
 
 def merge(
@@ -68,7 +71,9 @@ def merge(
 ) -> None:
     """Change members of a JSON value, and print the new value.
 
-    PATCH is a JSON merge patch (RFC 7396): null removes a member. A missing key is created.
+    PATCH is a JSON object, which is applied as a merge patch (RFC 7396): null removes a member. A missing key is
+    created. If the value is not a JSON object, such as text from `kvctl put` without --json-value, nothing changes and
+    the exit code is 1.
 
     \b
     kvctl merge user/1 '{"name": "Ada", "nickname": null}'
@@ -77,12 +82,17 @@ def merge(
         document = json_decoder(msgspec.Raw).decode(sys.stdin.buffer.read() if patch == "-" else patch)
     except (msgspec.DecodeError, RecursionError) as error:
         raise typer.BadParameter(str(error), param_hint="PATCH") from None
+    if not _is_object(bytes(document)):
+        raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
+        # RFC 7396 replaces any other value with the patch.
+        if (current := client.get(key)) and current.is_json and not _is_object(current.data):
+            raise WrongTypeError(f"the value of {key!r} is not a JSON object, so a merge would replace it")
         value = client.merge(
             key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
         )
-    show({"key": key, **value_to_dict(value)}, value.text(), as_json=as_json)
+    _show_patched_value(key, value, ttl, as_json=as_json)
 
 
 def expire(
@@ -108,6 +118,16 @@ def expire(
         value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key or False)
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
+
+
+def _is_object(document: bytes) -> bool:
+    return document.lstrip().startswith(b"{")
+
+
+def _show_patched_value(key: str, value: Value, ttl: int | None, *, as_json: bool) -> None:
+    show({"key": key, **value_to_dict(value)}, value.text(), as_json=as_json)
+    if ttl is not None and value.expires_at is None:
+        print_message("the key never expires: --ttl applies only to a new key. Use `kvctl expire`")
 
 
 @contextmanager

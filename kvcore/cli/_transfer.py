@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._output import AsJson, ExitCode, print_message, progress_bar, show, write
+from kvcore.cli._habits import hint_at_pattern
+from kvcore.cli._output import AsJson, ExitCode, print_message, progress_bar, show, write_json_lines
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import AccessError, RequestError, SettingsError
 
@@ -71,13 +72,15 @@ def export(
         progress_bar("keys exported", hidden=output is None and sys.stdout.isatty()) as update_progress,
     ):
         if output is None:
-            summary = export_keys(client, prefix, write, lambda current: update_progress(current.keys))
+            summary = export_keys(client, prefix, write_json_lines, lambda current: update_progress(current.keys))
         else:
             summary = export_file(client, prefix, output, lambda current: update_progress(current.keys), resume=resume)
     if output is None:
         print_message(_format_export_summary(summary))
     else:
         show({"file": str(output), "summary": summary}, _format_export_summary(summary), as_json=as_json)
+    if not summary.keys:
+        hint_at_pattern(prefix)
 
 
 def _format_export_summary(summary: ExportSummary) -> str:

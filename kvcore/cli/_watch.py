@@ -58,7 +58,7 @@ def watch(
 
     COMMAND gets the document on stdin, and the variables KV_KEY, KV_VERSION and KV_DELETED (true or false). Quote them,
     as in --exec 'logger "changed: $KV_KEY"'. If COMMAND fails, kvctl exits with 1, and the cursor stays before that
-    change. On SIGTERM, a running COMMAND finishes first.
+    change. On SIGTERM, a running COMMAND finishes first. A key can look like an option, so put -- before "$KV_KEY".
 
     A printed change counts as handled, even if the reader of a pipe crashes. To handle each change at least once, use
     --exec with --cursor-file.

@@ -23,18 +23,13 @@ def tls_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, st
         yield f"https://{node.address}", str(authority.file)
 
 
-@pytest.mark.parametrize(
-    "order",
-    [
-        "after-fork",  # as with `gunicorn --preload`
-        *(
-            pytest.param(order, marks=pytest.mark.slow)
-            for order in ("first", "before-import", "after-import", "after-use")
-        ),
-    ],
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("order", ["first", "before-import", "after-import", "after-use", "after-fork"])
 def test_greenlets_share_a_client_whenever_the_patches_are_applied(tls_node: tuple[str, str], order: str) -> None:
-    """This holds for the default SSL context, a `TlsContext`, and a context of the application."""
+    """This holds for the default SSL context, a `TlsContext`, and a context of the application.
+
+    "after-fork" is the order of `gunicorn --preload`.
+    """
     url, ca_file = tls_node
     command = [sys.executable, str(Path(__file__).with_name("gevent_program.py")), url, ca_file, order]
     environment = os.environ | {"SSL_CERT_FILE": ca_file}

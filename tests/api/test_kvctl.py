@@ -54,6 +54,32 @@ def test_keys_are_written_read_and_deleted(embedded: NodeProcess, key: str) -> N
     assert kvctl("list", f"{key}/", *url).stdout == ""
 
 
+def test_merge_does_not_drop_a_value(embedded: NodeProcess, key: str) -> None:
+    """`put` stores text, which RFC 7396 would replace. A --ttl without effect is reported too."""
+    url = ("--url", embedded.url)
+    for value in (['{"a": 1}'], ["[1]", "--json-value"]):
+        kvctl("put", key, *value, *url)
+        result = kvctl("merge", key, '{"b": 2}', *url)
+        assert (result.exit_code, "--json-value" in result.stderr) == (1, True)
+        assert kvctl("get", key, *url).stdout == f"{value[0]}\n"
+    kvctl("delete", key, *url)
+    assert kvctl("merge", key, '{"a": 1}', *url).stderr == ""
+    result = kvctl("merge", key, ' {"b": 2}', "--ttl", "60", *url)
+    assert (json.loads(result.stdout), "kvctl expire" in result.stderr) == ({"a": 1, "b": 2}, True)
+
+
+def test_delete_says_which_keys_did_not_exist(embedded: NodeProcess, key: str) -> None:
+    """It succeeds, and hints at --prefix for a folder."""
+    url = ("--url", embedded.url)
+    kvctl("put", f"{key}/a", "1", *url)
+    result = kvctl("delete", f"{key}/", *url)
+    assert (result.exit_code, result.stdout.split()[0]) == (0, "absent")
+    assert ("did not exist" in result.stderr, f"--prefix {key}/" in result.stderr) == (True, True)
+    assert "--prefix" in kvctl("get", f"{key}/", *url).stderr
+    results = kvctl_json("delete", f"{key}/b", f"{key}/a", f"{key}/c", *url)["keys"]
+    assert [item.get("existed") for item in results] == [False, None, False]
+
+
 def test_several_keys_are_read_and_deleted(embedded: NodeProcess, key: str) -> None:
     """Each key has one line, or all share one document. A missing key has exit code 3, and a failed one 1."""
     url = ("--url", embedded.url.removeprefix("http://"))
@@ -185,6 +211,7 @@ def test_keys_are_patched(embedded: NodeProcess, key: str) -> None:
     reused = kvctl("increment", key, "5", "--idempotency-key", "once", *url)
     assert (reused.exit_code, "belongs to another request" in reused.stderr) == (1, True)
     assert kvctl("expire", key, "never", *url).stdout == "never expires\n"
+    kvctl("put", key, '{"b": 1}', "--json-value", *url)
     assert kvctl_json("merge", key, json.dumps({"a": 10**30 + 1, "b": None}), *url)["value"] == {"a": 10**30 + 1}
     assert kvctl("merge", key, "{", *url).exit_code == 2
     assert kvctl("increment", key, *url).exit_code == 1

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -50,6 +51,7 @@ def test_control_characters_reach_a_pipe_but_not_a_terminal(node: FakeNode, monk
     as_json = value_response(json.dumps(hostile).encode())
     as_bytes = value_response(f"{hostile}\xff".encode("latin-1", "replace"), media_type="text/plain")
     line = {"key": "a\u202eb", "version": VERSION, "size": 1, "media_type": "x", "expires_at": None}
+    entry = line | {"value": "\x9b", "size": 4, "media_type": "application/json"}
     node.respond_with(as_json)
     assert kvctl("get", "k").stdout == f"{hostile}\n"
     assert "\\u001b" in kvctl("get", "k", "--json").stdout
@@ -59,10 +61,13 @@ def test_control_characters_reach_a_pipe_but_not_a_terminal(node: FakeNode, monk
         (as_json, "get --json"),
         (as_bytes, "get"),
         (data_response([line], cursor=None), "list"),
+        (data_response([entry], cursor=None), "get --prefix"),
+        (data_response([entry], cursor=None), "export --prefix"),
     ):
         node.respond_with(response)
         output = kvctl(*command.split(), "k").stdout
-        assert (output[-1], output[:-1].isprintable()) == ("\n", True), command
+        assert (output[-1], output[:-1].replace("\t", "").isprintable()) == ("\n", True), command
+    assert "\x9b" not in kvctl("expire", "k", "5", hostile).stderr
 
 
 def test_get_prints_json_with_the_metadata(node: FakeNode) -> None:
@@ -155,6 +160,8 @@ def test_put_stores_text_json_or_bytes(node: FakeNode, arguments: list[str], std
         (["delete", "--prefix", "k"], None),
         (["delete", "--prefix", "k", "--yes", "--if-match", "*"], None),
         (["list", "--values"], None),
+        (["merge", "k", '"text"'], None),
+        (["merge", "k", "null"], None),
     ],
     ids=str,
 )
@@ -208,7 +215,7 @@ def test_a_generated_idempotency_key_works_for_five_minutes(node: FakeNode) -> N
 def test_a_retry_whose_value_is_gone_succeeds(node: FakeNode) -> None:
     """After a failure, a script might apply the request again."""
     gone = {"key": "k", "version": VERSION, "value_gone": True}
-    node.respond_with(data_response(gone, detail="stored"))
+    node.respond_with(value_response(b"{}"), data_response(gone, detail="stored"))
     for command in (("merge", "k", "{}"), ("expire", "k", "60")):
         result = kvctl(*command, "--json")
         assert (result.exit_code, json.loads(result.stdout)) == (0, gone)
@@ -251,10 +258,65 @@ def page(*keys: str, cursor: str | None = None) -> httpx.Response:
 
 
 def test_list_prints_one_key_on_each_line(node: FakeNode) -> None:
-    """A key that would break a line, or look like a quoted one, is printed as a JSON string."""
+    """A key that would break a line, or that xargs would change, is printed as a JSON string."""
     node.respond_with(page("a", "b c", "é", cursor="x"), page(cursor="y"), page("d\ne", '"f"', "g\x1b[2J"))
-    assert kvctl("list", "p/").stdout == 'a\nb c\né\n"d\\ne"\n"\\"f\\""\n"g\\u001b[2J"\n'
+    assert kvctl("list", "p/").stdout == 'a\n"b c"\né\n"d\\u000ae"\n"\\u0022f\\u0022"\n"g\\u001b[2J"\n'
     assert dict(node.last_request.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "y"}
+
+
+@pytest.mark.parametrize(
+    "splitter",
+    [
+        "xargs printf '%s\\0'",
+        pytest.param("set -f; printf '%s\\0' $(cat)", marks=pytest.mark.slow),
+        pytest.param("tr '\\n' '\\0'", marks=pytest.mark.slow),
+    ],
+)
+def test_a_listed_key_arrives_unchanged_or_is_refused(node: FakeNode, splitter: str) -> None:
+    """Xargs and shells split at spaces, and xargs removes quotes and backslashes. No key becomes an option."""
+    harmless = ["a b", "x --url evil:1 y", "it's", " a ", "é ü"]
+    hostile = [
+        "--url=evil:1",
+        "--",
+        "-h",
+        'x" other "',
+        "x' other '\\",
+        "a\\b",
+        "a\nb",
+        "a\tb",
+        "a\rb",
+        '"a"',
+        r"\u0061",
+    ]
+    node.respond_with(page(*harmless, *hostile))
+    for key, line in zip(harmless + hostile, kvctl("list").stdout_bytes.splitlines(keepends=True), strict=True):
+        assert json.loads(line) == key
+        words = subprocess.run(["sh", "-c", splitter], input=line, capture_output=True, check=True).stdout
+        node.respond_with(write_response())
+        node.requests.clear()
+        result = kvctl("delete", *words.decode().split("\0")[:-1])
+        if key in harmless and splitter.startswith("xargs"):
+            assert (node.last_request.url.host, node.last_request.url.params["key"]) == ("127.0.0.1", key)
+        else:
+            assert (result.exit_code, node.requests) == (2, []), key
+
+
+@pytest.mark.parametrize("refusal", [problem(403, "forbidden"), UNKNOWN], ids=str)
+def test_a_delete_works_if_the_key_cannot_be_read(node: FakeNode, refusal: httpx.Response) -> None:
+    """The token may only write, or the store may be down while the queue works."""
+    node.respond_with(refusal, write_response())
+    result = kvctl("delete", "k")
+    assert (result.exit_code, result.stdout, result.stderr) == (0, f"deleted {VERSION}\n", "")
+
+
+def test_a_token_can_come_from_a_pipe(node: FakeNode) -> None:
+    """`delete` opens two clients, and the second would find the pipe empty."""
+    reader, writer = os.pipe()
+    with open(reader, "rb"):  # noqa: PTH123 - a descriptor
+        os.write(writer, TOKEN.encode())
+        os.close(writer)
+        assert kvctl("delete", "k", "--token-file", f"/dev/fd/{reader}").exit_code == 0
+    assert node.last_request.headers["authorization"] == f"Bearer {TOKEN}"
 
 
 def test_a_listing_can_be_limited(node: FakeNode) -> None:
