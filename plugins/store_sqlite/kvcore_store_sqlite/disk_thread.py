@@ -8,9 +8,13 @@ moment, and pauses briefly from time to time while the commit takes longer.
 from __future__ import annotations
 
 import asyncio
+import threading
+import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor, wait
-from typing import Any, Final, TypeVar
+from contextlib import suppress
+from functools import partial
+from queue import SimpleQueue
+from typing import Any, Final, Generic, TypeVar
 
 __all__ = ("DiskThread",)
 
@@ -21,33 +25,87 @@ _GIL_RELEASE_S: Final = 0.0001
 T = TypeVar("T")
 
 
+class _Job(Generic[T]):
+    """A piece of work and its outcome. A future of `concurrent.futures` would cost more than writing a row does."""
+
+    __slots__ = ("_error", "_result", "_running", "_work", "is_done", "on_done")
+    _result: T
+
+    def __init__(self, work: Callable[[], T]) -> None:
+        self._work = work
+        self._error: BaseException | None = None
+        self._running = threading.Lock()
+        self._running.acquire()
+        self.is_done = False
+        self.on_done: Callable[[], object] | None = None
+
+    def run(self) -> None:
+        """Do the work."""
+        try:
+            self._result = self._work()
+        except BaseException as error:  # noqa: BLE001 - `result` raises it
+            self._error = error
+        self.is_done = True
+        self._running.release()
+        if self.on_done is not None:
+            with suppress(RuntimeError):  # the event loop is closed
+                self.on_done()
+
+    def wait(self, timeout_s: float) -> bool:
+        """Block until the work is done, or for this long. Return True if it is done."""
+        return self.is_done or self._running.acquire(timeout=timeout_s)
+
+    def result(self) -> T:
+        """Return the result of work that is done, or raise its error."""
+        if self._error is not None:
+            raise self._error
+        return self._result
+
+
 class DiskThread:
     """Runs one piece of work at a time for one event loop."""
 
     def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="kvcore-sqlite")
-        self._in_flight: asyncio.Future[Any] | None = None
+        self._jobs: SimpleQueue[_Job[Any] | None] = SimpleQueue()
+        self._finished: asyncio.Event | None = None  # of the last job that the event loop did not wait for
+        thread = threading.Thread(target=_run_jobs, args=(self._jobs,), name="kvcore-sqlite", daemon=True)
+        thread.start()
+        weakref.finalize(self, _finish_jobs, self._jobs, thread)  # also when the process exits
 
     async def wait_idle(self) -> None:
         """Wait until the thread is idle. Then the caller may use the writer until it awaits anything but `run`."""
-        while self._in_flight is not None and not self._in_flight.done():
-            await asyncio.wait((self._in_flight,))
+        while self._finished is not None and not self._finished.is_set():
+            await self._finished.wait()
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in the thread. It always finishes, even if the caller is cancelled."""
-        future = self._executor.submit(work)
-        wait((future,), _INITIAL_WAIT_S)
-        if future.done():
-            return future.result()
-        in_flight = self._in_flight = asyncio.wrap_future(future)
-        self._release_gil(future)
-        return await asyncio.shield(in_flight)
+        self._jobs.put(job := _Job(work))
+        if not job.wait(_INITIAL_WAIT_S):
+            finished = self._finished = asyncio.Event()
+            job.on_done = partial(asyncio.get_running_loop().call_soon_threadsafe, finished.set)
+            self._release_gil(job, finished)  # also sees a job that has ended before it had `on_done`
+            await finished.wait()
+        return job.result()
 
     def shutdown(self) -> None:
         """End the thread after its current work."""
-        self._executor.shutdown(wait=False)
+        self._jobs.put(None)
 
-    def _release_gil(self, future: Future[Any]) -> None:
-        if not future.done():
-            wait((future,), _GIL_RELEASE_S)
-            asyncio.get_running_loop().call_later(_GIL_RELEASE_INTERVAL_S, self._release_gil, future)
+    def _release_gil(self, job: _Job[Any], finished: asyncio.Event) -> None:
+        loop = asyncio.get_running_loop()
+        if job.wait(_GIL_RELEASE_S):
+            finished.set()
+        else:
+            loop.call_later(_GIL_RELEASE_INTERVAL_S, self._release_gil, job, finished)
+
+
+def _run_jobs(jobs: SimpleQueue[_Job[Any] | None]) -> None:
+    while job := jobs.get():
+        job.run()
+        del job  # it may hold large values
+
+
+def _finish_jobs(jobs: SimpleQueue[_Job[Any] | None], thread: threading.Thread) -> None:
+    jobs.put(None)
+    if thread is not threading.current_thread():
+        thread.join()

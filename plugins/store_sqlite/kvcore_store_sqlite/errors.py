@@ -10,7 +10,7 @@ import apsw
 
 from kvcore.plugin import DiskFullError, FailureOutcome, KvcoreError, ReadOnlyError, UnavailableError
 
-__all__ = ("describe_error", "disk_full", "read_only", "translate_errors", "translate_write_errors", "unavailable")
+__all__ = ("describe_error", "disk_full", "read_only", "to_write_error", "translate_errors", "unavailable")
 
 _REASONS: Final[tuple[tuple[tuple[type[apsw.Error], ...], str], ...]] = (
     ((apsw.FullError,), "the disk is full: free some space"),
@@ -98,12 +98,6 @@ def disk_full() -> DiskFullError:
     )
 
 
-@contextmanager
-def translate_write_errors(outcome: FailureOutcome) -> Iterator[None]:
-    """Translate exceptions of the writer. A commit that did not fit lacks its last page, so it is never recovered."""
-    try:
-        yield
-    except apsw.FullError as error:
-        raise disk_full() from error
-    except apsw.Error as error:
-        raise read_only(outcome)(describe_error(error)) from error
+def to_write_error(error: apsw.Error, outcome: FailureOutcome) -> KvcoreError:
+    """Translate an exception of the writer. A commit that did not fit lacks its last page, so it is never recovered."""
+    return disk_full() if isinstance(error, apsw.FullError) else read_only(outcome)(describe_error(error))

@@ -34,10 +34,10 @@ class OpenFiles:
         self._file = file
         self._writer = writer
         self._page_bytes: int = writer.pragma("page_size")
-        self._path = path.absolute()
         real_path = path.resolve()
-        self._wal, self._shm = Path(f"{real_path}-wal"), Path(f"{real_path}-shm")
-        self._initial_stats = {path: path.stat() for path in (self._path, self._wal, self._shm)}
+        # Each transaction checks these paths. With `Path`, that takes twice as long.
+        self._path, self._wal, self._shm = str(path.absolute()), f"{real_path}-wal", f"{real_path}-shm"
+        self._initial_stats = {name: Path(name).stat() for name in (self._path, self._wal, self._shm)}
         self._file_bytes = self._wal_bytes = 0
 
     def check_database_path(self) -> None:
@@ -61,7 +61,7 @@ class OpenFiles:
 
     def is_wal_missing(self) -> bool:
         """Return True if the WAL was removed and not replaced."""
-        return not self._wal.exists()
+        return not Path(self._wal).exists()
 
     def check_wal_size(self) -> None:
         """Check the size of the WAL. Call this outside a transaction.
@@ -70,7 +70,7 @@ class OpenFiles:
             ReadOnlyError: the WAL was truncated.
         """
         try:
-            stat = self._wal.stat()
+            stat = os.stat(self._wal)  # noqa: PTH116 - see `__init__`
         except OSError:
             return
         if stat.st_size < self._wal_bytes and os.path.samestat(stat, self._initial_stats[self._wal]):
@@ -94,8 +94,8 @@ class OpenFiles:
         self._file_bytes = size
         return markers
 
-    def _is_in_place(self, path: Path) -> bool:
+    def _is_in_place(self, path: str) -> bool:
         try:
-            return os.path.samestat(path.stat(), self._initial_stats[path])
+            return os.path.samestat(os.stat(path), self._initial_stats[path])  # noqa: PTH116 - see `__init__`
         except OSError:
             return False

@@ -259,9 +259,8 @@ class SqliteStore(Store):
         changelog.append(
             self._connection, build_change_record(mutation for mutation in allowed if mutation.key in written)
         )
-        stored = rows.read_metadata(
-            self._connection, [mutation.key for mutation in allowed if mutation.key not in written]
-        )
+        unwritten = [mutation.key for mutation in allowed if mutation.key not in written]
+        stored = rows.read_metadata(self._connection, unwritten) if unwritten else {}
         for mutation in allowed:
             key = mutation.key
             if key in written:
@@ -283,7 +282,7 @@ class SqliteStore(Store):
             for mutation in mutations
             if mutation.key in fences or mutation.restored or mutation.entry.version < horizon
         ]
-        stored = rows.read_metadata(self._connection, [mutation.key for mutation in candidates])
+        stored = rows.read_metadata(self._connection, [mutation.key for mutation in candidates]) if candidates else {}
         for mutation in candidates:
             result = evaluate_mutation(
                 mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)], horizon

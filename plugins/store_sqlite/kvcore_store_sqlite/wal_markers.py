@@ -38,7 +38,7 @@ class WalMarkers(NamedTuple):
 
         If another process may write, call this in a transaction.
         """
-        newest = connection.pragma("schema_version") & 0xFFFF_FFFF
+        newest = connection.execute("PRAGMA schema_version").get & 0xFFFF_FFFF  # `pragma` would compile it each time
         return cls(int.from_bytes(os.pread(file, 4, _OFFSET), "big"), newest)
 
     def match(self) -> bool:

@@ -15,7 +15,7 @@ from kvcore.plugin import DiskFullError
 from kvcore_store_sqlite import changelog
 from kvcore_store_sqlite.database import DatabaseFile
 from kvcore_store_sqlite.disk_thread import DiskThread
-from kvcore_store_sqlite.errors import disk_full, translate_write_errors, unavailable
+from kvcore_store_sqlite.errors import disk_full, to_write_error, unavailable
 
 __all__ = ("DiskWriter",)
 
@@ -81,7 +81,7 @@ class DiskWriter:
     def _write(self, work: Work[T], fits: Callable[[], bool]) -> T:
         """Write in a new transaction, and leave it open if there is anything to commit."""
         stays_open = False
-        with translate_write_errors("not-applied"):
+        try:
             try:
                 self._database.begin()
                 result, changed = work()
@@ -91,6 +91,8 @@ class DiskWriter:
             finally:
                 if not stays_open:
                     self._roll_back()
+        except apsw.Error as error:
+            raise to_write_error(error, "not-applied") from error
         return result
 
     def _roll_back(self) -> None:
@@ -106,7 +108,7 @@ class DiskWriter:
         return result
 
     def _commit(self) -> None:
-        with translate_write_errors("unknown"):
+        try:
             try:
                 self._connection.execute("COMMIT")
             except BaseException as error:  # no failure may leave the transaction open
@@ -115,6 +117,8 @@ class DiskWriter:
                 if isinstance(error, apsw.IOError):  # this is how a full disk shows when the -shm file must grow
                     self._database.truncate_wal()
                 raise
+        except apsw.Error as error:
+            raise to_write_error(error, "unknown") from error
         self.committed_at = time.monotonic()
 
     def _on_full_disk(self, work: Work[T], *, frees_space: bool | Callable[[], bool]) -> T:
@@ -139,8 +143,10 @@ class DiskWriter:
     def _commit_with_reserve(self) -> None:
         if self._connection.in_transaction:
             try:
-                with translate_write_errors("not-applied"), self._space.borrow_reserve():
+                with self._space.borrow_reserve():
                     self._commit()
+            except apsw.Error as error:
+                raise to_write_error(error, "not-applied") from error
             finally:
                 self._roll_back()
                 self._database.truncate_wal()
