@@ -89,6 +89,8 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         if not keys or self._monitor.is_cluster:
             return [None] * len(keys)
+        if len(keys) == 1:  # a script would copy the value twice more
+            return [_decode_entry(await self._monitor.master().get(keys[0]))]
         first_chunk = next(_chunks(keys, len))  # the core asks for the others
         slots = await self._monitor.master().run(_READ, first_chunk, [MAX_READ_BYTES])
         return [_decode_entry(slot) for slot in slots]

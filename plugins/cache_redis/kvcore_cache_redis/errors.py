@@ -12,7 +12,16 @@ from redis import exceptions
 
 from kvcore.plugin import FailureOutcome, UnavailableError
 
-__all__ = ("DRIVER_ERRORS", "describe", "explain", "is_cluster", "is_forbidden", "is_timeout", "translate_errors")
+__all__ = (
+    "DRIVER_ERRORS",
+    "describe",
+    "explain",
+    "is_cluster",
+    "is_forbidden",
+    "is_timeout",
+    "to_unavailable",
+    "translate_errors",
+)
 
 DRIVER_ERRORS: Final[tuple[type[Exception], ...]] = (
     exceptions.RedisError,
@@ -116,12 +125,16 @@ def explain(error: Exception) -> tuple[str, str]:
     return next(_EXPLANATIONS[kind] for kind in type(cause).__mro__ if kind in _EXPLANATIONS)
 
 
+def to_unavailable(error: Exception, server: str, outcome: FailureOutcome) -> UnavailableError:
+    """Return the error for an exception of redis-py, with the name of the server and the given outcome."""
+    explanation, _ = explain(error)
+    return UnavailableError(f"{server} is unavailable: {explanation} ({describe(error)})", outcome=outcome)
+
+
 @contextmanager
 def translate_errors(server: str, outcome: FailureOutcome) -> Iterator[None]:
-    """Turn exceptions of redis-py into `UnavailableError`, with the name of the server and the given outcome."""
+    """Raise the result of `to_unavailable` for each exception of redis-py."""
     try:
         yield
     except DRIVER_ERRORS as error:
-        explanation, _ = explain(error)
-        message = f"{server} is unavailable: {explanation} ({describe(error)})"
-        raise UnavailableError(message, outcome=outcome) from error
+        raise to_unavailable(error, server, outcome) from error

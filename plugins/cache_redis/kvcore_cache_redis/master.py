@@ -33,7 +33,7 @@ from redis.asyncio.connection import Connection
 
 from kvcore.plugin import IdentityTracker, StoreIdentity, UnavailableError
 from kvcore_cache_redis.connection import Connector, close, ensure_connected
-from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, translate_errors
+from kvcore_cache_redis.errors import DRIVER_ERRORS, is_forbidden, to_unavailable, translate_errors
 from kvcore_cache_redis.settings import Address, RedisSettings
 
 __all__ = ("CHECK_VALID_S", "Argument", "Master", "Script", "check_commands")
@@ -157,9 +157,13 @@ class Master:
         """Return True if the last successful check is still valid."""
         return now_s <= self.checked_at + CHECK_VALID_S
 
-    async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Any:
+    def get(self, key: str) -> Awaitable[bytes | None]:
+        """Return the slot of a key. Raises the errors of `execute`."""
+        return self.execute("GET", self.prefix + key)
+
+    def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Argument]) -> Awaitable[Any]:
         """Run a script on the slots of these keys, and return its reply as `execute` does."""
-        return await self._evaluate(script, [self.prefix + key for key in keys], arguments)
+        return self._evaluate(script, [self.prefix + key for key in keys], arguments)
 
     async def checkpoint(self) -> str:
         """Return the checkpoint of this generation, or an empty string."""
@@ -202,9 +206,11 @@ class Master:
         try:
             # Not through the client: that takes 1 ms of CPU time for a command with 256 keys, and this 0.2 ms.
             packed = pack_command(command)  # type: ignore[arg-type]  # its types allow one argument only
-            with translate_errors(str(self), "unknown"):
+            try:
                 await connection.send_packed_command(packed, check_health=False)
                 return await connection.read_response(disable_decoding=True, disconnect_on_error=False)
+            except DRIVER_ERRORS as error:  # `translate_errors` would add a tenth to the cost of a command
+                raise to_unavailable(error, str(self), "unknown") from error
         except BaseException as error:  # including a cancellation, by which the core ends slow calls
             self._must_check_commands |= is_forbidden(error.__cause__)
             self.check_requested.set()
