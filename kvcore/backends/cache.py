@@ -74,7 +74,8 @@ class Cache(Protocol):
 
     Attributes:
         capabilities: What the cache can do beyond this contract.
-        in_process: `read` never waits. A node then calls it at once, without a batcher and without a deadline.
+        in_process: `read`, `reserve` and `refresh` never wait. A node then calls them at once, without a batcher and
+            without a deadline.
     """
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset()

@@ -195,10 +195,11 @@ class KeyValueService:
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
         """Yield the results of `read` by key as soon as they are known, so that cached keys do not wait for the store.
 
-        A key that is requested twice may come twice.
+        A key that is requested twice may come twice. This is for keys of requests that were collected already: if the
+        cache is idle, they do not wait for others.
         """
         return self._read_path.iter_reads(
-            keys, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry
+            keys, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry, inline=True
         )
 
     async def scan(

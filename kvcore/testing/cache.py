@@ -404,14 +404,17 @@ class CacheConformance(BackendConformance):
 
     # --- capabilities ---
 
-    async def test_an_in_process_read_never_waits(self, cache: Cache, prefix: str) -> None:
-        """Such a read has no deadline, so it must return before the event loop runs anything else."""
+    async def test_an_in_process_cache_never_waits(self, cache: Cache, prefix: str) -> None:
+        """Its calls have no deadline, so they must return before the event loop runs anything else."""
         if cache.in_process:
             await _fill(cache, {f"{prefix}entry": FIVE})
             turns: list[None] = []
             asyncio.get_running_loop().call_soon(turns.append, None)
             await cache.read([f"{prefix}entry", f"{prefix}missing"])
             assert not turns, "`in_process` is set, yet `read` has waited"
+            await cache.reserve([ReserveRequest(f"{prefix}missing", "lease", False, LONG_MS)])
+            await cache.refresh([RefreshRequest(f"{prefix}missing", FIVE.version, FIVE, LONG_MS, "lease")])
+            assert not turns, "`in_process` is set, yet `reserve` or `refresh` has waited"
 
     async def test_calls_raise_unavailable_while_the_server_is_down(self, unreachable: Cache | None) -> None:
         """No exception of the driver escapes."""

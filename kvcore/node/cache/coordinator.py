@@ -91,7 +91,7 @@ class CacheCoordinator:
 
     Attributes:
         exists: False with `cache.backend = "none"`. All methods work then, and find nothing.
-        is_in_process: `read_all` never waits.
+        is_in_process: `read_all`, `reserve` and `refresh` never wait for the cache.
         is_shared: Other processes use the cache too.
         shows_accepted_writes: The cache can have entries that are still queued.
         invalidator: Knows whether the cache can be trusted.
@@ -112,9 +112,10 @@ class CacheCoordinator:
         self._leases_refused = metrics.reads.leases_refused
         read = check_result_count(backend.read, may_end_early=True)
         reserve = check_result_count(backend.reserve)
+        deadline_s = math.inf if self.is_in_process else None
 
         # Readers go to the store while the circuit breaker is open.
-        self._read = cache.guarded("read", read, deadline_s=math.inf if self.is_in_process else None)
+        self._read = cache.guarded("read", read, deadline_s=deadline_s)
         self._observe_read = observer("cache", "read")
         self._reads = cache.batcher(isolated(self._read), item_size=len, coalesce=True, observe=self._observe_read)
         self._reserve_for_fill = cache.guarded("reserve", reserve)
@@ -129,12 +130,12 @@ class CacheCoordinator:
         self._peeks: Batcher[str, Entry | None] = cache.batcher(
             isolated(cache.guarded("read", read, bypass_breaker=True)), item_size=len, coalesce=True
         )
+        self._reserve = isolated(cache.guarded("reserve", reserve, deadline_s=deadline_s, bypass_breaker=True))
+        self._observe_reserve = observer("cache", "reserve")
         self._reserves: Batcher[ReserveRequest, Reservation] = cache.batcher(
-            isolated(cache.guarded("reserve", reserve, bypass_breaker=True)),
-            item_size=lambda request: len(request.key),
-            observe=observer("cache", "reserve"),
+            self._reserve, item_size=lambda request: len(request.key), observe=self._observe_reserve
         )
-        self._refresh = isolated_refresh(cache, bypass_breaker=True)
+        self._refresh = isolated_refresh(cache, deadline_s=deadline_s, bypass_breaker=True)
 
         self._timeout_s = timeout_s = max(_BACKGROUND_TIMEOUT_S, cache.settings.deadline_s)
         self._refresh_for_worker = isolated_refresh(cache, deadline_s=timeout_s)
@@ -153,9 +154,9 @@ class CacheCoordinator:
 
     # --- readers ------------------------------------------------------------------------------------------------------
 
-    def read(self, keys: Sequence[str], on_entry: EntryCallback | None = None) -> CachedChunks:
-        """Yield the keys with their entries or errors, as soon as they are known."""
-        return self._reads.iter_results(keys, on_result=on_entry)
+    def read(self, keys: Sequence[str], on_entry: EntryCallback | None = None, *, inline: bool = False) -> CachedChunks:
+        """Yield the keys with their entries or errors, as soon as they are known. For `inline`, see `Batcher`."""
+        return self._reads.iter_results(keys, on_result=on_entry, inline=inline)
 
     def read_all(self, keys: Sequence[str]) -> Awaitable[Sequence[Entry | KvcoreError | None]]:
         """Return what `read` yields for the first keys, or for all. May raise `UnavailableError`."""
@@ -229,7 +230,7 @@ class CacheCoordinator:
             return leases
         unique_keys = dict.fromkeys(keys)
         try:
-            reservations = await self._reserves.many(self._build_reserves(unique_keys, leases, reader=False))
+            reservations = await self._reserve_all(self._build_reserves(unique_keys, leases, reader=False))
         except asyncio.CancelledError:
             leases.open.update(unique_keys)
             leases.release()
@@ -243,6 +244,12 @@ class CacheCoordinator:
                 leases.granted.add(key)
         leases.open |= leases.granted
         return leases
+
+    def _reserve_all(self, requests: Sequence[ReserveRequest]) -> Awaitable[Sequence[Reservation | KvcoreError]]:
+        if not (self.is_in_process and requests):
+            return self._reserves.many(requests)
+        self._observe_reserve(len(requests))
+        return self._reserve(requests)
 
     async def install_accepted(self, mutations: Sequence[Mutation]) -> Sequence[bool | KvcoreError]:
         """Cache mutations that the queue has confirmed. Return for each whether readers now see it, or a newer one."""

@@ -206,8 +206,9 @@ class ReadPath:
         wait_s: float,
         from_store: bool,
         on_entry: EntryCallback | None,
+        inline: bool = False,
     ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
-        """Yield results by key: first those from the cache, then those from the store."""
+        """Yield results by key: first those from the cache, then those from the store. For `inline`, see `Batcher`."""
         if invalid := self._validator.invalid_keys(keys):
             yield invalid
             keys = [key for key in keys if key not in invalid]
@@ -218,7 +219,7 @@ class ReadPath:
             self._reads["bypass"].inc(len(keys))
             remaining = dict.fromkeys(keys, "bypass")
         elif self._invalidator.trusts_cache():
-            async for chunk in self._cache.read(keys, on_entry):
+            async for chunk in self._cache.read(keys, on_entry, inline=inline):
                 yield self._collect_hits(list(chunk), min_version, now_ms, remaining, expired)
                 del chunk  # it may have an outdated value, and the wait for a newer one may be long
             if expired:

@@ -44,23 +44,39 @@ async def linger(batch: Sized, max_size: int) -> None:
 
 
 class _Caller:
-    """One call of a batcher, and its results so far. `wakeup` is done when there are more."""
+    """One call of a batcher, and its results so far. `deadline_at` is a time of the event loop."""
 
-    __slots__ = ("context", "error", "is_waiting", "pending_count", "requesters", "results", "wakeup")
+    __slots__ = ("_timer", "_wakeup", "context", "error", "is_waiting", "pending_count", "requesters", "results")
 
-    def __init__(self, count: int, wakeup: asyncio.Future[None], requesters: Sequence[Requester]) -> None:
+    def __init__(self, count: int, deadline_at: float | None, requesters: Sequence[Requester]) -> None:
         self.requesters = requesters
         self.results = [_PENDING] * count
         self.pending_count = count
-        self.wakeup = wakeup
         self.is_waiting = True
         self.error: BaseException | None = None  # not a KvcoreError: it is raised
         self.context = REQUEST_CONTEXT.get()
+        self._wakeup: asyncio.Future[None] | None = None
+        self._timer = None if deadline_at is None else asyncio.get_running_loop().call_at(deadline_at, self._time_out)
+
+    def wait(self) -> asyncio.Future[None]:
+        """Return a future that is done when there are more results."""
+        self._wakeup = asyncio.get_running_loop().create_future()
+        return self._wakeup
 
     def wake(self) -> None:
         """Let the caller look at its results."""
-        if not self.wakeup.done():
-            self.wakeup.set_result(None)
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(None)
+
+    def leave(self) -> None:
+        """Stop waiting."""
+        self.is_waiting = False
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _time_out(self) -> None:
+        self.abort(UnavailableError(_TOO_LATE))
 
     def abort(self, error: KvcoreError) -> None:
         """Make an error the result of each item that has none yet, and ignore later results."""
@@ -137,7 +153,7 @@ class Batcher(Generic[Item, Result]):
         self._waiting: list[_QueuedItem] = []
         self._waiting_bytes = 0
         self._running: set[asyncio.Task[None]] = set()
-        self._is_collecting = False
+        self._is_collecting = self._is_inline_running = False
 
     async def iter_results(
         self,
@@ -145,6 +161,8 @@ class Batcher(Generic[Item, Result]):
         deadline_at: float | None = None,
         on_result: Callable[[Result], None] | None = None,
         requesters: Sequence[Requester] = (),
+        *,
+        inline: bool = False,
     ) -> AsyncGenerator[Iterator[tuple[Item, Result | KvcoreError]], None]:
         """Yield the items with their results, in order, as soon as a bulk call has returned them.
 
@@ -156,33 +174,41 @@ class Batcher(Generic[Item, Result]):
             on_result: Called with each result. If it raises a `KvcoreError`, that becomes the result of this item, and
                 of all items that have none yet.
             requesters: The client of each item. If it leaves while the item waits, the item gets `UnavailableError`.
+            inline: If the batcher is idle, make the call at once, in this task. That saves a task and two iterations of
+                the event loop. The call gets no items of others, and is cancelled with its caller. So use this only for
+                items that were collected already, and for a call that changes nothing.
         """
         if not items:
             return
-        loop = asyncio.get_running_loop()
-        caller = _Caller(len(items), loop.create_future(), requesters)
-        self._add(items, caller)
-        timer = None if deadline_at is None else loop.call_at(deadline_at, caller.abort, UnavailableError(_TOO_LATE))
-        start = 0
+        caller, start = self._add(items, deadline_at, requesters), 0
         try:
+            if inline and deadline_at is None and not (self._running or self._is_inline_running):
+                await self._run_inline()
+            else:
+                self._schedule()
             while start < len(items):
-                await caller.wakeup
-                caller.wakeup = loop.create_future()
+                while caller.results[start] is _PENDING and caller.error is None:
+                    await caller.wait()
                 results = caller.pop(start, on_result)
                 yield zip(items[start:], results, strict=False)
                 start += len(results)
         finally:
-            caller.is_waiting = False
-            if timer is not None:
-                timer.cancel()
+            caller.leave()
 
     async def many(
         self, items: Sequence[Item], deadline_at: float | None = None, requesters: Sequence[Requester] = ()
     ) -> list[Result | KvcoreError]:
         """Return the result or the error of each item: see `iter_results`."""
-        return [
-            result async for chunk in self.iter_results(items, deadline_at, None, requesters) for _, result in chunk
-        ]
+        caller = self._add(items, deadline_at, requesters)
+        try:
+            self._schedule()
+            while caller.pending_count and caller.error is None:
+                await caller.wait()
+        finally:
+            caller.leave()
+        if caller.error is not None:
+            raise caller.error
+        return caller.results
 
     async def __call__(self, item: Item) -> Result:
         """Return the result of one item, or raise its error."""
@@ -196,7 +222,8 @@ class Batcher(Generic[Item, Result]):
         while self._running:
             await asyncio.wait(self._running)
 
-    def _add(self, items: Sequence[Item], caller: _Caller) -> None:
+    def _add(self, items: Sequence[Item], deadline_at: float | None, requesters: Sequence[Requester]) -> _Caller:
+        caller = _Caller(len(items), deadline_at, requesters)
         sizes = list(map(self._item_size, items))
         added = list(map(_QueuedItem, items, sizes, itertools.repeat(caller), itertools.count()))
         self._waiting_bytes += sum(sizes)
@@ -210,11 +237,15 @@ class Batcher(Generic[Item, Result]):
         if rejected:
             _fail(rejected, OverloadedError(f"too many requests wait for {self._name}: try again"))
         self._waiting += added
-        self._schedule()
+        return caller
 
     def _schedule(self) -> None:
         """Start the next bulk call if there is room for one."""
-        if self._waiting and not self._is_collecting and len(self._running) < self._max_in_flight:
+        if (
+            self._waiting
+            and not self._is_collecting
+            and len(self._running) + self._is_inline_running < self._max_in_flight
+        ):
             self._is_collecting = True
             task = asyncio.create_task(self._run(), context=contextvars.Context())
             self._running.add(task)
@@ -255,11 +286,25 @@ class Batcher(Generic[Item, Result]):
 
     async def _run(self) -> None:
         """Make a bulk call with the items that wait."""
-        # A caller with several items has collected them already.
-        if self._waiting_bytes <= self._max_batch_bytes and not self._waiting[-1].position:
+        # A single item is not likely to get company. A caller with several items has collected them already.
+        if len(self._waiting) > 1 and self._waiting_bytes <= self._max_batch_bytes and not self._waiting[-1].position:
             await linger(self._waiting, self._max_batch)
         batch = self._pop_batch()
         self._is_collecting = False
+        if self._traced:
+            REQUEST_CONTEXT.set(merge_contexts(queued.caller.context for queued in batch))
+        await self._send(batch)
+
+    async def _run_inline(self) -> None:
+        self._is_inline_running = True
+        try:
+            await self._send(self._pop_batch())
+        finally:
+            self._is_inline_running = False
+            self._schedule()
+
+    async def _send(self, batch: list[_QueuedItem]) -> None:
+        """Make a bulk call, and give the results to the callers."""
         self._schedule()
         if not batch:
             return
@@ -268,8 +313,6 @@ class Batcher(Generic[Item, Result]):
             items = list(dict.fromkeys(items))
         if self._observe is not None:
             self._observe(len(items))
-        if self._traced:
-            REQUEST_CONTEXT.set(merge_contexts(queued.caller.context for queued in batch))
         try:
             results = await self._call(items)
             if not 0 < len(results) <= len(items):
@@ -281,7 +324,10 @@ class Batcher(Generic[Item, Result]):
             return
         if len(results) < len(batch):
             batch, results = self._requeue_unfinished(batch, items, results)
-        await _wake(_set_results(batch, results))
+        for count, caller in enumerate(_set_results(batch, results), 1):
+            caller.wake()
+            if count % _WAKE_BATCH_SIZE == 0:
+                await asyncio.sleep(0)  # let other tasks run
 
     def _requeue_unfinished(
         self, batch: list[_QueuedItem], items: list[Item], results: Sequence[Result | KvcoreError]
@@ -309,13 +355,6 @@ def _set_results(batch: list[_QueuedItem], results: Sequence[Any]) -> list[_Call
             caller.pending_count -= 1
             callers[caller] = None
     return list(callers)
-
-
-async def _wake(callers: list[_Caller]) -> None:
-    for count, caller in enumerate(callers, 1):
-        caller.wake()
-        if count % _WAKE_BATCH_SIZE == 0:
-            await asyncio.sleep(0)  # let other tasks run
 
 
 def _fail(batch: list[_QueuedItem], error: BaseException) -> None:

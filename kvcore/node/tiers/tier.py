@@ -13,7 +13,8 @@ import math
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar
+from contextvars import Context
+from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -128,7 +129,7 @@ class Tier(Generic[B]):
             refusals: The errors by which the contract lets the backend refuse this operation.
         """
         timeout_s = self.settings.deadline_s if deadline_s is None else deadline_s
-        timed_call = call if timeout_s == math.inf else _with_timeout(call, timeout_s)
+        timed_call = call if timeout_s == math.inf else _Timeouts(timeout_s).limit(call)
         on_call_end = self._call_observer(operation)
         responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, *refusals)
 
@@ -274,12 +275,53 @@ class Tier(Generic[B]):
         )
 
 
-def _with_timeout(call: Callable[P, Awaitable[Result]], timeout_s: float) -> Callable[P, Awaitable[Result]]:
-    async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
-        async with asyncio.timeout(timeout_s):
-            return await call(*args, **kwargs)
+class _Timeouts:
+    """Cancels calls that take longer than `timeout_s`, as `asyncio.timeout` does.
 
-    return wrapper
+    All calls share one timer, which stays set when they end. A timer for each would cost more than many calls do.
+    """
+
+    def __init__(self, timeout_s: float) -> None:
+        self._timeout_s = timeout_s
+        self._deadlines: dict[asyncio.Task[Any], float] = {}  # the earliest first
+        self._has_timer = False
+
+    def limit(self, call: Callable[P, Awaitable[Result]]) -> Callable[P, Awaitable[Result]]:
+        """Return `call`, which now raises `TimeoutError` if it takes too long."""
+        deadlines = self._deadlines
+
+        async def wrapper(*args: P.args, **kwargs: P.kwargs) -> Result:
+            loop = asyncio.get_running_loop()
+            task = cast("asyncio.Task[Any]", asyncio.current_task(loop))
+            deadlines[task], cancellations = loop.time() + self._timeout_s, task.cancelling()
+            if not self._has_timer:
+                self._set_timer(deadlines[task])
+            try:
+                return await call(*args, **kwargs)
+            except asyncio.CancelledError as error:
+                if task in deadlines or task.cancelling() > cancellations + 1:  # somebody else has cancelled it
+                    raise
+                raise TimeoutError from error
+            finally:
+                if deadlines.pop(task, None) is None:
+                    task.uncancel()
+
+        return wrapper
+
+    def _set_timer(self, due_at: float) -> None:
+        self._has_timer = True
+        # The context of a request would keep that request in memory.
+        asyncio.get_running_loop().call_at(due_at, self._cancel_late, due_at, context=Context())
+
+    def _cancel_late(self, due_at: float) -> None:
+        self._has_timer = False
+        now_s = max(due_at, asyncio.get_running_loop().time())  # a timer can fire a little early
+        for task, deadline_at in list(self._deadlines.items()):
+            if deadline_at > now_s:
+                self._set_timer(deadline_at)
+                return
+            del self._deadlines[task]
+            task.cancel()
 
 
 def _classify_response(error: KvcoreError) -> CallOutcome:

@@ -130,6 +130,23 @@ async def test_too_many_waiting_items_are_refused_at_once() -> None:
     assert echo.calls == ["ab", "d"]
 
 
+async def test_an_inline_call_has_only_the_items_of_its_caller() -> None:
+    """It counts as a running call. If its caller is cancelled, it ends, and the others get their results."""
+    echo = Echo(closed=True)
+    batcher = echo.batcher()
+
+    async def read(items: str) -> list[object]:
+        return [result async for chunk in batcher.iter_results(items, inline=True) for _, result in chunk]
+
+    first, *others = (asyncio.create_task(read(items)) for items in ("ab", "c", "d"))
+    await asyncio.sleep(1)  # in virtual time
+    assert echo.calls == ["ab"]
+    first.cancel()
+    echo.gate.set()
+    assert await asyncio.gather(*others) == [["C"], ["D"]]
+    assert (first.cancelled(), echo.calls) == (True, ["ab", "cd"])
+
+
 class UncopyableError(Exception):
     """Cannot be copied."""
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
+from itertools import starmap
 from typing import Any
 
 import pytest
@@ -106,6 +108,25 @@ async def test_a_failed_call_raises_in_time(
     assert exc_info.value.outcome == outcome
     assert tier.breaker.state is state
     assert asyncio.get_running_loop().time() - started_at == pytest.approx(elapsed_s, abs=0.01)  # of virtual time
+
+
+async def test_each_call_has_its_own_deadline() -> None:
+    """The calls share a timer. Neither an earlier call nor a timeout affects what a task does next."""
+    loop = asyncio.get_running_loop()
+    sleep = make_tier(FakeStore()).without_breaker().guarded("sleep", asyncio.sleep)
+
+    async def measure(start_s: float, duration_s: float) -> float:
+        await asyncio.sleep(start_s)  # in virtual time
+        started_at = loop.time()
+        with suppress(UnavailableError):
+            await sleep(duration_s)
+        elapsed_s = loop.time() - started_at
+        await asyncio.sleep(5)  # no cancellation may follow
+        assert [task.cancelling() for task in asyncio.all_tasks()] == [0] * len(asyncio.all_tasks())
+        return elapsed_s
+
+    calls = [(0, 0.1), (0.2, 9), (0.3, 0.45), (0.4, 9), (0.4, 9), (2, 9)]
+    assert await asyncio.gather(*starmap(measure, calls)) == pytest.approx([0.1, 0.5, 0.45, 0.5, 0.5, 0.5], abs=0.01)
 
 
 async def test_an_open_tier_is_not_called() -> None:

@@ -139,7 +139,7 @@ class _LowersTheFloor(MemoryCache):
         self._floor = version
 
 
-@breaks("test_an_in_process_read_never_waits")
+@breaks("test_an_in_process_cache_never_waits")
 class _WaitsInProcess(MemoryCache):
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         await asyncio.sleep(0)
