@@ -219,7 +219,19 @@ def parse_put(body: bytes) -> PutData:
     Raises:
         InvalidRequestError: the body is invalid.
     """
-    return _decode_data(body, _PUT_DECODER).data
+    data = _decode(body, _PUT_DECODER, MAX_DEPTH).data
+    if len(body) >= _SMALL_BODY_BYTES and not _may_repeat_member(body, data):
+        check_content(bytes(data.value), body)  # the decoder has checked the rest
+    else:
+        _check_data(body)
+    return data
+
+
+def _may_repeat_member(body: bytes, data: PutData) -> bool:
+    """Return False if a body is too short to have a member of the envelope twice. This does not read the value."""
+    ttl_bytes = 0 if data.ttl is None else len(f',"ttl":{data.ttl}')
+    min_bytes = len('{"data":{"key":,"value":}}') + len(msgspec.json.encode(data.key)) + len(data.value) + ttl_bytes
+    return len(body) - min_bytes >= len('"ttl":1,')  # the shortest member
 
 
 def parse_patch(body: bytes) -> PatchData:
@@ -228,24 +240,25 @@ def parse_patch(body: bytes) -> PatchData:
     Raises:
         InvalidRequestError: the body is invalid.
     """
-    return _decode_data(body, _PATCH_DECODER).data
+    data = _decode(body, _PATCH_DECODER, MAX_DEPTH).data
+    _check_data(body)
+    return data
 
 
-def _decode_data(body: bytes, decoder: JsonDecoder[T]) -> T:
+def _decode(body: bytes, decoder: JsonDecoder[T], max_depth: int) -> T:
+    """Return the result of `decode_body`. The error for a likely mistake gets a hint."""
     try:
-        document = decode_body(body, decoder, MAX_DEPTH)
+        return decode_body(body, decoder, max_depth)
     except InvalidRequestError as error:
-        raise _add_hint(error) from None
+        hint = next((hint for pattern, hint in _HINTS if re.search(pattern, str(error))), None)
+        raise (error.with_message(f"{error}: {hint}") if hint else error) from None
+
+
+def _check_data(body: bytes) -> None:
     if len(body) < _SMALL_BODY_BYTES:
         check_content(body)
     else:
         check_parts(body, _DATA_PARTS_DECODER.decode(body).values(), len(body))
-    return document
-
-
-def _add_hint(error: InvalidRequestError) -> InvalidRequestError:
-    hint = next((hint for pattern, hint in _HINTS if re.search(pattern, str(error))), None)
-    return error.with_message(f"{error}: {hint}") if hint else error
 
 
 def estimate_parsed_bytes(body: bytes, limits: LimitSettings) -> int:
@@ -276,10 +289,7 @@ def decode_many(body: bytes, decoder: JsonDecoder[Q], limits: LimitSettings) -> 
     name = decoder.type.__struct_fields__[0]
     if body.count(b"{") > _MAX_UNCOUNTED_OBJECTS:
         _check_count(_count_items(body, name), name, limits)
-    try:
-        document = decode_body(body, decoder, _MAX_BATCH_DEPTH)
-    except InvalidRequestError as error:
-        raise _add_hint(error) from None
+    document = _decode(body, decoder, _MAX_BATCH_DEPTH)
     _check_count(len(getattr(document, name)), name, limits)
     if len(body) <= limits.max_value_bytes:
         check_content(body)

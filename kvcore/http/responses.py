@@ -8,6 +8,8 @@ from typing import Any, Final
 import msgspec
 from litestar.types import Receive, Scope, Send
 
+from kvcore.http.large_bodies import LARGE_RESPONSE_BYTES
+
 __all__ = ("CLOSE", "NO_CACHE", "NO_STORE", "Response", "asgi_headers", "json_response", "make_response")
 
 _STATUS_LINES: Final = {int(status): f"HTTP/1.1 {status:d} {status.phrase}\r\n".encode() for status in HTTPStatus}
@@ -19,26 +21,33 @@ _encode: Final = msgspec.json.Encoder().encode
 
 
 class Response(msgspec.Struct, frozen=True, gc=False):
-    """Status, headers and body. `headers` are lines as they are sent, each with CRLF at its end."""
+    """Status, headers and body. `headers` are lines as they are sent, each with CRLF at its end.
+
+    `before` and `after` are sent around `body`. So a large value needs no copy to get an envelope.
+    """
 
     status: int
     headers: bytes
     body: bytes = b""
+    before: bytes = b""
+    after: bytes = b""
 
     @property
     def closes_connection(self) -> bool:
         """True if the connection must end with this response. Its first header says so."""
         return self.headers.startswith(CLOSE)
 
-    def encode(self, extra_headers: bytes, keep_alive: bool) -> bytes:
-        """Return the response in HTTP/1.1."""
+    def encode(self, extra_headers: bytes, keep_alive: bool) -> tuple[bytes, ...]:
+        """Return the response in HTTP/1.1: as one part, or as several if joining them would copy a large body."""
         end = b"\r\n" if keep_alive or self.closes_connection else CLOSE + b"\r\n"
-        return b"".join((_STATUS_LINES[self.status], self.headers, extra_headers, end, self.body))
+        parts = (_STATUS_LINES[self.status], self.headers, extra_headers, end, self.before, self.body, self.after)
+        return parts if len(self.body) > LARGE_RESPONSE_BYTES else (b"".join(parts),)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Send the response."""
         await send({"type": "http.response.start", "status": self.status, "headers": asgi_headers(self.headers)})
-        await send({"type": "http.response.body", "body": self.body, "more_body": False})
+        body = b"".join((self.before, self.body, self.after)) if self.before or self.after else self.body
+        await send({"type": "http.response.body", "body": body, "more_body": False})
 
     def to_asgi_response(self, **_: Any) -> Response:
         """Return the response itself. Litestar calls this on the result of an exception handler."""

@@ -53,6 +53,8 @@ _CONTINUED: Final = secrets.token_hex(16)
 """The name of a member that began in an earlier piece. No client can guess it."""
 _GC_PAUSE_MIN_BYTES: Final = 4096
 """A larger body can have enough objects to start the garbage collector."""
+_SEARCH_MIN_BYTES: Final = 16 << 10
+"""`count` looks at each byte, and `find` at many at once. In a larger body, dozens of searches take less time."""
 _OVERFLOW_DIGITS: Final = 309
 """The number of digits of the smallest integer that does not fit into a double."""
 _LONG_DIGIT_RUN: Final = b"0" * (_OVERFLOW_DIGITS - 99)  # an exponent of two digits can add the rest
@@ -134,7 +136,7 @@ def check_depth(body: bytes, max_depth: int) -> None:
     Raises:
         InvalidRequestError: the document has more levels.
     """
-    if body.count(b"[") + body.count(b"{") <= max_depth:
+    if _count_up_to(body, b"[", max_depth + 1) + _count_up_to(body, b"{", max_depth + 1) <= max_depth:
         return
     if len(body) <= _MAX_WHOLE_BYTES:
         _check_depth_at_once(body, max_depth)
@@ -187,7 +189,7 @@ def _check_content_at_once(body: bytes, full_body: bytes) -> None:
         normalized.find(b"e000") >= 0 or normalized.find(b"e-000") >= 0
     )  # as in all numbers near the limits of a double
     has_many_digits = normalized.find(_LONG_DIGIT_RUN) >= 0  # also for digits in a string
-    if not (has_large_exponent or has_many_digits) and body.count(b":") < 2:
+    if not (has_large_exponent or has_many_digits) and _count_up_to(body, b":", 2) < 2:
         return  # nothing can be wrong
     try:
         encoded = call_without_gc(len(body), _reencode, body, _decode_extreme_floats if has_large_exponent else _decode)
@@ -315,6 +317,16 @@ def _extract_brackets(body: bytes, table: bytes | None) -> bytes:
     # Two adjacent quotes are a string without brackets, or the border of two strings, which can become one.
     delimiters = delimiters.replace(b'""', b"")
     return b"".join(delimiters.split(b'"')[::2])
+
+
+def _count_up_to(body: bytes, character: bytes, enough: int) -> int:
+    """Count a character. This may stop at `enough`."""
+    if len(body) < _SEARCH_MIN_BYTES:
+        return body.count(character)
+    count, position = 0, -1
+    while count < enough and (position := body.find(character, position + 1)) >= 0:
+        count += 1
+    return count
 
 
 def _count_colons(body: bytes) -> int:

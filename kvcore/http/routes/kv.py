@@ -85,6 +85,9 @@ _CACHE_STATUS: Final = {
 _SANDBOX: Final = b"content-security-policy: sandbox; default-src 'none'\r\n"
 """Keeps a browser from running a script that somebody stored as a value."""
 _RAW_HEADERS: Final = b"accept-ranges: bytes\r\n" + _SANDBOX
+_BEFORE_VALUE: Final = b'{"data":{"value":'
+_AFTER_VALUE: Final = b"}}"
+_ENVELOPE_BYTES: Final = len(_BEFORE_VALUE + _AFTER_VALUE)
 _CONTROL_CHARS: Final = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 _PUT_RESPONSES: Final = {200: WriteResponse, 201: WriteResponse, 202: WriteResponse}
 _DELETE_RESPONSES: Final = {200: WriteResponse, 202: WriteResponse}
@@ -414,7 +417,8 @@ def build_read_response(
     if entry.media_type != JSON:
         detail = f"the value has the media type {entry.media_type}, not {JSON}: read it at /raw?key=…"
         return problem("not-json", detail, headers)
-    return make_response(b'{"data":{"value":%s}}' % entry.value, b"application/json", headers)
+    headers += b"content-type: application/json\r\ncontent-length: %d\r\n" % (len(entry.value) + _ENVELOPE_BYTES)
+    return Response(200, headers, entry.value, _BEFORE_VALUE, _AFTER_VALUE)
 
 
 def _build_part_response(value: bytes, part: range, media_type: str, headers: bytes) -> Response:

@@ -132,7 +132,7 @@ class ResponseWriter(Protocol):
     client: tuple[str, int] | None
     requester: Requester
 
-    def send_response(self, request: FastRequest, data: bytes) -> None:
+    def send_response(self, request: FastRequest, parts: tuple[bytes, ...]) -> None:
         """Write the whole response to the oldest request."""
 
     def drop_pipelined(self) -> None:
@@ -663,10 +663,10 @@ class _RequestGroup:
         # Writing the responses in a row wakes a proxy less often, which saves CPU time.
         sent = 0
         try:
-            for request, data in payloads:
+            for request, parts in payloads:
                 request.response_started = True
                 sent += 1
-                request.connection.send_response(request, data)
+                request.connection.send_response(request, parts)
         finally:
             middleware.end_requests(sent)
         now_s = time.perf_counter()

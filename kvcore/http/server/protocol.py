@@ -305,16 +305,17 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         request = cast("AsgiRequest", self._pending[0])
         request.mark_responded()
         request.keep_alive &= not response.closes_connection
-        data = response.encode(extra_headers, request.keep_alive)
-        self.send_response(request, data.removesuffix(response.body) if request.scope["method"] == "HEAD" else data)
+        if request.scope["method"] == "HEAD":
+            response = Response(response.status, response.headers)
+        self.send_response(request, response.encode(extra_headers, request.keep_alive))
 
-    def send_response(self, request: FastRequest | AsgiRequest, data: bytes) -> None:
+    def send_response(self, request: FastRequest | AsgiRequest, parts: tuple[bytes, ...]) -> None:
         """Write the whole response to the oldest request, and continue with the next one."""
         if not (request.disconnected or self.transport.is_closing()):
-            if len(data) > UNCOUNTED_BYTES:
-                self.write_counted(data)
+            if len(parts) > 1 or len(parts[0]) > UNCOUNTED_BYTES:
+                self.write_counted(*parts)
             else:
-                self.transport.write(data)
+                self.transport.write(parts[0])
             if not request.keep_alive:
                 self.close()
             self.on_response_complete()
@@ -465,7 +466,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             self._count_input()
             return
         if not (has_response or is_deleting):
-            self.transport.write(response.encode(b"date: %s\r\n" % http_date(int(time.time())), keep_alive=False))
+            date = b"date: %s\r\n" % http_date(int(time.time()))
+            self.transport.write(b"".join(response.encode(date, keep_alive=False)))
         self.close()
         if limit == "connections":
             self.transport.close()  # at the connection limit, the node cannot wait for the client

@@ -7,6 +7,7 @@ import json
 import re
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -19,7 +20,9 @@ from kvcore.http.headers import parse_write_headers
 from kvcore.http.requests import parse_put, parse_query
 from kvcore.http.routes.batch import parse_batch
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
-from kvcore.node.service import TransactionRequest, Write
+from kvcore.http.routes.kv import build_read_response
+from kvcore.model import Entry, version_at
+from kvcore.node.service import ReadResult, TransactionRequest, Write
 from kvcore.node.transactions.saved_results import key_digest, request_fingerprint
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
@@ -89,6 +92,38 @@ def test_a_json_error_in_a_batch_is_found_wherever_it_is(value: bytes) -> None:
         with pytest.raises(InvalidRequestError) as exc_info:
             parse_batch(batch % (good, member), LimitSettings())
         assert exc_info.value.problem == "invalid-json"
+
+
+@pytest.mark.parametrize(
+    ("template", "message"),
+    [
+        ('{"data":{"key":"é\\n","value":TEXT,"ttl":1}}', ""),
+        ('{ "data": { "key": "\\u00e9", "ttl": null, "value": TEXT } }', ""),
+        ('{"data":{"key":"a","value":TEXT,"ttl":1,"ttl":1}}', "twice"),
+        ('{"data":{"key":"","key":"é\\n","value":TEXT}}', "twice"),
+        ('{"data":{"key":"a","value":1,"value":TEXT}}', "twice"),
+        ('{"data":{"key":"a","value":TEXT,"value":1}}', "twice"),
+        ('{"data":{"key":"a","value":{"b":TEXT,"b":1}}}', "twice"),
+        ('{"data":{"key":"a","value":[TEXT,1e999]}}', "1e999"),
+        ('{"data":{"key":"a","value":[TEXT,' + "[" * 61 + "]" * 62 + "}}", ""),
+        ('{"data":{"key":"a","value":[TEXT,' + "[" * 62 + "]" * 63 + "}}", "levels"),
+    ],
+)
+def test_a_long_body_gets_all_checks(template: str, message: str) -> None:
+    """Its checks skip the passes over the value that can find nothing."""
+    body = template.replace("TEXT", json.dumps("x" * 20_000)).encode()
+    with pytest.raises(InvalidRequestError, match=message) if message else nullcontext():
+        assert json.loads(bytes(parse_put(body).value)) == json.loads(body)["data"]["value"]
+
+
+def test_the_response_to_a_read_does_not_copy_a_large_value() -> None:
+    """The connection gets the bytes that the cache has."""
+    value = json.dumps("x" * 100_000).encode()
+    parts = build_read_response(ReadResult(Entry(version_at(1), value), "hit"), False, 0).encode(b"", True)
+    head, _, body = b"".join(parts).partition(b"\r\n\r\n")
+    assert any(part is value for part in parts)
+    assert body == b'{"data":{"value":%s}}' % value
+    assert b"content-length: %d" % len(body) in head.splitlines()
 
 
 @pytest.mark.parametrize("part", [b"[],", b"[[]],", b"[" * 60 + b"]" * 60 + b","], ids=len)
