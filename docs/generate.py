@@ -95,7 +95,7 @@ and say what to type.
 Three things differ. Two keys are two keys, not a range. Only `keys` takes a pattern; elsewhere `*` is part of the key.
 And `set n 5` stores text: to start a counter, add `--json-value`.
 
-`kvctl list app/ | xargs kvctl delete` is safe, even with keys that others wrote. `list` puts a key with spaces in quotes, which `xargs` removes.
+`kvctl list app/ | xargs kvctl delete` is safe with any key. `list` puts a key with spaces in quotes, which `xargs` removes.
 It escapes a leading hyphen, double quotes, backslashes and control characters. kvctl refuses such an escaped key, and exits with 2.
 To pass on every key exactly, use `kvctl list app/ --json | jq --raw-output0 .key | xargs -0 kvctl delete --`.
 Do not loop over `$(kvctl list)`: the shell splits keys at spaces.
