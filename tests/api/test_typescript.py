@@ -19,6 +19,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
+from kvcore.errors import LockTimeoutError
 from tests.api.calls import Endpoint
 from tests.support.certificates import Authority, node_settings
 from tests.support.typescript import ENVIRONMENT, copy_sources, install_client, run
@@ -33,6 +34,20 @@ const client = new Client(process.argv[1], { retries: { maxDelayMs: 200 } });
 const { cursor } = await client.changes();
 console.log("started");
 for await (const { key, value } of client.watch("", { after: cursor, values: true })) console.log(key, value?.json());
+"""
+LOCK: Final = """
+import { once } from "node:events";
+import { Client } from "kvcore";
+const client = new Client(process.argv[1]);
+await client.lock("shared", () => {}, { timeoutMs: 0 }).catch((error) => console.log(error.name));
+await client.lock("shared", (lock) => (console.log(lock.fencingToken), once(process.stdin.resume(), "end")));
+"""
+MODULES: Final = """
+import { Client, KvcoreError, type Lock } from "kvcore";
+import { KeyvStore } from "kvcore/keyv";
+// @ts-expect-error: without the types, anything would compile
+const wrong = (lock: Lock): number => lock.fencingToken;
+console.log(typeof Client, typeof KvcoreError, typeof KeyvStore);
 """
 REFUSED: Final = """
 import { Client } from "kvcore";
@@ -61,7 +76,7 @@ def limited_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProce
 
 
 @pytest.mark.parametrize("node", ["embedded", pytest.param("production", marks=pytest.mark.servers)], indirect=True)
-@pytest.mark.parametrize("name", ["client", "faults", "keyv", "keyv-suite"])
+@pytest.mark.parametrize("name", ["client", "faults", "keyv", "keyv-suite", "lock"])
 def test_a_file_of_tests_passes(application: Path, node: Endpoint, limited_node: NodeProcess, name: str) -> None:
     """All its tests pass, and none is skipped."""
     options = "--testTimeout=100000 --hookTimeout=100000 --reporter=default --reporter=json --outputFile=report.json"
@@ -74,6 +89,58 @@ def test_a_file_of_tests_passes(application: Path, node: Endpoint, limited_node:
 def test_the_types_are_right(application: Path) -> None:
     """The tests compile with `strict`, and without the types of a browser."""
     run("npx tsc", application)
+
+
+@pytest.mark.parametrize(
+    ("extension", "options"),
+    [
+        ("ts", "--module commonjs"),
+        ("cts", "--module node16"),
+        ("mts", "--module nodenext"),
+        ("mts", "--module esnext --moduleResolution bundler"),
+    ],
+)
+def test_each_kind_of_project_can_import_it(application: Path, tmp_path: Path, extension: str, options: str) -> None:
+    """The program compiles with the client's types, which are checked too, and runs."""
+    (tmp_path / "node_modules").symlink_to(application / "node_modules")
+    (tmp_path / f"main.{extension}").write_text(MODULES)
+    (tmp_path / "tsconfig.json").write_text('{"compilerOptions": {"types": [], "skipDefaultLibCheck": true}}')
+    script = f"npx tsc --strict --target es2022 {options}; node main.{extension.replace('ts', 'js')}"
+    assert run(script, tmp_path) == "function function function\n"
+
+
+def test_require_and_import_give_the_same_classes(application: Path) -> None:
+    """With two copies, `instanceof` would miss the errors of a library that loads the other one."""
+    program = 'import("kvcore").then(({ KvcoreError }) => console.log(KvcoreError === require("kvcore").KvcoreError))'
+    assert run(f"node --input-type=commonjs --eval '{program}'", application) == "true\n"
+
+
+def test_its_locks_and_those_of_python_exclude_each_other(application: Path, embedded: NodeProcess) -> None:
+    """The fencing tokens rise from each holder to the next."""
+    command = ["node", "--input-type=module", "--eval", LOCK, embedded.url]
+    with ExitStack() as stack, Client(embedded.url) as client:
+        with client.lock("shared") as first:
+            other = stack.enter_context(
+                subprocess.Popen(
+                    command,
+                    cwd=application,
+                    env=os.environ | ENVIRONMENT,
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    text=True,
+                )
+            )
+            stack.callback(other.kill)
+            assert other.stdin is not None
+            assert other.stdout is not None
+            assert other.stdout.readline() == "LockTimeoutError\n"
+        fencing_token = other.stdout.readline().strip()
+        with pytest.raises(LockTimeoutError), client.lock("shared", timeout_s=0):
+            pass
+        other.stdin.close()
+        with client.lock("shared", timeout_s=10) as last:
+            assert first.fencing_token < fencing_token < last.fencing_token
+        assert other.wait(30) == 0
 
 
 def test_the_documented_commands_and_programs_work(embedded: NodeProcess, tmp_path: Path) -> None:

@@ -1,11 +1,11 @@
-/** Batches: packing operations into requests, and retrying the ones that failed. */
+/** Batches and transactions: packing operations into requests, and retrying the ones that failed. */
 
-import { KvcoreError, UnavailableError } from "./errors.js";
-import { buildQuery, encodeOperation, isConditional, JSON_TYPE, resolveIdempotencyKey } from "./requests.js";
+import { KvcoreError, UnavailableError, ValueGoneError, withOutcome } from "./errors.js";
+import { buildQuery, encodeOperation, isConditional, isWrite, JSON_TYPE, resolveIdempotencyKey } from "./requests.js";
 import { parseResults } from "./responses.js";
 import { Attempts, coverAttempts, type Effect, getWriteEffect, isRetryable, RetryWindow } from "./retry.js";
 import type { Call, Transport } from "./transport.js";
-import type { Abortable, Acknowledged, FromStore, Operation, Result } from "./types.js";
+import type { Abortable, Acknowledged, Check, FromStore, Operation, Result } from "./types.js";
 
 // The default limits of a node. If it has lower ones, the batch is divided further.
 const MAX_OPERATIONS = 1000;
@@ -98,6 +98,26 @@ export class Batch {
       return error;
     }
   }
+}
+
+export function buildTransactionCall(operations: readonly (Operation | Check)[]): Call<Result[]> {
+  const items = operations.map((operation) => encodeOperation(operation, undefined));
+  return {
+    method: "POST",
+    target: "/batch",
+    headers: { "Content-Type": JSON_TYPE },
+    body: `{"atomic":true,"operations":[${items.join()}]}`,
+    parse: (reply) => unwrap<Result>(parseResults(operations, reply), operations.some(isWrite)),
+  };
+}
+
+/** Return the results, or throw the first error with an outcome that covers all operations. */
+export function unwrap<T>(results: (T | KvcoreError)[], hasWrites: boolean): T[] {
+  const error = results.find((result) => result instanceof KvcoreError);
+  if (!error) return results as T[];
+  if (error instanceof ValueGoneError) throw new ValueGoneError(error.version, results);
+  const isUnchanged = results.every((result) => result instanceof KvcoreError && result.outcome === "not-applied");
+  throw hasWrites && !isUnchanged ? withOutcome(error, "unknown") : error;
 }
 
 function prepare(operation: Operation): Item {

@@ -1,13 +1,14 @@
-import { Batch } from "./batch.js";
-import { KvcoreError, ValueGoneError, withOutcome } from "./errors.js";
+import { Batch, buildTransactionCall, unwrap } from "./batch.js";
+import { KvcoreError, withOutcome } from "./errors.js";
 import { checkText, stringify } from "./json.js";
+import { LockState } from "./lock.js";
 import {
   buildPatch,
   buildQuery,
   checkOptions,
-  encodeOperation,
   encodeValue,
   isConditional,
+  isWrite,
   JSON_TYPE,
   OPTIONS,
   type Patch,
@@ -20,7 +21,6 @@ import {
   parseHead,
   parseKeyPage,
   parsePatched,
-  parseResults,
   parseValue,
   parseWritten,
   type Reply,
@@ -43,6 +43,8 @@ import type {
   KeyPage,
   ListedKey,
   ListOptions,
+  Lock,
+  LockOptions,
   Operation,
   PageOptions,
   PatchOptions,
@@ -187,15 +189,18 @@ export class Client {
     if (list.some((operation) => (operation as Idempotent).idempotencyKey !== undefined)) {
       throw new TypeError("pass idempotencyKey to the transaction, not to its operations");
     }
-    const isWrite = list.some(({ op }) => op !== "get" && op !== "check");
-    const call: Call<never> = {
-      method: "POST",
-      target: "/batch",
-      headers: { "Content-Type": JSON_TYPE },
-      body: `{"atomic":true,"operations":[${list.map((operation) => encodeOperation(operation, undefined)).join()}]}`,
-      parse: (reply) => unwrap(parseResults(list, reply), isWrite) as never,
-    };
-    return isWrite ? this.#write(call, options, true) : this.#transport.run(call, "read", options.signal);
+    const call = buildTransactionCall(list) as Call<never>;
+    return list.some(isWrite) ? this.#write(call, options, true) : this.#transport.run(call, "read", options.signal);
+  }
+
+  /**
+   * Wait for the lock on the key `name`, run `work` while renewing the lock, release it, and return the result.
+   * @throws LockTimeoutError if another holder has kept the lock.
+   * @throws LockLostError after the work, if the lock was lost and the work has thrown no error of its own.
+   */
+  async lock<T>(name: string, work: (lock: Lock) => T, options: LockOptions = {}): Promise<Awaited<T>> {
+    if (typeof work !== "function") throw new TypeError("pass the function that needs the lock as the second argument");
+    return await new LockState(this.#transport, name, options).run(work);
   }
 
   /** Yield the keys that begin with a prefix, in the order of their bytes. Writes that are still queued are missing. */
@@ -283,15 +288,6 @@ export class Client {
     const headers = { "Content-Type": JSON_TYPE };
     return this.#write({ method: "PATCH", target: "/kv", headers, body, parse: parsePatched }, options, true);
   }
-}
-
-/** Return the results, or throw the first error with an outcome that covers all operations. */
-function unwrap<T>(results: (T | KvcoreError)[], isWrite: boolean): T[] {
-  const error = results.find((result) => result instanceof KvcoreError);
-  if (!error) return results as T[];
-  if (error instanceof ValueGoneError) throw new ValueGoneError(error.version, results);
-  const isUnchanged = results.every((result) => result instanceof KvcoreError && result.outcome === "not-applied");
-  throw isWrite && !isUnchanged ? withOutcome(error, "unknown") : error;
 }
 
 function* untilAborted<T>(items: T[], signal: AbortSignal | undefined): Generator<T> {

@@ -86,6 +86,24 @@ export class UnavailableError extends KvcoreError {
   }
 }
 
+/** Another holder has kept the lock. Try again later. */
+export class LockTimeoutError extends KvcoreError {
+  override readonly name = "LockTimeoutError";
+
+  constructor(message: string) {
+    super(message, { outcome: "not-applied" });
+  }
+}
+
+/** The lock did not protect all of the work. */
+export class LockLostError extends KvcoreError {
+  override readonly name = "LockLostError";
+
+  constructor(message: string) {
+    super(message, { outcome: "unknown" });
+  }
+}
+
 /** A problem document (RFC 9457). */
 export interface Problem {
   type: string;

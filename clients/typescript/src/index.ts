@@ -1,5 +1,13 @@
 export { Client } from "./client.js";
-export { ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError } from "./errors.js";
+export {
+  ConditionFailedError,
+  KvcoreError,
+  LockLostError,
+  LockTimeoutError,
+  RequestError,
+  UnavailableError,
+  ValueGoneError,
+} from "./errors.js";
 export type { FailedCondition, Outcome } from "./errors.js";
 export type * from "./types.js";
 export { Value } from "./value.js";

@@ -1,13 +1,13 @@
 /** A store for Keyv 5 and 6. It has the interface of Keyv 5, which Keyv 6 adapts by itself. */
 
 import { Client } from "./client.js";
-import { ConditionFailedError, KvcoreError } from "./errors.js";
+import { ConditionFailedError, KvcoreError, UnavailableError } from "./errors.js";
 import { checkText } from "./json.js";
 import type { ClientOptions, Operation } from "./types.js";
 import type { Value } from "./value.js";
 
 export interface KeyvStoreOptions extends ClientOptions {
-  /** The beginning of all keys of this store. Default: "keyv/". */
+  /** The beginning of all keys of this store. A missing slash at its end is added. Default: "keyv/". */
   prefix?: string | undefined;
 }
 
@@ -17,50 +17,98 @@ interface Entry {
   expires?: number | undefined;
 }
 
+/** A Keyv that uses the store. */
+interface Attached {
+  namespace?: string | undefined;
+}
+
 const MAX_TTL_SECONDS = 100 * 366 * 86_400; // the limit of a node
 // Listings and reads from the store do not see a write that is still in the queue.
 const STORED = { ack: "stored" } as const;
+const SHARED = "several Keyv objects with different namespaces use this store: create a KeyvStore for each Keyv";
 
-/** Keeps the entries of one Keyv under `<prefix><namespace>/`. Each Keyv needs a store of its own. */
+/**
+ * Keeps the entries of each namespace under `<prefix><namespace>/`.
+ *
+ * Keyv does not say which namespace a call is for. It writes the namespace into the store, where a second Keyv replaces
+ * it. So the store records each Keyv that attaches: Keyv 5 calls `on`, sets `namespace` and reads `iterator`. Keyv 6
+ * reads `namespace`, calls `on`, and may set `namespace`. With several namespaces, only the "<namespace>:" that Keyv 5
+ * puts before a key tells them apart. A call without it throws TypeError.
+ */
 export class KeyvStore {
-  /** Keyv sets this. */
-  namespace: string | undefined = undefined;
   /** Keyv 5 offers `iterator()` only for the dialects in a fixed list. */
   readonly opts: Record<string, unknown> = { dialect: "etcd" };
   readonly #client: Client;
   readonly #prefix: string;
+  readonly #errorListeners: ((error: unknown) => void)[] = [];
+  /** The Keyv that has attached last, and one for each namespace before it. */
+  #keyv: Attached = {};
+  #earlier: Attached[] = [];
+  #isKeyv6 = false;
+  #hasKeyv = false;
+  #isAttaching = false;
 
   constructor(url: string | URL, { prefix = "keyv/", ...options }: KeyvStoreOptions = {}) {
     this.#client = new Client(url, options);
-    this.#prefix = checkText("prefix", prefix);
+    // Without the slash, the prefix "a" with the namespace "bc" would be the prefix "ab" with the namespace "c".
+    this.#prefix = checkText("prefix", prefix).replace(/[^/]$/, "$&/");
+  }
+
+  get namespace(): string | undefined {
+    this.#isKeyv6 ||= !this.#hasKeyv;
+    return this.#isShared ? undefined : this.#keyv.namespace; // the iterator of each Keyv 5 filters by this
+  }
+
+  /** @throws TypeError if the keys of this namespace could not be told from those of another Keyv. */
+  set namespace(namespace: string | undefined) {
+    const isRecorded = this.#earlier.some((keyv) => keyv.namespace === this.#keyv.namespace);
+    const earlier = this.#isAttaching && !isRecorded ? [...this.#earlier, this.#keyv] : this.#earlier;
+    const overlaps = (other: string | undefined) =>
+      !namespace || !other || this.#isKeyv6 || namespace.startsWith(`${other}:`) || other.startsWith(`${namespace}:`);
+    if (earlier.some((keyv) => keyv.namespace !== namespace && overlaps(keyv.namespace))) throw new TypeError(SHARED);
+    if (this.#isAttaching) this.#keyv = {};
+    [this.#keyv.namespace, this.#earlier, this.#hasKeyv, this.#isAttaching] = [namespace, earlier, true, false];
   }
 
   async get(key: string): Promise<any> {
-    return readEntry(await this.#client.get(this.#folder + key))?.value;
+    try {
+      return await this.#read(key);
+    } catch (error) {
+      // Keyv 5 emits the errors of writes, but turns this one into a miss without a trace.
+      if (!this.#isKeyv6) for (const listener of this.#errorListeners) listener(error);
+      throw error;
+    }
   }
 
   async getMany(keys: string[]): Promise<any[]> {
-    const values = await this.#client.getMany(keys.map((key) => this.#folder + key));
+    const values = await this.#client.getMany(keys.map((key) => this.#buildKey(key)));
     return values.map((value) => readEntry(value)?.value);
   }
 
   async has(key: string): Promise<boolean> {
-    return (await this.get(key)) !== undefined;
+    return (await this.#read(key)) !== undefined;
   }
 
   async hasMany(keys: string[]): Promise<boolean[]> {
     return (await this.getMany(keys)).map((value) => value !== undefined);
   }
 
+  /** If the write fails, delete the key, so that no old value stays, and throw. */
   async set(key: string, value: unknown, ttlMs?: number): Promise<boolean> {
     const put = this.#buildPut(key, value, ttlMs);
-    await this.#client.put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED });
+    await this.#client
+      .put(put.key, put.value, { ttlSeconds: put.ttlSeconds, ...STORED })
+      .catch((error) => this.#deleteAndThrow([put], error));
     return true;
   }
 
+  /** If writes fail, delete their keys, and throw the first error. */
   async setMany(entries: { key: string; value: unknown; ttl?: number | undefined }[]): Promise<any> {
-    const operations = entries.map(({ key, value, ttl }) => this.#buildPut(key, value, ttl));
-    return (await this.#client.batch(operations, STORED)).map(isApplied);
+    const puts = entries.map(({ key, value, ttl }) => this.#buildPut(key, value, ttl));
+    const results = await this.#client.batch(puts, STORED).catch((error) => this.#deleteAndThrow(puts, error));
+    const failed = puts.filter((_, index) => results[index] instanceof KvcoreError);
+    const error = results.find((result) => result instanceof KvcoreError);
+    return error ? this.#deleteAndThrow(failed, error) : puts.map(() => true);
   }
 
   /** Return true if the key existed. Of concurrent calls, only one does. */
@@ -70,7 +118,7 @@ export class KeyvStore {
 
   /** Return true if all keys existed, false if none did, and otherwise one result for each key, as Keyv 6 needs. */
   async deleteMany(keys: string[]): Promise<any> {
-    const names = keys.map((key) => this.#folder + key);
+    const names = keys.map((key) => this.#buildKey(key));
     const values = await this.#client.getMany(names, { fromStore: true });
     // Delete only the versions that were read: the result describes them, and a newer write must stay.
     const deletes = names.flatMap((key, index) => {
@@ -84,25 +132,58 @@ export class KeyvStore {
 
   /** Delete the keys of this namespace. */
   async clear(): Promise<void> {
-    await this.#client.deletePrefix(this.#folder, STORED);
+    if (this.#isShared) throw new TypeError(SHARED);
+    await this.#client.deletePrefix(this.#getFolder(this.#keyv), STORED);
   }
 
-  async *iterator(): AsyncGenerator<[string, any], void> {
-    const folder = this.#folder;
+  get iterator(): () => AsyncGenerator<[string, any], void> {
+    const keyv = this.#keyv;
+    return () => this.#iterate(this.#getFolder(keyv));
+  }
+
+  async *#iterate(folder: string): AsyncGenerator<[string, any], void> {
     for await (const { key, value } of this.#client.keys(folder, { values: true })) {
       const entry = readEntry(value);
       if (entry) yield [key.slice(folder.length), entry.value];
     }
   }
 
-  /** Keyv listens for errors here. This store throws them instead. */
-  on(_event: string, _listener: (...values: any[]) => void): any {
+  /** Keyv listens for errors here. All methods also throw them. */
+  on(event: string, listener: (...values: any[]) => void): any {
+    if (event === "error") this.#errorListeners.push(listener);
+    this.#isAttaching = this.#hasKeyv;
+    this.#hasKeyv ||= this.#isKeyv6;
     return this;
   }
 
+  async #read(key: string): Promise<unknown> {
+    return readEntry(await this.#client.get(this.#buildKey(key)))?.value;
+  }
+
+  /** If the delete fails too, the old value stays, so throw its error. In an outage, `error` says more. */
+  async #deleteAndThrow(puts: { key: string }[], error: unknown): Promise<never> {
+    const keys = puts.map(({ key }) => key);
+    await this.#client.deleteMany(keys, STORED).catch((failure) => {
+      if (!(failure instanceof UnavailableError && error instanceof UnavailableError)) throw failure;
+    });
+    throw error;
+  }
+
+  get #isShared(): boolean {
+    return this.#earlier.some(({ namespace }) => namespace !== this.#keyv.namespace);
+  }
+
   // The namespace is encoded, so that clearing "a" leaves "a/b" alone.
-  get #folder(): string {
-    return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}/`;
+  #getFolder({ namespace }: Attached): string {
+    return `${this.#prefix}${encodeURIComponent(namespace ?? "")}/`;
+  }
+
+  #buildKey(key: string): string {
+    const keyv = this.#isShared
+      ? [this.#keyv, ...this.#earlier].find(({ namespace }) => key.startsWith(`${namespace}:`))
+      : this.#keyv;
+    if (!keyv) throw new TypeError(SHARED);
+    return this.#getFolder(keyv) + key;
   }
 
   #buildPut(key: string, value: unknown, ttlMs: number | undefined) {
@@ -110,7 +191,7 @@ export class KeyvStore {
     const seconds = Math.max(Math.ceil((ttlMs || Infinity) / 1000), 1);
     const ttlSeconds = seconds <= MAX_TTL_SECONDS ? seconds : undefined;
     const entry: Entry = { value, expires };
-    return { op: "put", key: this.#folder + key, value: entry, ttlSeconds } as const satisfies Operation;
+    return { op: "put", key: this.#buildKey(key), value: entry, ttlSeconds } as const satisfies Operation;
   }
 }
 

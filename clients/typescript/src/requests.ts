@@ -78,6 +78,10 @@ export function resolveIdempotencyKey({ idempotencyKey }: Idempotent, isNeeded: 
   return isNeeded ? SHORT_LIVED_PREFIX + crypto.getRandomValues(new Uint32Array(4)).join("-") : undefined;
 }
 
+export function isWrite({ op }: Operation | Check): boolean {
+  return op !== "get" && op !== "check";
+}
+
 export function isConditional({ ifMatch, ifAbsent }: Conditions): boolean {
   return ifMatch !== undefined || Boolean(ifAbsent);
 }

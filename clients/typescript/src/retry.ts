@@ -3,7 +3,7 @@
 import { ConditionFailedError, type KvcoreError, UnavailableError, ValueGoneError, withOutcome } from "./errors.js";
 import { checkOptions, SHORT_LIVED_PREFIX } from "./requests.js";
 import type { Retries } from "./types.js";
-import { sleep } from "./waiting.js";
+import { type Semaphore, sleep } from "./waiting.js";
 
 /**
  * What a request does. Sending an "idempotent" write twice has the same effect as sending it once. For a
@@ -88,6 +88,8 @@ export class RetryWindow {
 
 /** Counts the attempts of one request, and their time. */
 export class Attempts {
+  /** The slots that the first attempt has used. */
+  slots: Semaphore | undefined;
   readonly #retries: Retries;
   readonly #deadline: number;
   #failures = 0;

@@ -14,11 +14,19 @@ export interface Call<T> {
   body?: string | Bytes | undefined;
   /** How long the node may wait before it responds. */
   waitMs?: number;
+  /** Send it without waiting for a slot. */
+  isUrgent?: boolean;
   parse(reply: Reply): T;
+}
+
+interface Slots {
+  requests: Semaphore;
+  lockWatches: Semaphore;
 }
 
 // Node.js opens a connection for each concurrent fetch, until it or the node has none left.
 const MAX_REQUESTS = 64;
+const MAX_LOCK_WATCHES = 50;
 // A busy node needs this long to check and store a large body. Sending it again too early would only add to its work.
 const LARGE_BODY_BYTES = 4 * 2 ** 20;
 const NODE_BYTES_PER_MS = (2 * 2 ** 20) / 1000;
@@ -38,7 +46,7 @@ export class Transport {
   readonly #url: string;
   readonly #headers: Record<string, string>;
   readonly #fetch: ClientOptions["fetch"];
-  readonly #slots = new Semaphore(MAX_REQUESTS);
+  #slots: Slots | undefined;
 
   constructor(url: string | URL, options: ClientOptions) {
     checkOptions(options, "token", "retries", "fetch");
@@ -48,9 +56,21 @@ export class Transport {
     this.#fetch = options.fetch;
   }
 
+  /**
+   * Return the slots for a call that starts now.
+   *
+   * An edge runtime drops the calls of a request that has ended: they never settle, and their timers never fire. They
+   * would keep their slots forever. So only calls that start together, and thus belong to one request, share slots.
+   * The `fetch` of Node.js always settles, so there all calls share them.
+   */
+  getSlots(): Slots {
+    if (!this.#slots && (this.#fetch || !isNodeJs())) void Promise.resolve().then(() => (this.#slots = undefined));
+    return (this.#slots ??= { requests: new Semaphore(MAX_REQUESTS), lockWatches: new Semaphore(MAX_LOCK_WATCHES) });
+  }
+
   /** Return the result of a call, and retry it when that is safe. */
-  async run<T>(call: Call<T>, effect: Effect, signal: AbortSignal | undefined): Promise<T> {
-    const attempts = new Attempts(this.retries, signal);
+  async run<T>(call: Call<T>, effect: Effect, signal: AbortSignal | undefined, retries = this.retries): Promise<T> {
+    const attempts = new Attempts(retries, signal);
     let failure: KvcoreError | undefined;
     for (;;) {
       try {
@@ -67,7 +87,8 @@ export class Transport {
 
   /** Send a call once, as soon as a slot is free. */
   async attempt<T>(call: Call<T>, attempts: Attempts): Promise<T> {
-    if (!(await this.#slots.acquire(attempts.remainingMs, attempts.signal))) {
+    const slots = call.isUrgent ? undefined : (attempts.slots ??= this.getSlots().requests);
+    if (slots && !(await slots.acquire(attempts.remainingMs, attempts.signal))) {
       attempts.signal?.throwIfAborted();
       const message = `not sent, because ${MAX_REQUESTS} other requests were waiting for ${this.#url}`;
       throw new UnavailableError(message, { outcome: "not-applied" });
@@ -76,7 +97,7 @@ export class Transport {
       attempts.window.recordAttempt();
       return await this.send(call, attempts.signal, attempts.remainingMs);
     } finally {
-      this.#slots.release();
+      slots?.release();
     }
   }
 
@@ -98,16 +119,23 @@ export class Transport {
     const init: RequestInit = {
       method: call.method,
       // Without a Cache-Control header, "no-store" makes fetch send "no-cache", which bypasses the cache of the node.
-      cache: "no-store",
+      // Cloudflare Workers with a compatibility date before 2024-11-11 refuse the option.
+      ...(globalThis.Request && !("cache" in Request.prototype) ? {} : { cache: "no-store" }),
       headers: { "Cache-Control": "no-store", ...this.#headers, ...buildHeaders(call.headers ?? {}) },
       body: call.body ?? null,
       redirect: "manual",
       signal: controller.signal,
     };
     const cancel = setAlarm(timeoutMs, signal, () => controller.abort());
-    try {
+    const receive = async () => {
       const response = await (this.#fetch ?? fetch)(this.#url + call.target, init);
       return { status: response.status, headers: response.headers, body: new Uint8Array(await response.arrayBuffer()) };
+    };
+    try {
+      return await new Promise((resolve, reject) => {
+        controller.signal.addEventListener("abort", reject); // a replaced fetch may ignore the signal
+        receive().then(resolve, reject);
+      });
     } catch (error) {
       signal?.throwIfAborted();
       if (controller.signal.aborted) {
@@ -155,6 +183,12 @@ export class Transport {
     if (!isTemporary(status)) return new RequestError(message, { status, outcome });
     return new UnavailableError(message, { status, outcome, retryAfterMs: getRetryAfterMs(reply) });
   }
+}
+
+/** Other runtimes imitate `process`, but have their own user agent. Node.js has one since version 21. */
+function isNodeJs(): boolean {
+  const { navigator, process } = globalThis as { navigator?: Navigator; process?: { versions?: { node?: string } } };
+  return navigator?.userAgent?.startsWith("Node.js") ?? Boolean(process?.versions?.node);
 }
 
 /** Return a URL without its final slash. The error does not quote it, because it can have a password. */

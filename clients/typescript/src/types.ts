@@ -107,6 +107,29 @@ export interface WatchOptions extends ChangesOptions {
   onRetry?: ((error: KvcoreError) => void) | undefined;
 }
 
+export interface LockOptions {
+  /** The lock expires this whole number of seconds after its last renewal. Default: 15. */
+  ttlSeconds?: number | undefined;
+  /** How long to wait for the lock. 0 tries once. Default: no limit. */
+  timeoutMs?: number | undefined;
+  /** Ends the wait, which then throws the signal's `reason`. It does not end the work. */
+  signal?: AbortSignal | undefined;
+}
+
+/** A lock that `Client.lock` has acquired. */
+export interface Lock {
+  /** Aborts with a `LockLostError` when a renewal is refused or does not succeed in time. Stop your work then. */
+  readonly lost: AbortSignal;
+  /** A string that sorts after the fencing tokens of all earlier holders. Renewals do not change it. */
+  readonly fencingToken: string;
+  /** The unique id of this holder. It is the value of the lock's key. */
+  readonly holder: string;
+  /** The time until `lost` aborts if no renewal succeeds. It is 0 if the lock is not held. */
+  readonly remainingMs: number;
+  /** Return an operation that lets a transaction commit only while this holder has the lock. */
+  check(): Check;
+}
+
 /** An operation of a batch or a transaction. It does what the method of the same name does. */
 export type Operation =
   | { op: "get"; key: string }

@@ -1,6 +1,6 @@
 import { gzipSync } from "node:zlib";
-import { type Client, RequestError, UnavailableError } from "kvcore";
-import { describe, expect, test, vi } from "vitest";
+import { Client, RequestError, UnavailableError } from "kvcore";
+import { describe, expect, onTestFinished, test, vi } from "vitest";
 import {
   buildProblem,
   client,
@@ -15,6 +15,7 @@ import {
   startProxy,
   STORED,
   truncate,
+  url,
 } from "./support.js";
 
 const notApplied = refuse(503, "unavailable", "not-applied");
@@ -172,6 +173,27 @@ test("a signal ends requests, pauses and waits for a slot, and the client stays 
   expect(new Set(await Promise.all(calls))).toEqual(new Set(["stop"]));
   await expect(proxy.client.putMany([["k", 1]], { signal })).rejects.toBe("stop");
   expect([await proxy.client.get(newKey()), proxy.requests.length]).toEqual([undefined, 66]);
+});
+
+test.each(["an edge runtime", "another fetch"])("with %s, no call waits for calls that were dropped", async (kind) => {
+  const realFetch = fetch;
+  let dropped = 0;
+  const drop = (target: string, init: RequestInit) =>
+    target.endsWith("dropped") ? new Promise<never>(() => dropped++) : realFetch(target, init);
+  onTestFinished(() => void vi.unstubAllGlobals());
+  if (kind === "an edge runtime") {
+    vi.stubGlobal("navigator", { userAgent: "Cloudflare-Workers" }).stubGlobal("fetch", drop);
+  }
+  const retries = { deadlineMs: Infinity, tryTimeoutMs: Infinity };
+  const client = new Client(url, { retries, fetch: kind === "another fetch" ? drop : undefined });
+  for (let count = 0; count < 200; count++) void client.get("dropped");
+  await vi.waitFor(() => expect(dropped).toBe(64));
+  expect(await client.get(newKey(), { signal: AbortSignal.timeout(10_000) })).toBeUndefined();
+});
+
+test("a call ends in time even if fetch ignores its signal", async () => {
+  const client = new Client(url, { retries: { deadlineMs: 50 }, fetch: () => new Promise(() => {}) });
+  await expect(client.put("k", 1)).rejects.toMatchObject({ name: "UnavailableError", outcome: "unknown" });
 });
 
 test.each([

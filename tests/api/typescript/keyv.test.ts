@@ -4,13 +4,31 @@ import Keyv5, { type KeyvStoreAdapter } from "keyv";
 import Keyv6 from "keyv6";
 import { KeyvStore } from "kvcore/keyv";
 import { describe, expect, onTestFinished, test, vi } from "vitest";
-import { client, collect, newKey, pass, startProxy, url } from "./support.js";
+import { buildProblem, client, collect, type Fault, newKey, pass, send, startProxy, url } from "./support.js";
 
 const VERSIONS = {
   5: (store: KeyvStore, namespace?: string) =>
     new Keyv5(store satisfies KeyvStoreAdapter, { namespace, throwOnErrors: true }),
   6: (store: KeyvStore, namespace?: string) => new Keyv6({ store, namespace }),
 };
+
+test("namespaces of Keyv 5 on one store see only their own entries, or throw", async () => {
+  const prefix = newKey();
+  const store = new KeyvStore(url, { prefix });
+  const names = ["a", "ab", "c"];
+  const all = names.map((name) => VERSIONS[5](store, name));
+  for (const keyv of all) await keyv.set("k", keyv.namespace);
+  for (const keyv of all) await expect(keyv.clear()).rejects.toThrow(/a KeyvStore for each Keyv/);
+  for (const [index, keyv] of all.entries()) {
+    const name = names[index];
+    expect(await collect(keyv.iterator!(undefined))).toEqual([["k", name]]);
+    expect(await VERSIONS[5](new KeyvStore(url, { prefix }), name).get("k")).toBe(name);
+    expect([await keyv.getMany(["k", "c:k"]), await keyv.delete("k")]).toEqual([[name, undefined], true]);
+  }
+  const unprefixed = new Keyv5({ store, namespace: "d", useKeyPrefix: false, throwOnErrors: true });
+  await expect(unprefixed.set("k", 1)).rejects.toThrow(/a KeyvStore for each Keyv/);
+  await expect(unprefixed.get("k")).rejects.toThrow(/a KeyvStore for each Keyv/);
+});
 
 describe.each(Object.entries(VERSIONS))("Keyv %s", (version, create) => {
   const open = (namespace?: string, prefix = newKey()): any => create(new KeyvStore(url, { prefix }), namespace);
@@ -75,8 +93,101 @@ describe.each(Object.entries(VERSIONS))("Keyv %s", (version, create) => {
     expect(await keyv.get("k")).toBe(2);
   });
 
-  test("a failed write is reported", async () => {
-    const value = "".padEnd(2 ** 20);
-    await expect(open().setMany([{ key: "k", value }])).rejects.toMatchObject({ type: "/problems/value-too-large" });
+  test("a store refuses a second namespace that it cannot tell from the first", async () => {
+    const pairs = [[undefined, "b"], ["a", "a:b"], ["a:b", "a"], version === "5" ? ["a", undefined] : ["a", "b"]];
+    for (const [first, second] of pairs) {
+      const store = new KeyvStore(url, { prefix: newKey() });
+      const keyv: any = create(store, first);
+      expect(() => create(store, second)).toThrow(/a KeyvStore for each Keyv/);
+      await keyv.set("k", 1);
+      expect([store.namespace, await (create(store, first) as any).get("k")]).toEqual([first, 1]);
+    }
+  });
+
+  test("the only Keyv of a store can change its namespace", async () => {
+    const prefix = newKey();
+    const store = new KeyvStore(url, { prefix }).on("error", () => {});
+    const keyv: any = create(store, "a");
+    keyv.namespace = "b";
+    await keyv.set("k", 1);
+    expect(await open("b", prefix).get("k")).toBe(1);
+  });
+
+  test("a prefix does not run into the namespace", async () => {
+    const prefix = newKey();
+    const keyv = open("bc", `${prefix}a`);
+    await keyv.set("k", 1);
+    await open("c", `${prefix}ab`).clear();
+    expect(await keyv.get("k")).toBe(1);
+  });
+
+  const CALLS: Record<string, (keyv: any) => Promise<unknown>> = {
+    get: (keyv) => keyv.get("k"),
+    getMany: (keyv) => keyv.getMany(["k", "l"]),
+    has: (keyv) => keyv.has("k"),
+    hasMany: (keyv) => keyv.hasMany(["k", "l"]),
+    set: (keyv) => keyv.set("k", 1),
+    setMany: (keyv) => keyv.setMany([{ key: "k", value: 1 }]),
+    delete: (keyv) => keyv.delete("k"),
+    deleteMany: (keyv) => keyv.deleteMany(["k", "l"]),
+    clear: (keyv) => keyv.clear(),
+    iterator: (keyv) => collect(keyv.iterator()),
+  };
+
+  describe.each([
+    ["is down", "http://127.0.0.1:2", { name: "UnavailableError" }],
+    ["refuses the token", process.env.KVCORE_LIMITED_URL!, { status: 401 }],
+  ])("if the node %s", (_, url, error) => {
+    const openStore = () => new KeyvStore(url, { token: "wrong", retries: { tries: 1 } });
+
+    test.each(Object.entries(CALLS))("%s throws", async (_, call) => {
+      await expect(call(create(openStore()))).rejects.toMatchObject(error);
+    });
+
+    test("a get that Keyv turns into a miss emits its error once", async () => {
+      const keyv: any = version === "5" ? new Keyv5(openStore()) : create(openStore());
+      const listener = vi.fn();
+      keyv.on("error", listener);
+      await keyv.get("k");
+      expect(listener.mock.calls).toMatchObject([[error]]);
+    });
+  });
+
+  test.each([2 ** 20, 9 * 2 ** 20])("a value of %i bytes is refused, and leaves no old one", async (size) => {
+    const keyv = open();
+    const large = { key: "k", value: "".padEnd(size) };
+    const writes = [
+      () => keyv.set(large.key, large.value),
+      () => keyv.setMany([large]),
+      () => keyv.setMany([large, { key: "l", value: "new" }]),
+    ];
+    for (const write of writes) {
+      await keyv.set("k", "old");
+      await expect(write()).rejects.toMatchObject({ status: 413 });
+      expect(await keyv.has("k")).toBe(false);
+    }
+    expect(await keyv.get("l")).toBe("new");
+  });
+
+  const failSecond: Fault = async (response, forward) => {
+    const { data } = JSON.parse(String((await forward()).body));
+    data[1] = { status: 503, key: data[1].key, problem: buildProblem(503, "unavailable", "unknown") };
+    send(response, { status: 200, body: JSON.stringify({ data }) });
+  };
+
+  test.each([
+    ["getMany", ["k", "l"], [failSecond], [1, 1]],
+    ["hasMany", ["k", "l"], [failSecond], [1, 1]],
+    ["setMany", ["k", "l"].map((key) => ({ key, value: 2 })), [failSecond], [2, undefined]],
+    ["deleteMany", ["k", "l"], [failSecond], [1, 1]],
+    ["deleteMany", ["k", "l"], [pass, failSecond], [undefined, undefined]],
+  ])("%s throws if a part of it fails (%#)", async (method, argument, faults, left) => {
+    const prefix = newKey();
+    const keyv = open("a", prefix);
+    await keyv.setMany(["k", "l"].map((key) => ({ key, value: 1 })));
+    const proxy = await startProxy(faults);
+    const failing: any = create(new KeyvStore(proxy.url, { prefix, retries: { tries: 1 } }), "a");
+    await expect(failing[method](argument)).rejects.toMatchObject({ name: "UnavailableError" });
+    expect(await keyv.getMany(["k", "l"])).toEqual(left);
   });
 });

@@ -1,0 +1,132 @@
+import { once } from "node:events";
+import { setTimeout as sleep } from "node:timers/promises";
+import { type Lock, LockLostError, LockTimeoutError } from "kvcore";
+import { expect, test, vi } from "vitest";
+import { client, type Fault, lose, newKey, pass, refuse, startProxy, STORED } from "./support.js";
+
+const hang: Fault = () => {};
+const untilLost = (lock: Lock) => once(lock.lost, "abort");
+const read = (key: string) => client.get(key, { fromStore: true });
+
+test("holders take turns, and their fencing tokens rise", async () => {
+  const name = newKey();
+  const tokens: string[] = [];
+  const work = async (lock: Lock) => {
+    const count = tokens.push(lock.fencingToken);
+    expect((await read(name))?.json()).toBe(lock.holder);
+    expect(tokens.length).toBe(count);
+    return count;
+  };
+  // Without the change feed, a waiter would wake only after the timeout of this test.
+  const counts = await Promise.all(Array.from({ length: 8 }, () => client.lock(name, work, { ttlSeconds: 600 })));
+  expect(counts.sort()).toEqual([1, 2, 3, 4, 5, 6, 7, 8]);
+  expect(tokens).toEqual([...new Set(tokens)].sort());
+  expect(await read(name)).toBeUndefined();
+});
+
+test("a wait ends with its timeout or its signal, and an error of the work releases the lock", async () => {
+  const name = newKey();
+  const work = vi.fn();
+  const held = client.lock(name, async () => {
+    for (const timeoutMs of [0, 100]) {
+      await expect(client.lock(name, work, { timeoutMs })).rejects.toThrow(LockTimeoutError);
+    }
+    const signal = AbortSignal.timeout(100);
+    await expect(client.lock(name, work, { signal })).rejects.toMatchObject({ name: "TimeoutError" });
+    throw new RangeError("of the work");
+  });
+  await expect(held).rejects.toThrow(RangeError);
+  expect([work.mock.calls, await read(name)]).toEqual([[], undefined]);
+});
+
+test("renewals outlast the TTL, despite a failed one and a busy client", async () => {
+  const name = newKey();
+  const proxy = await startProxy([pass, ...Array(64).fill(hang), lose]);
+  const busy = new AbortController();
+  const work = async (lock: Lock) => {
+    for (let count = 0; count < 64; count++) proxy.client.get("k", { signal: busy.signal }).catch(() => {});
+    await sleep(3500); // longer than the TTL
+    await client.transaction([lock.check()]);
+    return lock;
+  };
+  const lock = await proxy.client.lock(name, work, { ttlSeconds: 3 }).finally(() => busy.abort());
+  expect([lock.lost.aborted, lock.remainingMs]).toEqual([false, 0]);
+});
+
+test.each([
+  ["at a renewal", untilLost],
+  ["at the release", () => {}],
+])("a lock whose key was replaced is lost %s, and leaves that key alone", async (_, wait) => {
+  const name = newKey();
+  const work = async (lock: Lock) => {
+    await client.put(name, "another holder", STORED);
+    await expect(client.transaction([lock.check()])).rejects.toMatchObject({ status: 412 });
+    await wait(lock);
+  };
+  await expect(client.lock(name, work, { ttlSeconds: 3 })).rejects.toThrow(/was changed/);
+  expect((await read(name))?.json()).toBe("another holder");
+});
+
+test("a holder that is cut off learns of the loss before the next one starts", async () => {
+  const name = newKey();
+  const proxy = await startProxy([pass, ...Array(100).fill(hang)]);
+  const work = async (first: Lock) => {
+    const { lost } = first;
+    const state = await client.lock(name, (second) => [lost.aborted, second.fencingToken > first.fencingToken]);
+    expect(state).toEqual([true, true]);
+  };
+  await expect(proxy.client.lock(name, work, { ttlSeconds: 2 })).rejects.toThrow(LockLostError);
+});
+
+test("a blocked event loop and a refused renewal lose the lock", async () => {
+  const block = () => Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 850);
+  await expect(client.lock(newKey(), block, { ttlSeconds: 1 })).rejects.toThrow(/not renewed in time/);
+  const proxy = await startProxy([pass, refuse(401, "unauthenticated")]);
+  await expect(proxy.client.lock(newKey(), untilLost, { ttlSeconds: 3 })).rejects.toThrow(/was refused/);
+});
+
+test("lost responses do not lose the lock", async () => {
+  const name = newKey();
+  const proxy = await startProxy([lose, pass, lose]);
+  expect(await proxy.client.lock(name, () => "done", { timeoutMs: 0 })).toBe("done");
+  expect(await read(name)).toBeUndefined();
+});
+
+test("a request that was given up cannot take the lock later", async () => {
+  const name = newKey();
+  const controller = new AbortController();
+  let deliver: (() => Promise<unknown>) | undefined;
+  const proxy = await startProxy([(_, forward) => ((deliver = forward), controller.abort("stop"))]);
+  await expect(proxy.client.lock(name, () => {}, { signal: controller.signal })).rejects.toBe("stop");
+  await deliver!();
+  expect(await read(name)).toBeUndefined();
+});
+
+test("a response that comes after the lock has passed on does not start the work", async () => {
+  const name = newKey();
+  const late: Fault = async (response, forward) => {
+    const reply = await forward();
+    await client.lock(name, () => {});
+    await pass(response, async () => reply);
+  };
+  const proxy = await startProxy([late]);
+  await proxy.client.lock(name, (lock) => client.transaction([lock.check()]), { ttlSeconds: 2 });
+});
+
+test("a waiter polls without a change feed, and outlasts an outage", async () => {
+  const name = newKey();
+  await client.put(name, "another holder", STORED);
+  const release: Fault = async (...request) => (await client.delete(name, STORED), pass(...request));
+  const faults = [pass, refuse(501, "unsupported"), pass, refuse(503, "unavailable"), release];
+  const proxy = await startProxy(faults, { retries: { tries: 1 } });
+  expect(await proxy.client.lock(name, () => "done")).toBe("done");
+  proxy.stop();
+  await expect(proxy.client.lock(name, () => {})).rejects.toMatchObject({ name: "UnavailableError" });
+});
+
+test.each([{ ttlSeconds: 0 }, { ttlSeconds: 1.5 }, { timeoutMs: -1 }, { timeoutMs: NaN }, { ttl: 5 }])(
+  "%o is refused",
+  async (options) => {
+    await expect(client.lock("k", () => {}, options as object)).rejects.toThrow(TypeError);
+  },
+);
