@@ -23,6 +23,7 @@
     │   └── ForbiddenError          the token does not allow this
     ├── ConditionFailedError        the key has another version: read it again
     ├── ValueGoneError              the request has succeeded, but its value is lost: do not repeat it
+    ├── UnreadableValueError        the node cannot decode a stored value: correct its settings
     ├── CursorExpiredError          the change feed cannot continue: start from the beginning
     ├── LockTimeoutError            another holder has the lock: try again later
     ├── LockLostError               the lock did not protect all of the work
@@ -79,6 +80,7 @@ __all__ = (
     "TooMuchWorkError",
     "UnauthenticatedError",
     "UnavailableError",
+    "UnreadableValueError",
     "UnsupportedError",
     "ValueGoneError",
     "ValueTooLargeError",
@@ -219,6 +221,10 @@ class ValueGoneError(KvcoreError):
         super().__init__(message)
         self.version = version
         self.results = results
+
+
+class UnreadableValueError(KvcoreError):
+    """The key exists, but the node cannot decode its value, as with a wrong encryption key. Nothing was changed."""
 
 
 class CursorExpiredError(KvcoreError):

@@ -65,6 +65,7 @@ from kvcore.backends.store import (
     Store,
 )
 from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
+from kvcore.backends.wrapper import StoreWrapper
 from kvcore.model import Limits
 
 __all__ = (
@@ -117,6 +118,7 @@ __all__ = (
     "Status",
     "Store",
     "StoreIdentity",
+    "StoreWrapper",
     "Transaction",
     "build_change_record",
     "derive_store_id",

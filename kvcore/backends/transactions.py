@@ -71,7 +71,7 @@ class Commit(msgspec.Struct, frozen=True):
 
     Attributes:
         writes: At most one mutation for each key. The core has checked them, so the store writes their entries as they
-            are.
+            are, even if it has the same version already.
         results: Results to save, for digests that have none in the snapshot.
     """
 

@@ -6,8 +6,9 @@ from collections.abc import Sequence
 from typing import Annotated, Final
 
 import msgspec
-from msgspec import Meta, field
+from msgspec import UNSET, Meta, UnsetType, field
 
+from kvcore.errors import UnreadableValueError
 from kvcore.wire.keys import Prefix
 from kvcore.wire.kv import EmbeddedValue, KeyVersion, Timestamp, Value
 
@@ -52,10 +53,19 @@ class Change(EmbeddedValue, frozen=True):
     media_type: str | None
     expires_at: Timestamp | None
     cursor: Annotated[str, Meta(description="Send this as `after` to continue after this change.")]
+    unreadable: Annotated[
+        str | UnsetType, Meta(description="In place of a value that the node cannot decode: the reason.")
+    ] = UNSET
 
     @property
     def value(self) -> Value | None:
-        """The value, or None if the key was deleted or the request did not ask for values."""
+        """The value, or None if the key was deleted or the request did not ask for values.
+
+        Raises:
+            UnreadableValueError: the node cannot decode it.
+        """
+        if self.unreadable:
+            raise UnreadableValueError(self.unreadable)
         return self.to_value(self.media_type or "", self.version, self.expires_at)
 
 

@@ -107,7 +107,8 @@ class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
     `id` changes with each start. `address` is where it listens, or the name of its `host`. `status` is that of its
     `/health`, or `starting`, `draining` or `stopped`. `gone`: it has stopped reporting. `unknown`: its reports cannot
     be read now. `applied_per_s` counts the writes that it brings from the queue to the store. `metrics` covers about
-    ten seconds, and is null unless the process runs.
+    ten seconds, and is null unless the process runs. `store_wrappers` has the state of each plugin that wraps its
+    store, by name.
     """
 
     id: str
@@ -126,6 +127,7 @@ class ClusterProcess(msgspec.Struct, frozen=True, kw_only=True):
     applied_per_s: float | None
     memory_bytes: int | None
     metrics: ProcessMetrics | None = None
+    store_wrappers: dict[str, str] = {}
 
 
 class ClusterServer(msgspec.Struct, frozen=True, kw_only=True):

@@ -29,6 +29,7 @@ from kvcore.errors import (
     TooMuchWorkError,
     UnauthenticatedError,
     UnavailableError,
+    UnreadableValueError,
     UnsupportedError,
     ValueTooLargeError,
     VersionNotReachedError,
@@ -249,6 +250,14 @@ _TYPES: Final = (
         "The request line and headers are too large, or there are too many headers. The node closes the connection.",
     ),
     ProblemType("internal", 500, "Internal error", "An error in kvcore. Its log has the details under the request id."),
+    ProblemType(
+        "unreadable-value",
+        500,
+        "Unreadable value",
+        "The key exists, but the node cannot decode its value, for example because it lacks the encryption key. Nothing"
+        " was changed. `detail` says what to correct. Other keys work, and so does replacing or deleting this one.",
+        UnreadableValueError,
+    ),
     ProblemType(
         "unsupported", 501, "Unsupported", "The backend that the node uses does not support this.", UnsupportedError
     ),

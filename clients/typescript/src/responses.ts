@@ -133,7 +133,7 @@ function toListedKey(item: any): ListedKey {
 function toChange(item: any): Change {
   const { key, version, cursor } = item;
   if (item.deleted) return { key, version, cursor, deleted: true, value: undefined };
-  return { ...toListedKey(item), cursor, deleted: false };
+  return { ...toListedKey(item), cursor, deleted: false, ...(item.unreadable && { unreadable: item.unreadable }) };
 }
 
 function fromBase64(text: string): Bytes {

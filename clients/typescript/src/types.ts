@@ -176,8 +176,11 @@ export interface KeyPage {
   cursor: string | undefined;
 }
 
-/** The state of a key after a change. Pass `cursor` as `after` to continue after it. */
-export type Change = { cursor: string } & (
+/**
+ * The state of a key after a change. Pass `cursor` as `after` to continue after it. If you asked for values and the node
+ * cannot decode this one, `unreadable` says why.
+ */
+export type Change = { cursor: string; unreadable?: string } & (
   ({ deleted: false } & ListedKey) | { deleted: true; key: string; version: string; value: undefined }
 );
 

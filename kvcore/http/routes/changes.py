@@ -12,6 +12,7 @@ from litestar.types import Receive, Send
 
 from kvcore.access import Grant
 from kvcore.backends import ScanPage
+from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
@@ -277,6 +278,10 @@ class _WatchResponse(LongLivedResponse):
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
         if entry.value is None:
             change = Change(key, entry.version, True, None, None, None, cursor)
+        elif error := find_unreadable(key, entry):  # failing the page would stop its watchers at this key
+            change = Change(key, entry.version, False, *strip_labels(entry), to_datetime(entry.expires_at_ms), cursor)
+            if self._query.values:
+                change = msgspec.structs.replace(change, unreadable=str(error))
         else:
             value = embed_value(entry.value, as_json=entry.media_type == JSON) if self._query.values else {}
             size, expires_at = len(entry.value), to_datetime(entry.expires_at_ms)

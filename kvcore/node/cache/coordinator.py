@@ -166,8 +166,8 @@ class CacheCoordinator:
         return self._read(keys)
 
     async def fill(
-        self, keys: Sequence[str], load: Callable[[Sequence[str]], Awaitable[Sequence[Entry]]]
-    ) -> Sequence[Entry | None]:
+        self, keys: Sequence[str], load: Callable[[Sequence[str]], Awaitable[Sequence[Entry | KvcoreError]]]
+    ) -> Sequence[Entry | KvcoreError | None]:
         """Take the leases on keys, `load` their entries from the store, and cache them. None: another reader fills it.
 
         A key with a writer's lease is loaded, but not cached. Waiting would not help: the write may fail, and the
@@ -196,8 +196,8 @@ class CacheCoordinator:
         count = len(keys) if len(entries) == len(wanted) else keys.index(wanted[len(entries)])
         return [entries.get(key) for key in keys[:count]]
 
-    async def _install_loaded(self, entries: Mapping[str, Entry], leases: Leases) -> None:
-        entries = {key: entry for key, entry in entries.items() if not entry.is_large}
+    async def _install_loaded(self, loaded: Mapping[str, Entry | KvcoreError], leases: Leases) -> None:
+        entries = {key: entry for key, entry in loaded.items() if isinstance(entry, Entry) and not entry.is_large}
         if not entries:
             return
         ttl_ms = self._ttl_policy.entry_ms

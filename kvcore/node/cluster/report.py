@@ -52,6 +52,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True):
     cache_staleness_s: float | None = None
     has_queue: bool = False
     scheme: str = "http"
+    store_wrappers: dict[str, str] = {}
 
 
 def read_metrics(metrics: Metrics, uptime_s: float, open_breakers: Iterable[str]) -> ProcessMetrics:

@@ -15,6 +15,7 @@ import msgspec
 
 from kvcore import __version__
 from kvcore.backends import Capability, Kind, Reports, require
+from kvcore.backends.wrapper import iter_wrappers
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import Report, read_metrics
 from kvcore.node.metrics.families import Metrics
@@ -185,6 +186,9 @@ class Reporter:
             metrics=msgspec.structs.replace(recent, duration_s=max(_INTERVAL_S, recent.duration_s)),
             cache_staleness_s=round(self._metrics.invalidation.lag.value, 3) if serves_cache else None,
             has_queue="queue" in self._tiers,
+            store_wrappers={
+                wrapper.name: wrapper.describe() for wrapper in iter_wrappers(self._tiers["store"].backend)
+            },
         )
 
 

@@ -259,6 +259,7 @@ def _describe_process(process: _Process) -> ClusterProcess:
         applied_per_s=round(metrics.per_second(sum(metrics.lag.values())), 3) if is_running else None,
         memory_bytes=metrics.memory_bytes if is_running else None,
         metrics=metrics if is_running else None,
+        store_wrappers=report.store_wrappers,
     )
 
 

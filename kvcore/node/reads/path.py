@@ -21,6 +21,7 @@ from typing import Any, Final, Literal
 import msgspec
 
 from kvcore.backends import Store
+from kvcore.backends.wrapper import find_unreadable
 from kvcore.backoff import exponential_delays
 from kvcore.config.settings import Settings
 from kvcore.errors import (
@@ -437,8 +438,9 @@ class ReadPath:
         async for by_key in self._from_store(keys, deadline_at, on_entry):
             yield by_key
 
-    async def _load(self, keys: Sequence[str]) -> list[Entry]:
-        return [entry or Entry(ZERO) for entry in await self._store_get(keys)]
+    async def _load(self, keys: Sequence[str]) -> list[Entry | KvcoreError]:
+        pairs = zip(keys, await self._store_get(keys), strict=False)
+        return [Entry(ZERO) if entry is None else find_unreadable(key, entry) or entry for key, entry in pairs]
 
 
 class _ValueCounter:

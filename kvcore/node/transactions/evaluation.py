@@ -14,6 +14,7 @@ import msgspec
 from msgspec import UNSET
 
 from kvcore.backends import SavedResult, Snapshot
+from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
 from kvcore.errors import (
     ClockSkewError,
     FailedCondition,
@@ -23,6 +24,7 @@ from kvcore.errors import (
     ResponseTooLargeError,
     TooMuchWorkError,
     UnavailableError,
+    UnreadableValueError,
     WrongTypeError,
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
@@ -191,15 +193,17 @@ def patch_entry(patch: Patch, current: Entry | None, version: Version, now_ms: i
 
     Raises:
         RequestError: `KeyNotFoundError`, `WrongTypeError`, `CounterOverflowError` or `TooMuchWorkError`.
+        UnreadableValueError: a store wrapper has not decoded the value.
     """
     expires_at_ms = None if patch.ttl_s is UNSET or patch.ttl_s is None else now_ms + 1000 * patch.ttl_s
     if patch.increment is None and patch.merge is None:
         if current is None:
             raise KeyNotFoundError("Key not found")
-        return Entry(version, current.value, current.media_type, expires_at_ms)
+        return Entry(version, _readable(patch.key, current).value, current.media_type, expires_at_ms)
     value = b"0"  # a merge replaces anything that is not an object
     if current is not None:
         if current.media_type != JSON:
+            _readable(patch.key, current)
             raise WrongTypeError(f"the value has the media type {current.media_type}, and this update needs {JSON}")
         value, expires_at_ms = current.value or b"", current.expires_at_ms
     value = json.increment(value, patch.increment or 0) if patch.merge is None else json.merge(value, patch.merge)
@@ -325,7 +329,7 @@ class Evaluation:
         """Return the saved result of a request, or run it and save its result."""
         if pending.digest and (saved := self._saved_result(pending.digest)):
             self._request_bytes = len(saved)
-            first_result = decode_result(
+            first_result = find_unreadable_result(saved) or decode_result(
                 saved, pending.request, pending.fingerprint, self._read_for_retry, is_batch=pending.is_batch
             )
             return self._take_room(pending, first_result) or first_result
@@ -333,7 +337,7 @@ class Evaluation:
             return deferral
         try:
             result = pending.refusal or self._run_request(pending)
-        except ClockSkewError as error:
+        except (ClockSkewError, UnreadableValueError) as error:
             return error  # not final: another node may succeed
         if pending.digest and not isinstance(result, Deferral):
             self.saved_results[pending.digest] = encode_result(result, pending.request, pending.fingerprint)
@@ -434,7 +438,7 @@ class Evaluation:
         if isinstance(operation, Get):
             return True
         if isinstance(operation, Check) and operation.value is not None:
-            return current is not None and self._has_value(current, operation.value)
+            return current is not None and self._has_value(_readable(operation.key, current), operation.value)
         return operation.condition is None or operation.condition.holds(current)
 
     def _has_value(self, entry: Entry, value: bytes) -> bool:
@@ -449,7 +453,7 @@ class Evaluation:
         """Return the result of an operation whose condition holds. Add its write to `written`."""
         if isinstance(operation, Get):
             self._count_bytes(_size_bytes(current))
-            return current
+            return current and _readable(operation.key, current)
         if isinstance(operation, Check):
             return None if current is None else Entry(current.version)
         key = operation.key
@@ -489,6 +493,12 @@ class Evaluation:
         self._request_bytes += size_bytes
         if self._request_bytes > self._max_bytes:
             raise response_too_large_error(self._max_bytes)
+
+
+def _readable(key: str, entry: Entry) -> Entry:
+    if error := find_unreadable(key, entry):
+        raise error
+    return entry
 
 
 def _size_bytes(entry: Entry | None) -> int:

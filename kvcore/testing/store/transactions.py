@@ -152,6 +152,12 @@ class TransactionTests(StoreFixtures):
         assert (await read_snapshot(nodes[1], keys)).entries == entries
         assert reader is None or await reader.read_new() == {key: entries[key].version for key in keys}
 
+    async def test_a_transaction_replaces_a_value_under_its_version(self, nodes: _Nodes, prefix: str) -> None:
+        """A store wrapper encodes a value again in this way, so that conditions on its version still hold."""
+        for value in (b"small", bytes(1000), b"small again"):
+            await commit_entries(nodes[0], {prefix: Entry(version(1), value)})
+            assert list(await nodes[1].get([prefix])) == [Entry(version(1), value)]
+
     @pytest.mark.parametrize("too_large", ["key", "value"])
     async def test_a_refused_write_aborts_the_transaction(self, nodes: _Nodes, prefix: str, too_large: str) -> None:
         """No write before or after it remains, nor a result or a record."""

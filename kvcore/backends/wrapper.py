@@ -1,0 +1,299 @@
+"""A store around another store, for the hook `kvcore_wrap_store`.
+
+An encoded value has a *label* before its media type: `@name:size `, with the name of the wrapper and the size of the
+value before it was encoded. No valid media type begins with `@`, so no client can forge a label. A listing gets sizes
+from it without reading values. Saved results have no media type, so their label is in front of their data.
+
+A value that cannot be decoded keeps its label, and the core refuses every value that still has one. So one bad value
+fails no other key of its call, and a node that lacks a wrapper never serves or updates what that wrapper has encoded.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvcore.backends.capabilities import Capability
+from kvcore.backends.changelog import ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId
+from kvcore.backends.factory import require
+from kvcore.backends.key_range import KeyRange
+from kvcore.backends.reports import Reports, SavedReport
+from kvcore.backends.status import PoolStats, ServerState, Status
+from kvcore.backends.store import MAX_READ_BYTES, Fences, KeyMetadata, Listing, PurgeResult, ScanPage, Store
+from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
+from kvcore.errors import KvcoreError, RejectedError, UnavailableError, UnreadableValueError
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version
+
+__all__ = (
+    "StoreWrapper",
+    "UnreadableEntry",
+    "find_unreadable",
+    "find_unreadable_result",
+    "iter_wrappers",
+    "strip_labels",
+)
+
+_LABEL: Final = re.compile(r"@(\w+):(\d{1,18}) ")
+_RESULT_LABEL: Final = b"\0wrapped"
+"""Followed by a name, a space and the data; or by a space and why the result cannot be decoded.
+
+A plain result begins with 8 bytes of a hash, so it does not look like this.
+"""
+
+
+class UnreadableEntry(Entry, frozen=True, gc=False):
+    """An entry as it is stored, and why it cannot be decoded."""
+
+    reason: str = ""
+
+
+class StoreWrapper(Store, Listing, Fences, ChangeLog, Reports, Status):
+    """Forwards every call to the store `inner`, and has its capabilities.
+
+    To transform values, override `encode` and `decode`. They get every value and every saved result that passes.
+    Listings and limits still count the bytes that clients see. Override other methods to observe calls.
+
+    Attributes:
+        inner: The wrapped store.
+        name: Stored with each encoded value, so it must never change: letters, digits and `_`. Default: the name of
+            the class.
+        max_growth_bytes: How many bytes `encode` adds at most. The limit for values is lower by this.
+    """
+
+    name = ""
+    max_growth_bytes = 1024
+
+    def __init__(self, inner: Store) -> None:
+        self.inner = inner
+        self.name = self.name or type(self).__name__
+        if not re.fullmatch(r"\w+", self.name):
+            raise ValueError(f"the name of a store wrapper has only letters, digits and _, unlike {self.name!r}")
+        self.capabilities = inner.capabilities  # type: ignore[misc]  # a backend has them on its class
+        self._result_label = _RESULT_LABEL + self.name.encode() + b" "
+
+    def encode(self, key: str, value: bytes, media_type: str) -> bytes | None:
+        """Return the bytes to store. None: store the value as it is.
+
+        A saved result has an empty media type, and a key of its own that begins with NUL. This may run in any thread
+        while the store holds locks, so it does no I/O. If it raises, the write fails.
+        """
+        return None
+
+    def decode(self, key: str, data: bytes, media_type: str) -> bytes:
+        """Return the value for which `encode` has returned `data`. The other arguments are the same as then.
+
+        If this raises, requests that need this value get `UnreadableValueError`, and nothing is changed. Clients see
+        the message of a `KvcoreError`, and only the class of other exceptions.
+        """
+        raise NotImplementedError
+
+    def check_unencoded(self) -> None:
+        """Raise, as `decode` does, to refuse values that this wrapper has not encoded. By default, they pass."""
+
+    def describe(self) -> str:
+        """Return a few words about this wrapper's state in this process, for the cluster view. Do no I/O."""
+        return ""
+
+    # --- entries and saved results ------------------------------------------------------------------------------------
+
+    def encode_entry(self, key: str, entry: Entry) -> Entry:
+        """Return an entry as `inner` stores it."""
+        if entry.value is None or (data := self.encode(key, entry.value, entry.media_type)) is None:
+            return entry
+        return Entry(entry.version, data, f"@{self.name}:{len(entry.value)} {entry.media_type}", entry.expires_at_ms)
+
+    def decode_entry(self, key: str, stored: Entry) -> Entry:
+        """Return an entry of `inner` as it was before `encode_entry`. If that fails, an `UnreadableEntry`."""
+        if stored.value is None:  # an expired key keeps its media type
+            return self._without_label(stored)
+        if isinstance(stored, UnreadableEntry):
+            return stored
+        label = self.match_label(stored.media_type)
+        try:
+            if label is None:
+                self.check_unencoded()
+                return stored
+            media_type = stored.media_type[label.end() :]
+            return Entry(stored.version, self.decode(key, stored.value, media_type), media_type, stored.expires_at_ms)
+        except Exception as error:  # noqa: BLE001 - damaged data can make a decoder raise anything
+            media_type = stored.media_type if label else f"@{self.name}:{len(stored.value)} {stored.media_type}"
+            return UnreadableEntry(stored.version, stored.value, media_type, stored.expires_at_ms, self._explain(error))
+
+    def match_label(self, media_type: str) -> re.Match[str] | None:
+        """Return this wrapper's label in a media type of `inner`, or None if it has not encoded the value."""
+        label = _LABEL.match(media_type)
+        return label if label and label[1] == self.name else None
+
+    def _without_label(self, stored: Entry) -> Entry:
+        label = self.match_label(stored.media_type)
+        return replace(stored, media_type=stored.media_type[label.end() :]) if label else stored
+
+    def _decode_metadata(self, stored: KeyMetadata) -> KeyMetadata:
+        label = self.match_label(stored.media_type)
+        if label is None:
+            return stored
+        return replace(stored, size_bytes=int(label[2]), media_type=stored.media_type[label.end() :])
+
+    def _encode_mutation(self, mutation: Mutation) -> Mutation:
+        return replace(mutation, entry=self.encode_entry(mutation.key, mutation.entry))
+
+    def _encode_result(self, digest: bytes, result: SavedResult) -> SavedResult:
+        data = self.encode(f"\0{digest.hex()}", result.data, "")
+        return result if data is None else SavedResult(self._result_label + data, result.ttl_s)
+
+    def _decode_result(self, digest: bytes, stored: bytes) -> bytes:
+        try:
+            if stored.startswith(self._result_label):
+                return self.decode(f"\0{digest.hex()}", stored[len(self._result_label) :], "")
+            if not stored.startswith(_RESULT_LABEL + b" "):
+                self.check_unencoded()
+        except Exception as error:  # noqa: BLE001 - as in `decode_entry`
+            return _RESULT_LABEL + b" " + self._explain(error).encode()
+        return stored
+
+    def _explain(self, error: Exception) -> str:
+        if isinstance(error, KvcoreError):
+            return str(error)
+        return f"the store wrapper {self.name} raised {type(error).__name__}"  # its message may quote the value
+
+    # --- calls in which values pass -----------------------------------------------------------------------------------
+
+    @property
+    def limits(self) -> Limits:
+        """The limits of `inner`, with room for what `encode` adds."""
+        limits = self.inner.limits
+        if type(self).encode is StoreWrapper.encode:
+            return limits
+        max_value_bytes = limits.max_value_bytes - self.max_growth_bytes
+        return Limits(max_key_bytes=limits.max_key_bytes, max_value_bytes=max_value_bytes)
+
+    async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
+        entries: list[Entry | None] = []
+        size_bytes = 0
+        for key, stored in zip(keys, await self.inner.get(keys), strict=False):
+            entries.append(entry := stored and self.decode_entry(key, stored))
+            size_bytes += len(entry.value or b"") if entry else 0
+            if size_bytes > MAX_READ_BYTES:  # decoded values may be much larger
+                break
+        return entries
+
+    async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
+        reasons = list(map(self.limits.size_error, mutations))
+        valid = [mutation for mutation, reason in zip(mutations, reasons, strict=True) if not reason]
+        results = iter(await self.inner.apply(list(map(self._encode_mutation, valid))))
+        return [ApplyResult(ApplyStatus.REJECTED, ZERO, reason) if reason else next(results) for reason in reasons]
+
+    async def transact(self, transaction: Transaction, decide: Callable[[Snapshot], Commit]) -> None:
+        def decide_encoded(stored: Snapshot) -> Commit:
+            commit = decide(self._decode_snapshot(transaction, stored))
+            for reason in filter(None, map(self.limits.size_error, commit.writes)):
+                raise RejectedError(reason)
+            results = {digest: self._encode_result(digest, result) for digest, result in commit.results.items()}
+            return Commit(list(map(self._encode_mutation, commit.writes)), results)
+
+        max_bytes = transaction.max_bytes + self.max_growth_bytes * len(transaction.value_keys)
+        await self.inner.transact(replace(transaction, max_bytes=max_bytes), decide_encoded)
+
+    def _decode_snapshot(self, transaction: Transaction, snapshot: Snapshot) -> Snapshot:
+        entries: dict[str, Entry] = {}
+        size_bytes = 0
+        for key, stored in snapshot.entries.items():
+            if key in transaction.value_keys:
+                entry = entries[key] = self.decode_entry(key, stored)
+                size_bytes += 0 if isinstance(entry, UnreadableEntry) else len(entry.value or b"")
+                transaction.check_size(size_bytes)
+            else:
+                entries[key] = self._without_label(replace(stored, value=stored.value and b""))
+        results = {digest: self._decode_result(digest, data) for digest, data in snapshot.results.items()}
+        return replace(snapshot, entries=entries, results=results)
+
+    async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:
+        page = await require(self.inner, Capability.LISTING).scan(key_range, limit)
+        return ScanPage(list(map(self._decode_metadata, page.items)), page.after)
+
+    # --- other calls --------------------------------------------------------------------------------------------------
+
+    async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
+        return await self.inner.versions(keys)
+
+    async def purge(self, before: Version, limit: int) -> PurgeResult:
+        return await self.inner.purge(before, limit)
+
+    async def ping(self) -> str:
+        return await self.inner.ping()
+
+    async def now_ms(self) -> int:
+        return await self.inner.now_ms()
+
+    async def fence(self, prefix: str, version: Version) -> None:
+        await require(self.inner, Capability.FENCES).fence(prefix, version)
+
+    async def log_watermarks(self) -> HighWatermarks:
+        return await require(self.inner, Capability.CHANGES).log_watermarks()
+
+    async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
+        return await require(self.inner, Capability.CHANGES).log_headers(ids)
+
+    async def log_records(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecord | None]:
+        return await require(self.inner, Capability.CHANGES).log_records(ids)
+
+    async def trim_log(self, ids: Sequence[RecordId]) -> None:
+        await require(self.inner, Capability.CHANGES).trim_log(ids)
+
+    async def save_report(self, process_id: str, data: bytes) -> None:
+        await require(self.inner, Capability.REPORTS).save_report(process_id, data)
+
+    async def reports(self) -> Sequence[SavedReport]:
+        return await require(self.inner, Capability.REPORTS).reports()
+
+    async def purge_reports(self, min_age_ms: int) -> None:
+        await require(self.inner, Capability.REPORTS).purge_reports(min_age_ms)
+
+    def pool(self) -> PoolStats | None:
+        return require(self.inner, Capability.STATUS).pool()
+
+    def warnings(self) -> Sequence[str]:
+        return require(self.inner, Capability.STATUS).warnings()
+
+    async def servers(self) -> Sequence[ServerState]:
+        return await require(self.inner, Capability.STATUS).servers()
+
+
+def iter_wrappers(store: Store) -> Iterator[StoreWrapper]:
+    """Yield the wrappers that a store consists of, the outermost first."""
+    while isinstance(store, StoreWrapper):
+        yield store
+        store = store.inner
+
+
+def find_unreadable(key: str, entry: Entry) -> UnreadableValueError | None:
+    """Return the error for an entry of a store whose value is still encoded, or None if it can be used."""
+    if entry.value is None or entry.media_type[:1] != "@":
+        return None
+    name = entry.media_type[1:].partition(":")[0]
+    reason = entry.reason if isinstance(entry, UnreadableEntry) else _describe_missing_wrapper(name)
+    return UnreadableValueError(f"the value of {key[:200]!r} cannot be read: {reason}")
+
+
+def find_unreadable_result(data: bytes) -> UnavailableError | None:
+    """Return the error for a saved result that is still encoded, or None if it can be used."""
+    if not data.startswith(_RESULT_LABEL):
+        return None
+    name, _, rest = data.removeprefix(_RESULT_LABEL).decode(errors="replace").partition(" ")
+    reason = _describe_missing_wrapper(name) if name else rest
+    return UnavailableError(f"this Idempotency-Key has a result that cannot be read: {reason}", outcome="unknown")
+
+
+def strip_labels(entry: Entry) -> tuple[int, str]:
+    """Return the size and the media type that a value was written with, even if it is still encoded."""
+    size_bytes, media_type = len(entry.value or b""), entry.media_type
+    while label := _LABEL.match(media_type):
+        size_bytes, media_type = int(label[2]), media_type[label.end() :]
+    return size_bytes, media_type
+
+
+def _describe_missing_wrapper(name: str) -> str:
+    return f"it needs the store wrapper {name[:100]!r}: give this node the settings of that plugin, and restart it"

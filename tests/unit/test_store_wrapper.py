@@ -1,0 +1,122 @@
+"""`StoreWrapper`: what it forwards, and what it transforms."""
+
+from __future__ import annotations
+
+import inspect
+import zlib
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any, ClassVar, get_overloads, get_type_hints
+from unittest.mock import create_autospec
+
+import pytest
+from msgspec.structs import replace
+
+from kvcore.backends import BackendFactory, Capability, KeyRange, Store, StoreWrapper, require
+from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, strip_labels
+from kvcore.model import JSON, Entry
+from kvcore.testing import StoreConformance
+from kvcore.testing.samples import version
+from kvcore.testing.store.fixtures import commit_entries, read_snapshot
+from kvcore_store_memory import FACTORY, MemoryStore
+
+DIGEST = bytes(16)
+ENTRY = Entry(version(1), b"1" * 500)
+PROTOCOLS = {Store} | {
+    hints["return"]
+    for hints in map(get_type_hints, get_overloads(require))
+    if Store in getattr(hints["backend"], "__args__", [hints["backend"]])
+}
+MEMBERS = sorted(
+    {name for protocol in PROTOCOLS for name in vars(protocol) if not name.startswith("_")} - {"capabilities"}
+)
+
+
+class Compressed(StoreWrapper):
+    """Changes sizes in both directions."""
+
+    def encode(self, key: str, value: bytes, media_type: str) -> bytes:
+        return zlib.compress(value, 1)
+
+    def decode(self, key: str, data: bytes, media_type: str) -> bytes:
+        return zlib.decompress(data)
+
+
+class Reversed(StoreWrapper):
+    """Leaves short values as they are."""
+
+    def encode(self, key: str, value: bytes, media_type: str) -> bytes | None:
+        return value[::-1] if len(value) > 12 else None
+
+    def decode(self, key: str, data: bytes, media_type: str) -> bytes:
+        return data[::-1]
+
+
+@asynccontextmanager
+async def open_wrapped(_: object) -> AsyncIterator[Store]:
+    """Yield a store with three wrappers."""
+    yield StoreWrapper(Compressed(Reversed(MemoryStore())))
+
+
+@pytest.mark.slow
+class TestWrappedStore(StoreConformance):
+    """The conformance suite."""
+
+    factory: ClassVar[BackendFactory[Store]] = replace(FACTORY, open=open_wrapped)
+
+
+@pytest.mark.parametrize("name", MEMBERS)
+async def test_every_method_of_the_contracts_is_forwarded(name: str) -> None:
+    """A new method of a store or of one of its capabilities fails here until the wrapper passes it on."""
+    assert {"get", "limits", "scan", "fence", "trim_log", "reports", "pool"} <= set(MEMBERS)
+    assert name in vars(StoreWrapper)
+    inner = create_autospec(StoreWrapper, instance=True)
+    inner.capabilities = frozenset(Capability)
+    wrapper = StoreWrapper(inner)
+    assert wrapper.capabilities == inner.capabilities
+    member = getattr(wrapper, name)
+    if isinstance(vars(StoreWrapper)[name], property):
+        assert member is getattr(inner, name)
+    elif name not in ("get", "apply", "transact", "scan"):  # these transform values: the suite covers them
+        arguments = [object() for _ in inspect.signature(member).parameters]
+        result: Any = member(*arguments)
+        result = await result if inspect.isawaitable(result) else result
+        getattr(inner, name).assert_called_once_with(*arguments)
+        is_void = inspect.signature(member).return_annotation == "None"
+        assert is_void or result is getattr(inner, name).return_value
+
+
+async def test_values_from_before_the_wrapper_stay_readable() -> None:
+    """They keep their sizes in a listing, even if they look encoded."""
+    inner, old = MemoryStore(), Entry(version(1), zlib.compress(b"1"), "application/zlib")
+    await commit_entries(inner, {"old": old}, {DIGEST: b"result"})
+    store = Compressed(inner)
+    await commit_entries(store, {"new": ENTRY})
+    assert list(await store.get(["new", "old"])) == [ENTRY, old]
+    assert (await read_snapshot(store, [], [DIGEST])).results == {DIGEST: b"result"}
+    listed = [(item.size_bytes, item.media_type) for item in (await store.scan(KeyRange(), 9)).items]
+    assert listed == [(500, JSON), (len(old.value or b""), old.media_type)]
+
+
+@pytest.mark.parametrize("remaining", [StoreWrapper, Compressed, Reversed])
+async def test_a_value_is_unreadable_without_one_of_its_wrappers(remaining: type[StoreWrapper]) -> None:
+    """Nobody takes the encoded bytes for a value or a result."""
+    inner = MemoryStore()
+    await commit_entries(Compressed(Reversed(inner)), {"a": ENTRY}, {DIGEST: b"result"})
+    snapshot = await read_snapshot(remaining(inner), ["a"], [DIGEST])
+    missing = "Compressed" if remaining is Reversed else "Reversed"
+    assert missing in str(find_unreadable("a", snapshot.entries["a"]))
+    assert missing in str(find_unreadable_result(snapshot.results[DIGEST]))
+    assert strip_labels(snapshot.entries["a"]) == (500, JSON)
+
+
+async def test_a_decoder_that_crashes_fails_only_its_key() -> None:
+    """The reason names the wrapper, also through another wrapper."""
+    inner = MemoryStore()
+    store = Reversed(Compressed(inner))
+    await commit_entries(store, {"good": ENTRY})
+    await commit_entries(inner, {"bad": Entry(version(1), b"damaged", f"@Compressed:1 {JSON}")})
+    bad, good = await store.get(["bad", "good"])
+    assert good == ENTRY
+    assert bad is not None
+    assert "Compressed raised" in str(find_unreadable("bad", bad))
