@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     import typer
 
     from kvcore.access import AuthenticatorFactory
-    from kvcore.backends import BackendFactory, Cache, Queue, Store
+    from kvcore.backends import BackendFactory, Cache, Queue, Store, StoreWrapper
     from kvcore.tracing import TracerFactory
 
 __all__ = ("PROJECT", "hookimpl")
@@ -54,6 +54,15 @@ def kvcore_queues() -> Iterable[BackendFactory[Queue]]:  # type: ignore[empty-bo
 @hookspec
 def kvcore_stores() -> Iterable[BackendFactory[Store]]:  # type: ignore[empty-body]  # a specification has no body
     """Return store backends."""
+
+
+@hookspec
+def kvcore_wrap_store(settings: Any, plugin_settings: Any) -> Callable[[Store], StoreWrapper] | None:
+    """Return a function that takes the open store and returns a `StoreWrapper` around it, such as that class itself.
+
+    Every node and worker then uses the wrapper. The plugin that pluggy calls first is the outermost. If this hook or
+    its function fails, the process does not start.
+    """
 
 
 @hookspec

@@ -17,7 +17,7 @@ import pluggy
 
 from kvcore import hookspecs
 from kvcore.access import AuthenticatorFactory
-from kvcore.backends import BackendFactory, Capability, Kind, LazyImport
+from kvcore.backends import BackendFactory, Capability, Kind, LazyImport, Store, StoreWrapper
 from kvcore.errors import PluginError
 from kvcore.secret import redact
 from kvcore.tracing import TracerFactory
@@ -50,7 +50,7 @@ _ITEM_TYPES = {
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
 }
-_FUNCTION_HOOKS = ("kvcore_check_write",)
+_FUNCTION_HOOKS = ("kvcore_check_write", "kvcore_wrap_store")
 """Hooks that return one function. They protect data, so a process does not start if one of them fails."""
 
 
@@ -127,9 +127,29 @@ class PluginRegistry:
             pairs = self._call(hook, settings=resolved.settings, plugin_settings=None, **own)
         finally:
             self._get_own_arguments = _no_arguments
-        if hook in _FUNCTION_HOOKS and self._failures:
-            raise PluginError(f"{self._failures[0]}; kvcore does not run without its {hook}: repair or remove it")
+        if hook in _FUNCTION_HOOKS:
+            self._raise_failure(hook)
         return pairs
+
+    def wrap_store(self, store: Store, resolved: _Resolved) -> Store:
+        """Return an open store inside the wrappers of all plugins. Use no store without this.
+
+        Raises:
+            PluginError: a wrapper is broken.
+        """
+        names: set[str] = set()
+        for plugin, wrap in reversed(self.collect("kvcore_wrap_store", resolved)):
+            self._failures = []
+            with self._catch_failure(plugin, "kvcore_wrap_store"):
+                wrapper = wrap(store)
+                if not isinstance(wrapper, StoreWrapper) or wrapper.inner is not store:
+                    raise TypeError(f"expected a StoreWrapper around the store, got {type(wrapper).__name__}")
+                if wrapper.name in names:
+                    raise ValueError(f"another store wrapper has the name {wrapper.name!r}")
+                names.add(wrapper.name)
+                store = wrapper
+            self._raise_failure("kvcore_wrap_store")
+        return store
 
     @overload
     def choose(self, section: Kind, name: str) -> BackendFactory[Any]: ...
@@ -343,6 +363,10 @@ class PluginRegistry:
             raise
         except BaseException as error:  # noqa: BLE001 - a plugin can raise anything, even SystemExit
             self.add_broken(plugin, ": ".join(filter(None, (hook, type(error).__name__, str(error)))))
+
+    def _raise_failure(self, hook: str) -> None:
+        if self._failures:
+            raise PluginError(f"{self._failures[0]}; kvcore does not run without its {hook}: repair or remove it")
 
     def _describe_broken(self) -> str:
         return "".join(f"; {broken}" for broken in self.broken)

@@ -16,6 +16,7 @@ from typer.core import TyperGroup
 from typer.main import get_group
 
 from kvcore.cli._output import AsJson, format_table, print_message, show
+from kvcore.cli._tls import add_tls_options
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, SettingsError
 from kvcore.extras import require_server
@@ -180,6 +181,7 @@ def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) ->
                 continue
             try:
                 commands[name] = get_group(group)
+                add_tls_options(commands[name])
             except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
                 registry.mark_broken(group, f"the command {name!r} is invalid: {error}")
     return commands
@@ -200,6 +202,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
     try:
         resolved = resolve(registry)
         registry.collect("kvcore_check_write", resolved)
+        registry.collect("kvcore_wrap_store", resolved)
         if any("kvcore_routes" in plugin.hooks for plugin in registry.listing()):
             require_server()
             from kvcore.http.app import build_routes

@@ -7,7 +7,7 @@ import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
-from typing import Any, ClassVar, Final, Literal, NamedTuple
+from typing import Any, ClassVar, Final, Literal, NamedTuple, cast
 
 import msgspec
 
@@ -349,6 +349,8 @@ async def _open_components(
         backend: Cache | Queue | Store = await stack.enter_async_context(
             factory.open(resolved.backends[kind], *arguments)
         )
+        if kind == "store":
+            backend = plugins.wrap_store(cast("Store", backend), resolved)
         open_tiers[kind] = Tier(
             kind,
             backend,

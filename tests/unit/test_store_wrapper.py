@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 from typing import Any, ClassVar, get_overloads, get_type_hints
 from unittest.mock import create_autospec
 
@@ -13,8 +14,14 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import BackendFactory, Capability, KeyRange, Store, StoreWrapper, require
-from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, strip_labels
+from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, iter_wrappers, strip_labels
+from kvcore.config import resolve_mapping
+from kvcore.errors import PluginError
+from kvcore.hookspecs import hookimpl
 from kvcore.model import JSON, Entry
+from kvcore.node.admin.doctor import examine
+from kvcore.node.runtime import open_node, open_worker
+from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries, read_snapshot
@@ -120,3 +127,47 @@ async def test_a_decoder_that_crashes_fails_only_its_key() -> None:
     assert good == ENTRY
     assert bad is not None
     assert "Compressed raised" in str(find_unreadable("bad", bad))
+
+
+def _fail(_: object = None) -> None:
+    raise SystemExit("no luck")
+
+
+def _load(**hooks: Callable[[], object]) -> PluginRegistry:
+    """Return the installed plugins, and one for each implementation of the hook."""
+    modules = [(name, SimpleNamespace(kvcore_wrap_store=hookimpl(hook))) for name, hook in hooks.items()]
+    return load_plugins(extra=modules)
+
+
+@pytest.mark.parametrize("open_process", [open_node, open_worker])
+async def test_nodes_and_workers_use_the_wrappers_in_order(open_process: Any) -> None:
+    """The plugin that was registered last is the outermost. None of them counts as the provider of a store."""
+    plugins = _load(a=lambda: Reversed, b=lambda: None, c=lambda: Compressed)
+    async with open_process(resolve_mapping(plugins, {"profile": "memory"}), plugins) as process:
+        assert list(map(type, iter_wrappers(process.tiers["store"].backend))) == [Compressed, Reversed]
+    listed = {plugin.name: plugin for plugin in plugins.listing()}
+    assert (listed["a"].backends, listed["a"].hooks) == ([], ["kvcore_wrap_store"])
+    assert [backend.name for backend in listed["store-memory"].backends] == ["memory"]
+
+
+@pytest.mark.parametrize("open_process", [open_node, open_worker])
+@pytest.mark.parametrize(
+    "hook",
+    [_fail, lambda: _fail, lambda: 1, lambda: lambda store: store, lambda unknown: Reversed, lambda: Compressed],
+    ids=["hook fails", "function fails", "no function", "no wrapper", "invalid hook", "same name"],
+)
+async def test_a_broken_wrapper_stops_the_process(open_process: Any, hook: Callable[[], object]) -> None:
+    """The bare store would get plain values."""
+    plugins = _load(working=lambda: Compressed, broken=hook)
+    with pytest.raises(PluginError, match="broken"):
+        async with open_process(resolve_mapping(plugins, {"profile": "memory"}), plugins):
+            pass
+
+
+async def test_the_doctor_reports_a_broken_wrapper() -> None:
+    """It is an error, because no node would start."""
+    plugins = _load(broken=_fail)
+    sections = await examine(resolve_mapping(plugins, {"profile": "memory"}), plugins)
+    assert [finding.level for section in sections if section.tier == "store" for finding in section.findings] == [
+        "error"
+    ]

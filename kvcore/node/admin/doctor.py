@@ -52,9 +52,12 @@ async def _examine_tier(resolved: ResolvedSettings, plugins: PluginRegistry, kin
     backend_settings = resolved.backends[kind]
     try:
         async with asyncio.timeout(_TIMEOUT_S):
+            if kind == "store":
+                plugins.collect("kvcore_wrap_store", resolved)  # raises if a node would not start
             if factory.diagnose is not None:
                 return await factory.diagnose(backend_settings)
-            async with factory.open(backend_settings) as backend:
+            async with factory.open(backend_settings) as opened:
+                backend = plugins.wrap_store(opened, resolved) if kind == "store" else opened
                 return Diagnosis(findings=[Finding(level="ok", subject=f"{kind} {name}", summary=await backend.ping())])
     except TimeoutError:
         summary, evidence = "does not respond", f"no response within {_TIMEOUT_S:g} s"
