@@ -12,7 +12,7 @@ import pytest
 
 from kvcore import secret
 
-pytest_plugins = ["tests.support.fixtures", "tests.support.short_suite"]
+pytest_plugins = ["tests.support.encrypted_nodes", "tests.support.fixtures", "tests.support.short_suite"]
 
 # No test depends on the speed of the machine.
 hypothesis.settings.register_profile("kvcore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])

@@ -121,6 +121,7 @@ nav:
           - plugins/cache_memory/README.md
           - plugins/queue_memory/README.md
           - plugins/store_memory/README.md
+          - plugins/store_encryption/README.md
           - plugins/auth_jwt/README.md
           - plugins/tracing_otel/README.md
   - Extend:

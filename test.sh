@@ -49,6 +49,7 @@ case "${1:-} ${2:-}" in
     tox run -e newest-servers & # it mostly waits for servers
     tox run-parallel --parallel "$parallel" -m matrix || failed="$failed matrix"
     wait $! || failed="$failed newest-servers"
+    tox run -e encrypted || failed="$failed encrypted"
     tox run -e speed || failed="$failed speed"
     [ -z "$failed" ] || fail "failed:$failed"
     ;;

@@ -5,10 +5,20 @@ from __future__ import annotations
 from typing import Final
 from uuid import uuid4
 
-__all__ = ("RETRY_WINDOW_S", "SHORT_LIVED_PREFIX", "generate_idempotency_key", "is_short_lived", "result_ttl_s")
+__all__ = (
+    "RESULT_TTL_S",
+    "RETRY_WINDOW_S",
+    "SHORT_LIVED_PREFIX",
+    "generate_idempotency_key",
+    "is_short_lived",
+    "result_ttl_s",
+)
 
 SHORT_LIVED_PREFIX: Final = "kvcore-10m:"
 """The result of an idempotency key that begins with this lasts 10 minutes, and that of any other key a day."""
+
+RESULT_TTL_S: Final = 86_400
+"""How long a saved result lasts at most."""
 
 RETRY_WINDOW_S: Final = 300
 """How long a client repeats a request with a short-lived key. The rest of the 10 minutes is for delays on the way."""
@@ -28,4 +38,4 @@ def is_short_lived(idempotency_key: object) -> bool:
 
 def result_ttl_s(idempotency_key: bytes) -> int:
     """Return for how many seconds the store keeps the result of a request with this key."""
-    return 600 if idempotency_key.startswith(_PREFIX_BYTES) else 86_400
+    return 600 if idempotency_key.startswith(_PREFIX_BYTES) else RESULT_TTL_S

@@ -70,8 +70,10 @@ from kvcore.backends import (
     slots,
 )
 from kvcore.backends.slots import Reservation, Slot
+from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers
 from kvcore.backoff import exponential_delays
 from kvcore.decoding import json_decoder, msgpack_decoder
+from kvcore.environment import LOCAL_URL
 from kvcore.errors import (
     BackendError,
     ClockSkewError,
@@ -94,6 +96,7 @@ from kvcore.errors import (
     unwrap,
 )
 from kvcore.hookspecs import hookimpl
+from kvcore.idempotency import RESULT_TTL_S
 from kvcore.model import (
     JSON,
     ZERO,
@@ -117,6 +120,8 @@ from kvcore.secret import Secret
 from kvcore.tracing import Span, SpanKind, Tracer, TracerFactory
 
 if TYPE_CHECKING:
+    from kvcore.cli._connection import TokenFile, Url, open_client
+    from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
     from kvcore.node.service import KeyValueService, ReadResult
@@ -124,15 +129,18 @@ if TYPE_CHECKING:
 __all__ = (
     "ABSENT",
     "JSON",
+    "LOCAL_URL",
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",
     "PRESENT",
+    "RESULT_TTL_S",
     "STORE_UNKNOWN",
     "ZERO",
     "AcceptedWrites",
     "Ack",
     "ApplyResult",
     "ApplyStatus",
+    "AsJson",
     "Authenticator",
     "AuthenticatorFactory",
     "BackendError",
@@ -216,12 +224,15 @@ __all__ = (
     "Store",
     "StoreIdentity",
     "StoreWrapper",
+    "TokenFile",
     "Tracer",
     "TracerFactory",
     "Transaction",
     "UnavailableError",
+    "UnreadableEntry",
     "UnreadableValueError",
     "UnsupportedError",
+    "Url",
     "Version",
     "Write",
     "WriteResult",
@@ -229,15 +240,21 @@ __all__ = (
     "derive_store_id",
     "evaluate_mutation",
     "exponential_delays",
+    "format_table",
     "hookimpl",
+    "iter_wrappers",
     "json_decoder",
     "load_plugin_settings",
     "load_settings",
     "may_use_schema",
     "msgpack_decoder",
     "oldest_write_ms",
+    "open_client",
+    "print_message",
+    "progress_bar",
     "read_oldest_version",
     "require",
+    "show",
     "slots",
     "unwrap",
     "version_at",
@@ -246,6 +263,14 @@ __all__ = (
 )
 
 _LAZY: Final = {
+    "TokenFile": "kvcore.cli._connection",
+    "Url": "kvcore.cli._connection",
+    "open_client": "kvcore.cli._connection",
+    "AsJson": "kvcore.cli._output",
+    "format_table": "kvcore.cli._output",
+    "print_message": "kvcore.cli._output",
+    "progress_bar": "kvcore.cli._output",
+    "show": "kvcore.cli._output",
     "ConfigFile": "kvcore.cli.settings",
     "load_plugin_settings": "kvcore.cli.settings",
     "load_settings": "kvcore.cli.settings",

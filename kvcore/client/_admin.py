@@ -189,6 +189,13 @@ class AdminOperations:
 
         return self._retrier.run(_build_post("/restore", wire.RestoreRequest(entries=wire_entries), parse))
 
+    def post(self, path: str, body: object, type_: type[T]) -> Steps[T]:
+        """Send JSON to the route of a plugin at `/admin` + `path`, and return its response as `type_`.
+
+        The client retries the request, so the route must be safe to repeat.
+        """
+        return self._retrier.run(_build_post(path, body, json_parser(type_)))
+
     def _settle(self, action: str, ids: Iterable[str]) -> Steps[int]:
         count, has_sent, remaining = 0, False, (to_str("id", letter_id) for letter_id in ids)
         while chunk := list(islice(remaining, wire.MAX_DEAD_LETTERS)):
@@ -224,6 +231,7 @@ class Admin:
     discard = sync_method(AdminOperations.discard)
     purge = sync_method(AdminOperations.purge)
     restore = sync_method(AdminOperations.restore)
+    post = sync_method(AdminOperations.post)
 
 
 class AsyncAdmin:
@@ -245,6 +253,7 @@ class AsyncAdmin:
     discard = async_method(AdminOperations.discard)
     purge = async_method(AdminOperations.purge)
     restore = async_method(AdminOperations.restore)
+    post = async_method(AdminOperations.post)
 
 
 def _build_post(path: str, body: Any, parse: Callable[[ReceivedResponse], T]) -> Call[T]:

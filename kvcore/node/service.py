@@ -72,6 +72,10 @@ class KeyValueService:
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
 
+    Attributes:
+        store: The open store, for a plugin that looks after its own wrapper. Calls to it have no deadline, and bypass
+            the cache, the queue and all checks.
+
     `caller` names who writes, usually a token. It owns the idempotency keys, and the `checks` of plugins see it. A
     write that they refuse gets `RefusedError`, which is a `RequestError`.
 
@@ -100,6 +104,7 @@ class KeyValueService:
         )
         has_durable_queue = queue is not None and Capability.DURABLE in queue.backend.capabilities
         self.default_ack: Ack = settings.queue.default_ack if has_durable_queue else "stored"
+        self.store = store.backend
         self.cache_is_in_process = cache.is_in_process
         validator = self.validator
         observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)

@@ -1,0 +1,40 @@
+"""Encrypts the values in the store. It is off until `[plugins.store_encryption]` has keys."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import TYPE_CHECKING
+
+from kvcore.plugin import LazyImport, Store, StoreWrapper, hookimpl
+from kvcore_store_encryption.settings import EncryptionSettings
+
+if TYPE_CHECKING:
+    import typer
+
+__all__ = ("EncryptionSettings", "kvcore_commands", "kvcore_routes", "kvcore_settings", "kvcore_wrap_store")
+
+
+@hookimpl
+def kvcore_settings() -> type[EncryptionSettings]:
+    """Return the class of the settings."""
+    return EncryptionSettings
+
+
+@hookimpl(trylast=True)  # nearest to the store: no other wrapper could compress what this one returns
+def kvcore_wrap_store(plugin_settings: EncryptionSettings) -> Callable[[Store], StoreWrapper]:
+    """Return the wrapper."""
+    wrapper = LazyImport("kvcore_store_encryption.store:EncryptedStore", extra="encryption").load()
+    return partial(wrapper, settings=plugin_settings)
+
+
+@hookimpl
+def kvcore_routes() -> Iterable[object]:
+    """Return the route behind `kvctl encryption rewrite`."""
+    return [LazyImport("kvcore_store_encryption.routes:rewrite").load()]
+
+
+@hookimpl
+def kvcore_commands() -> Iterable[typer.Typer]:
+    """Return the commands of `kvctl encryption`."""
+    return [LazyImport("kvcore_store_encryption.commands:commands")()]

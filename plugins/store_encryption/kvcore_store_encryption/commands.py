@@ -1,0 +1,151 @@
+"""`kvctl encryption`: which keys the processes have, and rewriting old values."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+import typer
+
+from kvcore.plugin import (
+    LOCAL_URL,
+    RESULT_TTL_S,
+    AsJson,
+    KvcoreError,
+    TokenFile,
+    Url,
+    format_table,
+    open_client,
+    print_message,
+    progress_bar,
+    show,
+)
+from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest
+from kvcore_store_encryption.settings import WRAPPER_NAME
+
+if TYPE_CHECKING:
+    from kvcore.client import Client
+
+__all__ = ("commands",)
+
+_MAX_PASSES: Final = 5
+_MAX_PRINTED_FAILURES: Final = 20
+
+
+class _Process(msgspec.Struct):
+    role: str
+    address: str
+    status: str
+    key_ids: list[str]
+
+
+class _Pass(msgspec.Struct):
+    """The sums of all pages, and the first failures."""
+
+    checked: int = 0
+    old: int = 0
+    rewritten: int = 0
+    failed: int = 0
+    failures: list[str] = []
+
+
+def commands() -> typer.Typer:
+    """Return the group of commands "encryption"."""
+    group = typer.Typer(
+        name="encryption",
+        help="Show the encryption keys in use, and rewrite old values.",
+        no_args_is_help=True,
+        rich_markup_mode=None,
+    )
+    group.command()(status)
+    group.command()(rewrite)
+    return group
+
+
+def status(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+    """Show the ids of the encryption keys of each node and worker, in the order of its setting.
+
+    Check that every process has a new key before you make it the first. The token needs the scope admin.
+    """
+    with open_client(url, token_file) as client:
+        processes, gap = _list_processes(client)
+    rows = [(item.role, item.address, item.status, " ".join(item.key_ids) or "off") for item in processes]
+    show(processes, format_table([("ROLE", "ADDRESS", "STATUS", "KEYS"), *rows]), as_json=as_json)
+    if gap:
+        print_message(gap)
+
+
+def rewrite(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+    """Encrypt all values with the first key, while the service runs. Then say when the other keys can be removed.
+
+    Versions and TTLs do not change, and no concurrent write is lost. You can stop the command, and run it again. The
+    token needs the scope admin. If a value cannot be rewritten, the exit code is 1.
+    """
+    rewritten, total = 0, _Pass()
+    with open_client(url, token_file) as client:
+        key_id = _find_common_key(client)
+        for _ in range(_MAX_PASSES):  # until one finds nothing old, so that it has checked the others
+            total = _run_pass(client, key_id)
+            rewritten += total.rewritten
+            if not total.old:
+                break
+        if total.old or _find_common_key(client) != key_id:
+            raise KvcoreError("a process still writes with another key: see `kvctl encryption status`")
+    if total.failed:
+        for failure in total.failures:
+            print_message(failure)
+        raise KvcoreError(f"rewrote {rewritten:,} values, but {total.failed:,} failed: do not remove a key yet")
+    # A saved result cannot be rewritten, but it expires. Queued writes are plain, so they need no old key.
+    remove_at = datetime.now(UTC).replace(second=0, microsecond=0) + timedelta(seconds=RESULT_TTL_S, minutes=2)
+    text = (
+        f"rewrote {rewritten:,} values; all {total.checked:,} now have the key {key_id}\n"
+        f"You can remove the other keys after {remove_at:%Y-%m-%d %H:%M} UTC, when the results of idempotency keys have"
+        " expired. Keep a copy for older backups."
+    )
+    result = {"key_id": key_id, "values": total.checked, "rewritten": rewritten, "remove_other_keys_at": remove_at}
+    show(result, text, as_json=as_json)
+
+
+def _list_processes(client: Client) -> tuple[list[_Process], str]:
+    """Return the processes that may be running, and why some may be missing."""
+    cluster = client.admin.cluster()
+    processes = [
+        _Process(process.role, process.address, process.status, process.store_wrappers.get(WRAPPER_NAME, "").split())
+        for process in cluster.processes
+        if process.status != "stopped"
+    ]
+    return processes, cluster.metrics.detail
+
+
+def _find_common_key(client: Client) -> str:
+    """Return the id of the key that all processes encrypt with. Raise `KvcoreError` if there is none."""
+    processes, gap = _list_processes(client)
+    if gap:
+        print_message(f"check yourself that all processes have the same first key: {gap}")
+    first_ids = {process.key_ids[0] if process.key_ids else "" for process in processes}
+    if first_ids == {""}:
+        raise KvcoreError("encryption is off: set plugins.store_encryption.keys_file, and restart all processes")
+    if len(first_ids) > 1:
+        raise KvcoreError(
+            "the nodes and workers do not have the same first key, so some would write old values again: see"
+            " `kvctl encryption status`. A process that is gone counts for five minutes"
+        )
+    return first_ids.pop()
+
+
+def _run_pass(client: Client, key_id: str) -> _Pass:
+    """Go through all values once."""
+    total, after = _Pass(), None
+    with progress_bar("values checked") as advance:
+        while True:
+            page = client.admin.post("/encryption/rewrite", RewriteRequest(key_id=key_id, after=after), RewritePage)
+            total.checked += page.checked
+            total.old += page.old
+            total.rewritten += page.rewritten
+            total.failed += len(page.failures)
+            total.failures += [f"{key[:200]!r}: {reason}" for key, reason in page.failures.items()]
+            del total.failures[_MAX_PRINTED_FAILURES:]
+            advance(total.checked)
+            if (after := page.after) is None:
+                return total

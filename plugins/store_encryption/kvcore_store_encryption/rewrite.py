@@ -1,0 +1,113 @@
+"""Encrypts one page of old values with the current key, inside a node: no other process can open a SQLite store.
+
+A value keeps its version and expiry. So ETags, conditions, locks and cached entries stay valid, and a queued write
+still wins. The commit skips each key whose version has changed since it was read, so it undoes no write.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from itertools import accumulate
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from kvcore.plugin import (
+    Capability,
+    Commit,
+    Entry,
+    KeyRange,
+    Mutation,
+    RequestError,
+    Snapshot,
+    Store,
+    Transaction,
+    UnreadableEntry,
+    require,
+)
+
+if TYPE_CHECKING:
+    from kvcore_store_encryption.store import EncryptedStore
+
+__all__ = ("RewritePage", "RewriteRequest", "rewrite_page")
+
+_PAGE_KEYS: Final = 500
+_PAGE_BYTES: Final = 1 << 20
+"""Other writes of these keys wait for the commit of a page, so it must be short."""
+
+
+class RewriteRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """`key_id` is the key that the node must encrypt with. `after` is that of the previous page."""
+
+    key_id: str
+    after: str | None = None
+
+
+class RewritePage(msgspec.Struct, frozen=True, kw_only=True):
+    """How many values were read, how many of them were old and were rewritten, and why others cannot be, by key.
+
+    An old value is not rewritten if a write has replaced it meanwhile. `after` is null on the last page.
+    """
+
+    checked: int
+    old: int
+    rewritten: int
+    failures: dict[str, str]
+    after: str | None
+
+
+async def rewrite_page(store: EncryptedStore, request: RewriteRequest) -> RewritePage:
+    """Check that the next values can be decrypted, and rewrite those that do not have the current key.
+
+    Raises:
+        RequestError: this node encrypts with another key, or the store cannot list keys.
+        UnavailableError: the store does not respond.
+    """
+    page = await require(store.inner, Capability.LISTING).scan(KeyRange().after(request.after), _PAGE_KEYS)
+    keys = [item.key for item in page.items]
+    totals = accumulate(len(item.key) + item.size_bytes for item in page.items)
+    wanted = [key for key, total in zip(keys, totals, strict=True) if total <= _PAGE_BYTES] or keys[:1]
+    entries = dict(zip(wanted, await store.inner.get(wanted), strict=False))
+    if store.current_key_id != request.key_id:
+        raise RequestError(f"a node encrypts with {store.current_key_id}, not {request.key_id}: run the command again")
+    writes, failures = _reencode(store, entries)
+    return RewritePage(
+        checked=len(entries),
+        old=len(writes),
+        rewritten=await _write_if_unchanged(store.inner, writes) if writes else 0,
+        failures=failures,
+        after=page.after if len(entries) == len(keys) else keys[len(entries) - 1],
+    )
+
+
+def _reencode(store: EncryptedStore, entries: Mapping[str, Entry | None]) -> tuple[list[Mutation], dict[str, str]]:
+    """Return the writes for the old values, and the failures."""
+    writes, failures = [], {}
+    for key, stored in entries.items():
+        if stored is None or stored.value is None:
+            continue
+        entry = store.decode_entry(key, stored)
+        if isinstance(entry, UnreadableEntry):
+            failures[key] = entry.reason
+        elif store.get_key_id(stored) != store.current_key_id:
+            write = Mutation(key, store.encode_entry(key, entry))
+            if reason := store.inner.limits.size_error(write):
+                failures[key] = f"once it is encrypted, {reason}"
+            else:
+                writes.append(write)
+    return writes, failures
+
+
+async def _write_if_unchanged(store: Store, writes: Sequence[Mutation]) -> int:
+    """Write the entries whose keys still have their versions. Return how many."""
+    commit = Commit()
+
+    def decide(snapshot: Snapshot) -> Commit:
+        nonlocal commit
+        # The tombstone of an expired key has the version of its value.
+        versions = {key: entry.version for key, entry in snapshot.entries.items() if entry.value is not None}
+        commit = Commit([write for write in writes if versions.get(write.key) == write.version])
+        return commit
+
+    await store.transact(Transaction(keys=[write.key for write in writes], value_keys=frozenset(), max_bytes=0), decide)
+    return len(commit.writes)

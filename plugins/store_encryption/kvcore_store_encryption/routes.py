@@ -1,0 +1,27 @@
+"""The route behind `kvctl encryption rewrite`."""
+
+import asyncio
+from typing import Final
+
+from litestar import post
+from litestar.di import NamedDependency
+
+from kvcore.plugin import KeyValueService, UnavailableError, iter_wrappers
+from kvcore_store_encryption.rewrite import RewritePage, RewriteRequest, rewrite_page
+from kvcore_store_encryption.store import EncryptedStore
+
+__all__ = ("rewrite",)
+
+_TIMEOUT_S: Final = 20.0
+"""Enough for the largest value, and less than a client waits."""
+
+
+@post("/admin/encryption/rewrite", status_code=200, include_in_schema=False, request_max_body_size=1 << 20)
+async def rewrite(data: RewriteRequest, service: NamedDependency[KeyValueService]) -> RewritePage:
+    """Rewrite the next page of old values."""
+    (store,) = (wrapper for wrapper in iter_wrappers(service.store) if isinstance(wrapper, EncryptedStore))
+    try:
+        async with asyncio.timeout(_TIMEOUT_S):
+            return await rewrite_page(store, data)
+    except TimeoutError:
+        raise UnavailableError(f"the store did not respond within {_TIMEOUT_S:g} s") from None

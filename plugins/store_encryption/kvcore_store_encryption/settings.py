@@ -1,0 +1,62 @@
+"""Settings in `[plugins.store_encryption]`, and the format of its keys."""
+
+from __future__ import annotations
+
+import hmac
+from base64 import b64decode
+from contextlib import suppress
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta
+
+from kvcore.plugin import Secret
+
+__all__ = ("KEY_ID_BYTES", "PLAINTEXT", "WRAPPER_NAME", "EncryptionSettings", "parse_keys")
+
+WRAPPER_NAME: Final = "encryption"
+PLAINTEXT: Final = "plaintext"
+"""In place of a key, and of its id: values that are not encrypted."""
+KEY_ID_BYTES: Final = 4
+_KEY_BYTES: Final = 32
+_ADVICE: Final = "create a key with `openssl rand -base64 32`"
+
+
+class EncryptionSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The keys that encrypt and decrypt values."""
+
+    keys: Annotated[
+        Secret,
+        Meta(
+            description="Encryption keys of 32 bytes in base64, separated by spaces, commas or lines. The first one"
+            " encrypts, and all decrypt. The word `plaintext` in place of a key allows values that are not encrypted."
+        ),
+    ]
+
+    def __post_init__(self) -> None:
+        parse_keys(self.keys.reveal())
+
+
+def parse_keys(text: str) -> dict[str, bytes]:
+    """Return the keys by id, in their order. `PLAINTEXT` has no bytes.
+
+    An id is derived from its key. So a process with a wrong key cannot write values that claim to have the right one.
+
+    Raises:
+        ValueError: the text is not valid. The message does not quote it.
+    """
+    words = text.replace(",", " ").split()
+    if not words:
+        raise ValueError(f"keys is empty: {_ADVICE}")
+    keys: dict[str, bytes] = {}
+    for number, word in enumerate(words, 1):
+        key = b""
+        with suppress(ValueError):
+            key = b64decode(word, validate=True)
+        if word == PLAINTEXT:
+            keys[PLAINTEXT] = b""
+        elif len(key) == _KEY_BYTES:
+            keys[hmac.digest(key, b"kvcore key id", "sha256")[:KEY_ID_BYTES].hex()] = key
+        else:
+            raise ValueError(f"entry {number} of keys is neither 32 bytes in base64 nor `{PLAINTEXT}`: {_ADVICE}")
+    return keys

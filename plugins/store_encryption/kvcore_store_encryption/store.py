@@ -1,0 +1,121 @@
+"""The wrapper that encrypts values with AES-256-GCM.
+
+An encrypted value is a stored format: 1 byte for the format, 4 of key id, 12 of salt, 12 of nonce, the ciphertext, and
+16 of tag.
+
+One AES key may encrypt only 2**32 values with random nonces (NIST SP 800-38D, section 8.3): five days at 10,000 writes
+per second. So each value has its own AES key, derived from the salt with HKDF-Expand (RFC 5869). It takes a collision
+of 192 random bits to use a nonce twice with one AES key.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
+
+from kvcore.plugin import Entry, Store, StoreWrapper, UnreadableValueError
+from kvcore_store_encryption.settings import KEY_ID_BYTES, PLAINTEXT, WRAPPER_NAME, EncryptionSettings, parse_keys
+
+__all__ = ("EncryptedStore",)
+
+logger = logging.getLogger(__name__)
+
+_FORMAT: Final = b"\x01"
+_SALT_BYTES: Final = 12
+_NONCE_BYTES: Final = 12
+_TAG_BYTES: Final = 16
+_HEADER_BYTES: Final = len(_FORMAT) + KEY_ID_BYTES + _SALT_BYTES + _NONCE_BYTES
+_SETTING: Final = "plugins.store_encryption.keys"
+_DAMAGED: Final = "it was changed or moved in the database: restore it from a backup, or replace it"
+
+
+class EncryptedStore(StoreWrapper):
+    """Encrypts with the first key, and decrypts with any. It follows the changes of a file of keys."""
+
+    name = WRAPPER_NAME
+    max_growth_bytes = _HEADER_BYTES + _TAG_BYTES
+
+    def __init__(self, inner: Store, settings: EncryptionSettings) -> None:
+        super().__init__(inner)
+        self._secret = settings.keys
+        self._text = settings.keys.reveal()
+        self._keys = parse_keys(self._text)
+        self._log_keys()
+
+    @property
+    def current_key_id(self) -> str:
+        """The id of the key that encrypts, or `PLAINTEXT`."""
+        return next(iter(self._load_keys()))
+
+    def get_key_id(self, stored: Entry) -> str:
+        """Return the id of the key that an entry of the inner store names, or `PLAINTEXT`."""
+        return _read_key_id(stored.value or b"") if self.match_label(stored.media_type) else PLAINTEXT
+
+    def describe(self) -> str:
+        return " ".join(self._load_keys())
+
+    def encode(self, key: str, value: bytes, media_type: str) -> bytes | None:
+        key_id, secret = next(iter(self._load_keys().items()))
+        if key_id == PLAINTEXT:
+            return None
+        header = _FORMAT + bytes.fromhex(key_id) + os.urandom(_SALT_BYTES + _NONCE_BYTES)
+        cipher, nonce = _derive_cipher(secret, header)
+        return header + cipher.encrypt(nonce, value, _associated_data(key, media_type))
+
+    def decode(self, key: str, data: bytes, media_type: str) -> bytes:
+        if len(data) < self.max_growth_bytes or not data.startswith(_FORMAT):
+            raise UnreadableValueError(_DAMAGED)
+        keys, key_id = self._load_keys(), _read_key_id(data)
+        if key_id not in keys:
+            raise UnreadableValueError(
+                f"it needs the encryption key {key_id}, but this node has {', '.join(keys)}: add the key to {_SETTING}"
+            )
+        cipher, nonce = _derive_cipher(keys[key_id], data[:_HEADER_BYTES])
+        try:
+            return cipher.decrypt(nonce, memoryview(data)[_HEADER_BYTES:], _associated_data(key, media_type))
+        except InvalidTag:
+            raise UnreadableValueError(_DAMAGED) from None
+
+    def check_unencoded(self) -> None:
+        # Otherwise anybody who can write to the database could forge a value by not encrypting it.
+        if PLAINTEXT not in self._load_keys():
+            raise UnreadableValueError(
+                f"it is not encrypted: if it is from before encryption was on, add `{PLAINTEXT}` to the end of"
+                f" {_SETTING}, and run `kvctl encryption rewrite`"
+            )
+
+    def _load_keys(self) -> dict[str, bytes]:
+        if (text := self._secret.reveal()) != self._text:
+            self._text = text
+            try:
+                self._keys = parse_keys(text)
+            except ValueError as error:
+                logger.error("%s_file: %s; the old keys stay in use", _SETTING, error)  # noqa: TRY400 - not a bug
+            else:
+                self._log_keys()
+        return self._keys
+
+    def _log_keys(self) -> None:
+        if next(iter(self._keys)) == PLAINTEXT:
+            logger.warning("new values are not encrypted, because `%s` is the first of %s", PLAINTEXT, _SETTING)
+        logger.info("the ids of the encryption keys are %s", ", ".join(self._keys))
+
+
+def _read_key_id(data: bytes) -> str:
+    return data[len(_FORMAT) : len(_FORMAT) + KEY_ID_BYTES].hex()
+
+
+def _derive_cipher(secret: bytes, header: bytes) -> tuple[AESGCM, bytes]:
+    """Return the cipher and the nonce of one value. A change to any byte of the header changes one of them."""
+    derived = HKDFExpand(SHA256(), 32, b"kvcore value" + header[:-_NONCE_BYTES]).derive(secret)
+    return AESGCM(derived), header[-_NONCE_BYTES:]
+
+
+def _associated_data(key: str, media_type: str) -> bytes:
+    return f"{key}\0{media_type}".encode()  # a media type has no NUL, so this is unambiguous
