@@ -111,7 +111,8 @@ class _BorrowedContext:
         return getattr(self._context, name)
 
     def wrap_socket(self, sock: socket.socket, server_hostname: str | None) -> Any:
-        if issubclass(self._context.sslsocket_class, ssl.SSLSocket):
+        socket_class: type = self._context.sslsocket_class
+        if issubclass(socket_class, ssl.SSLSocket):
             return self._context.wrap_socket(sock, server_hostname=server_hostname)
         return SSLTransport(sock, self._context, server_hostname)  # its own sockets would block all greenlets
 
