@@ -29,6 +29,7 @@ from kvcore.client._batch_operations import (
 )
 from kvcore.client._clients import AsyncClient, Client
 from kvcore.client._locks import AsyncLock, Lock
+from kvcore.client._near_cache import NearCacheStats
 from kvcore.client._retry import Retries
 from kvcore.client._tls import TlsContext
 from kvcore.model import Ack, Limits
@@ -71,6 +72,7 @@ __all__ = (
     "ListedKey",
     "Lock",
     "Merge",
+    "NearCacheStats",
     "NodeCacheStats",
     "Operation",
     "Page",

@@ -3,24 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
+import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from functools import partial
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial, wraps
 from ssl import SSLContext
 from threading import Semaphore
 from types import TracebackType
-from typing import Any, ClassVar, Final, Generic, NoReturn, Self, TypeVar
+from typing import Any, ClassVar, Final, Generic, NoReturn, Self, TypeVar, cast
+
+from msgspec.structs import replace
 
 from kvcore.client._admin import Admin, AdminOperations, AsyncAdmin
-from kvcore.client._arguments import to_int
+from kvcore.client._arguments import to_int, to_str
 from kvcore.client._connections import AsyncConnections, Connections
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._lock_state import LockState
 from kvcore.client._locks import AsyncLock, Lock
+from kvcore.client._near_cache import NearCache, NearCacheStats
 from kvcore.client._operations import Operations
 from kvcore.client._per_process import PerProcess
 from kvcore.client._responses import ReceivedResponse, SeenVersions, raise_for_status
-from kvcore.client._retry import Attempt, Call, Retrier, Retries, Steps, async_method, sync_method
+from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
 from kvcore.client._watch import OnRetry, Watch
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import KvcoreError, RequestError, SettingsError
@@ -31,10 +37,12 @@ from kvcore.wire.keys import ListedKey
 __all__ = ("AsyncClient", "Client")
 
 T = TypeVar("T")
+Method = TypeVar("Method", bound=Callable[..., Any])
 Pool = TypeVar("Pool", Connections, AsyncConnections)
 
 DEFAULT_WAIT_S: Final = 20
 DEFAULT_LOCK_TTL_S: Final = 15
+_DEFAULT_CACHE_BYTES: Final = 64 << 20
 _MAX_LOCK_WATCHES: Final = 50
 """Each takes a connection, and is woken by every release."""
 _SSL_CONTEXT_BASE: Final = SSLContext.__mro__[-2]
@@ -55,6 +63,8 @@ class _BaseClient(Generic[Pool]):
         max_connections: int = 100,
         ssl_context: SSLContext | None = None,
         headers: Mapping[str, str] | None = None,
+        cache_prefixes: Iterable[str] = (),
+        cache_max_bytes: int | None = None,
         transport: Callable[[Endpoint], Any] | None = None,
         sleep: Callable[[float], Any] | None = None,
         clock: Callable[[], float] = time.monotonic,
@@ -74,7 +84,8 @@ class _BaseClient(Generic[Pool]):
         )
         self._retries = retries or Retries()
         self._retrier = Retrier(self._retries, clock, _build_url_check(self._endpoint))
-        self._operations = Operations(self._retrier, SeenVersions(0))
+        self._near_cache = self._build_near_cache(cache_prefixes, cache_max_bytes, clock)
+        self._operations = Operations(self._retrier, SeenVersions(0), self._near_cache)
         self._connections: Pool = self._connections_class(self._endpoint, max_connections, transport)
         self._is_session = False
         self._sleep = sleep
@@ -89,9 +100,40 @@ class _BaseClient(Generic[Pool]):
         """
         session = object.__new__(type(self))
         vars(session).update(vars(self))
-        session._operations = Operations(self._retrier, SeenVersions(to_int("max_keys", max_keys)))
+        session._operations = Operations(self._retrier, SeenVersions(to_int("max_keys", max_keys)), self._near_cache)
         session._is_session = True
         return session
+
+    def near_cache_stats(self) -> NearCacheStats:
+        """Return the hits, misses and size of the near cache in this process. It sends no request."""
+        return NearCacheStats() if self._near_cache is None else self._near_cache.get_stats()
+
+    def _build_near_cache(
+        self, prefixes: Iterable[str], max_bytes: int | None, clock: Callable[[], float]
+    ) -> NearCache | None:
+        if isinstance(prefixes, str | bytes) or not isinstance(prefixes, Iterable):
+            raise TypeError(f"cache_prefixes must be a list, such as ['config/'], not {type(prefixes).__name__}")
+        max_bytes = _DEFAULT_CACHE_BYTES if max_bytes is None else to_int("cache_max_bytes", max_bytes)
+        if max_bytes < 1:
+            raise SettingsError("cache_max_bytes must be at least 1")
+        if not (prefixes := [to_str("each of cache_prefixes", prefix) for prefix in prefixes]):
+            return None
+        # If a fill fails, the read goes to the node, with all its retries.
+        timeout_s = min(self._retries.try_timeout_s, self._retries.deadline_s / 2, MAX_ATTEMPT_S)
+        once = self._retrier.with_retries(replace(self._retries, tries=1, deadline_s=timeout_s))
+        return NearCache(
+            prefixes,
+            max_bytes,
+            operations=Operations(self._retrier, SeenVersions(0)),
+            fills=Operations(once, SeenVersions(0)),
+            fill_timeout_s=timeout_s,
+            start=self._start_steps,
+            clock=clock,
+        )
+
+    def _start_steps(self, steps: Steps[None]) -> None:
+        """Run steps in the background, until they end or the client is closed."""
+        raise NotImplementedError
 
     def _build_lock_state(self, name: str, ttl_s: float, timeout_s: float | None) -> LockState:
         return LockState(
@@ -130,6 +172,30 @@ def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
     return Call(method="GET", target="/health/live", parse=parse)
 
 
+def _with_hits(get: Method) -> Method:
+    """Let `Client.get(key)` return a hit of the near cache at once. The steps would take ten times as long."""
+
+    @wraps(get)
+    def method(self: Any, /, key: Any, **options: Any) -> Any:
+        if (near := self._near_cache) and not (options or self._is_session) and (entry := near.find(key)):
+            return entry.value
+        return get(self, key, **options)
+
+    return cast("Method", method)
+
+
+def _with_async_hits(get: Method) -> Method:
+    """Do the same for `AsyncClient`."""
+
+    @wraps(get)
+    async def method(self: Any, /, key: Any, **options: Any) -> Any:
+        if (near := self._near_cache) and not (options or self._is_session) and (entry := near.find(key)):
+            return entry.value
+        return await get(self, key, **options)
+
+    return cast("Method", method)
+
+
 class Client(_BaseClient[Connections]):
     """A client of a node or of a load balancer. Threads and forked processes can share it.
 
@@ -139,6 +205,8 @@ class Client(_BaseClient[Connections]):
     `max_connections`: the most requests in progress. Further calls wait. Each watch has a connection of its own.
     `ssl_context`: a `TlsContext` with your CA and client certificate, or any other `ssl.SSLContext`.
     `headers`: more headers for every request.
+    `cache_prefixes`: `get` and `get_many` keep the keys with these prefixes in a near cache, which follows the change
+    feed. It serves no value more than 5 s after a newer one was stored. `cache_max_bytes`: its size; None is 64 MiB.
     `transport`, `sleep` and `clock` (in seconds) are for kvcore's tests.
 
     The client uses `HTTP_PROXY`, `NO_PROXY`, `SSL_CERT_FILE` and similar variables, and raises `SettingsError` if one
@@ -160,6 +228,7 @@ class Client(_BaseClient[Connections]):
     _connections_class = Connections
 
     get = sync_method(Operations.get)
+    get = _with_hits(get)
     head = sync_method(Operations.head)
     put = sync_method(Operations.put)
     delete = sync_method(Operations.delete)
@@ -266,6 +335,8 @@ class Client(_BaseClient[Connections]):
     def close(self) -> None:
         """Close the connections."""
         if not self._is_session:
+            if self._near_cache:
+                self._near_cache.close()
             self._connections.close()
 
     def __enter__(self) -> Self:
@@ -276,13 +347,24 @@ class Client(_BaseClient[Connections]):
     ) -> None:
         self.close()
 
+    def _start_steps(self, steps: Steps[None]) -> None:
+        def run() -> None:
+            with suppress(RuntimeError):  # the client is closed
+                self._run_steps(steps)
+
+        threading.Thread(target=run, name="kvcore-near-cache", daemon=True).start()
+
+    def _pause(self, step: Wait | float) -> object:
+        if isinstance(step, Wait):
+            return concurrent.futures.wait([step.future], step.timeout_s)
+        return (self._sleep or time.sleep)(step)
+
     def _run_steps(self, steps: Steps[T]) -> T:
-        sleep = self._sleep or time.sleep
         try:
             step = next(steps)
             while True:
                 try:
-                    reply = self._connections.get().send(step) if isinstance(step, Attempt) else sleep(step)
+                    reply = self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
                 except KvcoreError as error:
                     step = steps.throw(error)
                 else:
@@ -290,6 +372,8 @@ class Client(_BaseClient[Connections]):
         except StopIteration as stop:
             result: T = stop.value
             return result
+        finally:
+            steps.close()  # after an interruption, so that nobody waits for their fill
 
 
 class AsyncClient(_BaseClient[AsyncConnections]):
@@ -301,6 +385,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     _connections_class = AsyncConnections
 
     get = async_method(Operations.get)
+    get = _with_async_hits(get)
     head = async_method(Operations.head)
     put = async_method(Operations.put)
     delete = async_method(Operations.delete)
@@ -383,6 +468,8 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     async def close(self) -> None:
         """Close the connections."""
         if not self._is_session:
+            if self._near_cache:
+                self._near_cache.close()
             await self._connections.close()
 
     async def __aenter__(self) -> Self:
@@ -393,13 +480,24 @@ class AsyncClient(_BaseClient[AsyncConnections]):
     ) -> None:
         await self.close()
 
+    def _start_steps(self, steps: Steps[None]) -> None:
+        self._connections.get().start_task(partial(self._run_steps, steps), name="kvcore-near-cache")
+
+    async def _pause(self, step: Wait | float) -> None:
+        if isinstance(step, Wait):
+            with suppress(TimeoutError):
+                await asyncio.wait_for(asyncio.wrap_future(step.future), step.timeout_s)
+        else:
+            await (self._sleep or asyncio.sleep)(step)
+
     async def _run_steps(self, steps: Steps[T]) -> T:
-        sleep = self._sleep or asyncio.sleep
         try:
             step = next(steps)
             while True:
                 try:
-                    reply = await (self._connections.get().send(step) if isinstance(step, Attempt) else sleep(step))
+                    reply = await (
+                        self._connections.get().send(step) if isinstance(step, Attempt) else self._pause(step)
+                    )
                 except KvcoreError as error:
                     step = steps.throw(error)
                 else:
@@ -407,3 +505,5 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         except StopIteration as stop:
             result: T = stop.value
             return result
+        finally:
+            steps.close()  # after a cancellation, so that nobody waits for their fill

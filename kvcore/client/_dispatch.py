@@ -6,7 +6,7 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from operator import attrgetter
@@ -150,12 +150,25 @@ class AsyncDispatcher:
         self._loop = asyncio.get_running_loop()
         self._new_waiters: list[Waiter] = []
         self._is_start_scheduled = False
+        self._tasks: set[asyncio.Task[None]] = set()
         self._lifetime = _close_at_end(transport)
         _start_generator(self._lifetime, self._loop)
 
     async def close(self) -> None:
-        """Close the transport."""
+        """End the background tasks, and close the transport."""
+        if tasks := [task for task in self._tasks if not self._loop.is_closed() and task.cancel()]:
+            await asyncio.wait(tasks)
         await self._lifetime.aclose()
+
+    def start_task(self, work: Callable[[], Awaitable[None]], *, name: str) -> None:
+        """Run a function in the background, until it returns or the client is closed."""
+
+        async def run() -> None:
+            with suppress(RuntimeError):  # another event loop has closed the client
+                await work()
+
+        self._tasks.add(task := self._loop.create_task(run(), name=name))
+        task.add_done_callback(self._tasks.discard)
 
     async def send(self, attempt: Attempt) -> object:
         """Return the reply to an attempt. See `Dispatcher.send`."""

@@ -6,7 +6,6 @@ import asyncio
 import os
 import threading
 from collections.abc import Callable, Coroutine
-from contextlib import closing
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
@@ -79,8 +78,7 @@ class Lock(_BaseLock[threading.Event]):
     def __enter__(self) -> Self:
         self._enter_once()
         try:
-            with closing(self._state.acquire()) as steps:
-                self._run_steps(steps)
+            self._run_steps(self._state.acquire())
             for target in (self._watch_clock, self._renew):  # separate, because a renewal can hang
                 thread = threading.Thread(target=target, name="kvcore-lock", daemon=True)
                 thread.start()
@@ -134,8 +132,7 @@ class AsyncLock(_BaseLock[asyncio.Event]):
     async def __aenter__(self) -> Self:
         self._enter_once()
         try:
-            with closing(self._state.acquire()) as steps:
-                await self._run_steps(steps)
+            await self._run_steps(self._state.acquire())
         except BaseException:  # release the lock after a cancellation too; raised again
             await _finish_despite_cancellation(self._close())
             raise

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import UserString
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final, TypeVar, overload
 
 from msgspec.structs import replace
@@ -37,10 +37,12 @@ from kvcore.client._batch_operations import (
     build_patch,
     encode_json,
     encode_operation,
+    needs_single_read,
     parse_results,
     value_gone_error,
 )
 from kvcore.client._batches import BatchSender
+from kvcore.client._near_cache import NearCache
 from kvcore.client._responses import (
     ReceivedResponse,
     SeenVersions,
@@ -88,9 +90,10 @@ _NO_CACHE: Final = {"Cache-Control": "no-cache"}
 class Operations:
     """The operations of `Client` and `AsyncClient`."""
 
-    def __init__(self, retrier: Retrier, seen_versions: SeenVersions) -> None:
+    def __init__(self, retrier: Retrier, seen_versions: SeenVersions, near_cache: NearCache | None = None) -> None:
         self._retrier = retrier
         self._seen_versions = seen_versions
+        self._near_cache = near_cache
 
     # --- one key ------------------------------------------------------------------------------------------------------
 
@@ -128,14 +131,18 @@ class Operations:
         """Return the value of a key, or None if the key does not exist.
 
         `min_version`: return this version or a newer one, and wait up to `wait_s` (at most 10) for it. `from_store`:
-        read from the store, not from the cache. `if_none_match`: a value from an earlier read, or its version. If the
-        key still has this version, the node does not send the value again, and this returns what you passed.
+        read from the store, not from a cache. `if_none_match`: a value from an earlier read, or its version. If the key
+        still has this version, the node does not send the value again, and this returns what you passed.
 
         Raises:
             VersionNotReachedError: the key did not reach `min_version` in time.
         """
         key = to_key(key)
-        return self._run_on_key(key, self._build_get_call(key, min_version, wait_s, if_none_match, from_store))
+        steps = self._run_on_key(key, self._build_get_call(key, min_version, wait_s, if_none_match, from_store))
+        if (near := self._near_cache) is None or not key.startswith(near.prefixes):
+            return steps
+        steps = near.track([Get(key)], steps, from_store=from_store)
+        return steps if from_store else self._get_near(key, min_version, wait_s, if_none_match, steps)
 
     def head(
         self, key: str, *, min_version: str | None = None, wait_s: float = MAX_WAIT_S, from_store: bool = False
@@ -144,8 +151,11 @@ class Operations:
 
         The parameters are those of `get`.
         """
-        key, wait_s = to_key(key), to_float("wait_s", wait_s)
+        key = to_key(key)
+        steps = self._head(key, min_version, to_float("wait_s", wait_s), from_store)
+        return self._track([Get(key)], steps, from_store=from_store)
 
+    def _head(self, key: str, min_version: str | None, wait_s: float, from_store: bool) -> Steps[ListedKey | None]:
         def parse(response: ReceivedResponse) -> ListedKey | None:
             if response.status == 429 or response.status >= 500:
                 raise UnavailableError(f"responded with {response.status}", retry_after_s=parse_retry_after(response))
@@ -285,8 +295,11 @@ class Operations:
 
         This is not a snapshot. If a read fails, its error is raised. `batch` returns the result of each read instead.
         """
-        results = yield from self._run_many({key: Get(key) for key in _to_keys(keys)}, None, from_store=from_store)
-        return {key: value for key, value in results.items() if value is not None}
+        names = dict.fromkeys(_to_keys(keys))
+        results = {} if from_store else (yield from self._read_near(names, "", MAX_WAIT_S))
+        others = {key: Get(key) for key in names if key not in results}
+        results |= yield from self._run_many(others, None, from_store=from_store)
+        return {key: value for key in names if (value := results[key]) is not None}
 
     def put_many(
         self,
@@ -335,7 +348,9 @@ class Operations:
             return self.get(key, from_store=from_store)
 
         runner = BatchSender(self._retrier, self._seen_versions, read, ack=ack, from_store=from_store)
-        return runner.run(operations, to_int("max_operations", max_operations), to_int("max_bytes", max_bytes))
+        operations = list(operations)
+        steps = runner.run(operations, to_int("max_operations", max_operations), to_int("max_bytes", max_bytes))
+        return self._track(operations, steps, from_store=from_store)
 
     def transaction(
         self, operations: Iterable[Operation], *, idempotency_key: str | bool = True
@@ -385,7 +400,7 @@ class Operations:
             window=_build_window(effective_key),
             parse=parse,
         )
-        return (yield from self._retrier.run(call))
+        return (yield from self._track(operation_list, self._retrier.run(call)))
 
     def page(
         self,
@@ -428,6 +443,12 @@ class Operations:
         The client calls `progress` with the number of deleted keys after each request. If this fails, call it again.
         """
         prefix = to_str("prefix", prefix)
+        if self._near_cache is None or not self._near_cache.overlaps(prefix):
+            return self._delete_prefix(prefix, ack, progress)
+        # The response has no versions, so a fill could not tell if the store has the deletes yet.
+        return self._near_cache.track_prefix(prefix, self._delete_prefix(prefix, "stored", progress))
+
+    def _delete_prefix(self, prefix: str, ack: Ack | None, progress: Callable[[int], object] | None) -> Steps[int]:
         deleted, cursor = 0, None
         while True:
             query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack)
@@ -496,6 +517,31 @@ class Operations:
         return self._retrier.run(Call(method="GET", target="/cache/stats", parse=json_parser(CacheStats)))
 
     # ------------------------------------------------------------------------------------------------------------------
+
+    def _track(self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool = True) -> Steps[T]:
+        return steps if self._near_cache is None else self._near_cache.track(operations, steps, from_store=from_store)
+
+    def _read_near(self, keys: Iterable[str], min_version: str, wait_s: float) -> Steps[dict[str, Value | None]]:
+        """Return the values of the keys that the near cache covers, unless they are too old for the caller."""
+        near, seen = self._near_cache, self._seen_versions
+        if near is None or not (covered := [key for key in keys if key.startswith(near.prefixes)]):
+            return {}
+        values = yield from near.read(covered, wait_s)
+        for key, value in list(values.items()):
+            if needs_single_read(value, max(min_version, seen.newest(key))):
+                del values[key]
+            elif value is not None:
+                seen.record(key, value.version)
+        return values
+
+    def _get_near(
+        self, key: str, min_version: str | None, wait_s: float, if_none_match: Value | str | None, otherwise: Steps[Any]
+    ) -> Steps[Any]:
+        values = yield from self._read_near([key], to_optional_str("min_version", min_version) or "", wait_s)
+        if key not in values:
+            return (yield from otherwise)
+        value, known = values[key], if_none_match.version if isinstance(if_none_match, Value) else if_none_match
+        return if_none_match if value is not None and value.version == known else value
 
     def _run_on_key(self, key: str, call: Call[T], attempts: RetryState | None = None) -> Steps[T]:
         steps = self._retrier.run(call, attempts)
@@ -569,7 +615,7 @@ class Operations:
             parse=_parse_written,
             join=join if len(body or b"") <= _MAX_JOINED_BODY_BYTES else None,
         )
-        return self._run_on_key(operation.key, call)
+        return self._track([operation], self._run_on_key(operation.key, call))
 
     def _patch(self, patch: Patch, idempotency_key: str | bool) -> Steps[Value]:
         effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)
@@ -591,7 +637,7 @@ class Operations:
             parse=_parse_patched_value,
             join=Join(patch, "conditional") if len(body) <= _MAX_JOINED_BODY_BYTES else None,
         )
-        return self._run_on_key(patch.key, call)
+        return self._track([patch], self._run_on_key(patch.key, call))
 
 
 def _parse_value(response: ReceivedResponse) -> Value | None:

@@ -6,6 +6,7 @@ import math
 import random
 import time
 from collections.abc import Callable, Coroutine, Generator, Mapping
+from concurrent.futures import Future
 from functools import wraps
 from typing import Any, Concatenate, Final, Generic, Literal, ParamSpec, TypeVar
 
@@ -35,6 +36,7 @@ __all__ = (
     "RetryState",
     "RetryWindow",
     "Steps",
+    "Wait",
     "async_method",
     "backoff_s",
     "sync_method",
@@ -154,8 +156,15 @@ class Attempt(msgspec.Struct, frozen=True):
     is_urgent: bool = False
 
 
-Steps = Generator[Attempt | float, Any, T]
-"""An operation without I/O. It yields pauses in seconds, and attempts, each of which gets a response or an error.
+class Wait(msgspec.Struct, frozen=True):
+    """A pause that ends when another thread or task completes a future, or after `timeout_s`."""
+
+    future: Future[Any]
+    timeout_s: float
+
+
+Steps = Generator[Attempt | Wait | float, Any, T]
+"""An operation without I/O. It yields waits, pauses in seconds, and attempts, which get a response or an error.
 
 An attempt that was joined with others gets its result from the batch instead of a response, or `SEND_ALONE`.
 """

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Collection, Iterable
 from hashlib import sha256
 from typing import Final
 from urllib.parse import quote
 
-__all__ = ("escape", "to_ttl_s")
+__all__ = ("escape", "map_prefixes", "to_ttl_s")
 
 _MAX_SEGMENT_BYTES: Final = 1024
 """Leaves room for namespaces within PostgreSQL's 2,600 bytes. Changing it hides existing keys."""
@@ -24,6 +25,17 @@ def escape(name: str) -> str:
     if len(segment) > _MAX_SEGMENT_BYTES:
         return "#" + sha256(segment.encode()).hexdigest()  # no quoted name has a "#"
     return segment
+
+
+def map_prefixes(prefixes: Collection[str], to_keys: Callable[[str], Iterable[str]]) -> tuple[str, ...]:
+    """Return the prefixes of kvcore's keys for the `cache_prefixes` of an adapter.
+
+    Raises:
+        TypeError: they are not a list of strings.
+    """
+    if isinstance(prefixes, str) or not all(isinstance(prefix, str) for prefix in prefixes):
+        raise TypeError("cache_prefixes must be a list of strings, such as [''] for all keys")
+    return tuple(key for prefix in prefixes for key in to_keys(prefix))
 
 
 def to_ttl_s(seconds: float) -> int:

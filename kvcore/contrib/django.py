@@ -6,7 +6,6 @@ import pickle
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache
-from ssl import SSLContext
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
@@ -17,8 +16,8 @@ from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.crypto import get_random_string
 
-from kvcore.client import Client, Delete, Put, Retries, Value
-from kvcore.contrib._mapping import escape, to_ttl_s
+from kvcore.client import Client, Delete, NearCacheStats, Put, Value
+from kvcore.contrib._mapping import escape, map_prefixes, to_ttl_s
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -34,15 +33,17 @@ __all__ = ("KvcoreCache", "SessionStore")
 _PICKLE: Final = "application/x-python-pickle"
 _PICKLE_PROTOCOL: Final = 5
 """Fixed, so that processes on different versions of Python can share a cache."""
-_OPTIONS: Final = frozenset({"token", "retries", "ssl_context", "MAX_ENTRIES", "CULL_FREQUENCY"})
-"""Django allows the last two for every backend. They have no effect here."""
+_OPTIONS: Final = ("token", "retries", "ssl_context", "cache_prefixes", "cache_max_bytes")
+_IGNORED_OPTIONS: Final = ("MAX_ENTRIES", "CULL_FREQUENCY")
+"""Django allows these for every backend."""
 
 
 class KvcoreCache(BaseCache):
     """A Django cache in the keys that begin with `django/<KEY_PREFIX>/`.
 
-    `LOCATION` is the URL of a node or a load balancer. `OPTIONS` can have the `token`, `retries` and `ssl_context` of a
-    `Client`. Timeouts are in seconds, and are rounded up to whole ones. All methods can raise the errors of `Client`.
+    `LOCATION` is the URL of a node or a load balancer. `OPTIONS` can have the `token`, `retries`, `ssl_context`,
+    `cache_prefixes` and `cache_max_bytes` of a `Client`. The prefixes are those of Django's keys. Timeouts are in
+    seconds, and are rounded up to whole ones. All methods can raise the errors of `Client`.
 
     Values are pickled. Anyone who can write these keys can run code in the application.
 
@@ -53,18 +54,22 @@ class KvcoreCache(BaseCache):
 
     def __init__(self, location: str, params: dict[str, Any]) -> None:
         super().__init__(params)
-        options = params.get("OPTIONS", {})
+        options = {name: value for name, value in params.get("OPTIONS", {}).items() if name not in _IGNORED_OPTIONS}
         if not location or not isinstance(location, str):
             raise ImproperlyConfigured("set the LOCATION of the cache to one URL, such as http://127.0.0.1:8000")
         if unknown := sorted(options.keys() - _OPTIONS):
-            raise ImproperlyConfigured(
-                f"remove {', '.join(unknown)} from OPTIONS: kvcore takes token, retries and ssl_context"
-            )
-        arguments = (location, options.get("token"), options.get("retries"), options.get("ssl_context"))
-        # The cache would refuse a dict as "unhashable", before the client can say what to pass.
-        is_hashable = all(isinstance(argument, Hashable) for argument in arguments)
-        self._client = (_get_shared_client if is_hashable else _get_shared_client.__wrapped__)(*arguments)
+            raise ImproperlyConfigured(f"remove {', '.join(unknown)} from OPTIONS: kvcore takes {', '.join(_OPTIONS)}")
         self._prefix = f"django/{escape(str(self.key_prefix))}/"
+        options["cache_prefixes"] = map_prefixes(
+            options.get("cache_prefixes", ()), lambda prefix: [self._prefix + escape(prefix and self.make_key(prefix))]
+        )
+        # The cache would refuse a dict as "unhashable", before the client can say what to pass.
+        is_hashable = all(isinstance(argument, Hashable) for argument in options.values())
+        self._client = (_get_shared_client if is_hashable else _get_shared_client.__wrapped__)(location, **options)
+
+    def near_cache_stats(self) -> NearCacheStats:
+        """Return the hits, misses and size of the near cache in this process."""
+        return self._client.near_cache_stats()
 
     def get_backend_timeout(self, timeout: float | None = DEFAULT_TIMEOUT) -> int | None:
         """Return a timeout in whole seconds: 0 if the key expires at once, or None if it never does."""
@@ -320,9 +325,9 @@ class SessionStore(SessionBase):
 
 
 @cache
-def _get_shared_client(url: str, token: str | None, retries: Retries | None, ssl_context: SSLContext | None) -> Client:
+def _get_shared_client(url: str, **options: Any) -> Client:
     """Return a client that lives as long as the process. Django creates a backend for each thread or async request."""
-    return Client(url, token=token, retries=retries, ssl_context=ssl_context)
+    return Client(url, **options)
 
 
 def _encode(value: Any) -> tuple[Any, str | None]:

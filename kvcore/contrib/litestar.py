@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from copy import copy
 from datetime import UTC, datetime, timedelta
@@ -12,8 +13,8 @@ from typing import Self
 
 from litestar.stores.base import NamespacedStore
 
-from kvcore.client import AsyncClient, Retries
-from kvcore.contrib._mapping import escape, to_ttl_s
+from kvcore.client import AsyncClient, NearCacheStats, Retries
+from kvcore.contrib._mapping import escape, map_prefixes, to_ttl_s
 from kvcore.errors import ConditionFailedError, ValueGoneError
 
 __all__ = ("KvcoreStore",)
@@ -22,7 +23,8 @@ __all__ = ("KvcoreStore",)
 class KvcoreStore(NamespacedStore):
     """A Litestar store in the keys that begin with `<namespace>/`.
 
-    `url`, `token`, `retries` and `ssl_context` are those of `AsyncClient`, and all methods can raise its errors.
+    `url`, `token`, `retries`, `ssl_context` and `cache_max_bytes` are those of `AsyncClient`, and all methods can raise
+    its errors. `cache_prefixes` has the beginnings of keys for the near cache; "pages/" also names a child namespace.
     Durations are seconds or a `timedelta`, and are rounded up to whole seconds.
 
     Leaving the store as a context manager closes its connections, which its children share. The next call opens new
@@ -45,11 +47,18 @@ class KvcoreStore(NamespacedStore):
         retries: Retries | None = None,
         ssl_context: SSLContext | None = None,
         namespace: str = "litestar",
+        cache_prefixes: Collection[str] = (),
+        cache_max_bytes: int | None = None,
     ) -> None:
         if not namespace:
             raise ValueError("namespace must not be empty: it keeps delete_all from deleting other keys")
         self.namespace = namespace
-        self._get_client = cache(partial(AsyncClient, url, token=token, retries=retries, ssl_context=ssl_context))
+        prefixes = map_prefixes(
+            cache_prefixes,
+            lambda prefix: [self._build_key(prefix), "/".join([namespace, *map(escape, prefix.split("/"))])],
+        )
+        create = partial(AsyncClient, url, token=token, retries=retries, ssl_context=ssl_context)
+        self._get_client = cache(partial(create, cache_prefixes=prefixes, cache_max_bytes=cache_max_bytes))
         self._get_client()  # report an invalid URL when the application starts
 
     def with_namespace(self, namespace: str) -> Self:
@@ -57,6 +66,10 @@ class KvcoreStore(NamespacedStore):
         child = copy(self)
         child.namespace = self._build_key(namespace)
         return child
+
+    def near_cache_stats(self) -> NearCacheStats:
+        """Return the hits, misses and size of the near cache in this process, which the children share."""
+        return self._get_client().near_cache_stats()
 
     async def set(self, key: str, value: str | bytes, expires_in: int | timedelta | None = None) -> None:
         """Write a value. Text is stored as UTF-8. The key does not expire if `expires_in` is None or 0.

@@ -34,6 +34,14 @@ from cache import tests
 class KvcoreCacheTests(tests.BaseCacheTests, TestCase):
     pass
 """
+NEAR_CACHE_TESTS = (
+    TESTS.replace("exclude=", 'OPTIONS={"cache_prefixes": [""]}, exclude=')
+    + """
+    def test_the_near_cache_is_on(self):
+        while not tests.cache.near_cache_stats().hits:
+            tests.cache.get("key")
+"""
+)
 # Django runs the tests of its middleware only with the default engine.
 SESSION_TESTS = """
 import os
@@ -81,6 +89,7 @@ def suite(tmp_path_factory: pytest.TempPathFactory) -> Path:
                 (folder / path.parent.name / path.name).write_bytes(file.read())
     (folder / "suite_settings.py").write_text(SETTINGS)
     (folder / "suite_tests.py").write_text(TESTS)
+    (folder / "suite_near_cache_tests.py").write_text(NEAR_CACHE_TESTS)
     (folder / "suite_session_tests.py").write_text(SESSION_TESTS)
     return folder
 
@@ -102,9 +111,10 @@ def run_tests(module: str, node: Endpoint, suite: Path) -> list[str]:
     return re.findall(r"\.\.\. skipped (.*)", result.stderr)
 
 
-def test_the_cache_tests_of_django_pass(node: Endpoint, suite: Path) -> None:
+@pytest.mark.parametrize("module", ["suite_tests", "suite_near_cache_tests"])
+def test_the_cache_tests_of_django_pass(node: Endpoint, suite: Path, module: str) -> None:
     """All of `BaseCacheTests` pass, except those of culling: kvcore never drops a key to make room."""
-    assert run_tests("suite_tests", node, suite) == ['"Culling isn\'t implemented."'] * 3
+    assert run_tests(module, node, suite) == ['"Culling isn\'t implemented."'] * 3
 
 
 def test_the_session_tests_of_django_pass(node: Endpoint, suite: Path) -> None:

@@ -42,10 +42,15 @@ class Link:
         self._drops = 0
         self.delay_s = 0.0
         """How long each piece of a request takes."""
+        self.response_delay_s = 0.0
+
+    def get_port(self, server: ServerProcess) -> int:
+        """Return the port of the relay for a server."""
+        return self._ports[server.port]
 
     def addresses(self, servers: Iterable[ServerProcess]) -> str:
         """Return the addresses of the relays for these servers, as the value of a setting."""
-        return json.dumps([f"{HOST}:{self._ports[server.port]}" for server in servers])
+        return json.dumps([f"{HOST}:{self.get_port(server)}" for server in servers])
 
     def cut(self, direction: Direction = Direction.BOTH, *, server: ServerProcess | None = None) -> None:
         """Hold back the traffic of one server, or of all. Connections stay open, as when packets are lost."""
@@ -99,8 +104,8 @@ class Link:
                     await asyncio.sleep(0.05)
                 if not data or drops != self._drops:
                     break
-                if self.delay_s and direction is Direction.REQUESTS:
-                    await asyncio.sleep(self.delay_s)
+                if delay_s := self.delay_s if direction is Direction.REQUESTS else self.response_delay_s:
+                    await asyncio.sleep(delay_s)
                 sink.write(self._rewrite_ports(data) if redirect else data)
                 await sink.drain()
         sink.close()

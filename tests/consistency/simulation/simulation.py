@@ -12,7 +12,8 @@ with 503.
 
 In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`.
 
-`retention` simulates expiry and the purge. Not simulated: HTTP, and a store or queue that loses confirmed data.
+`retention` simulates expiry and the purge, and `near_cache` the clients' near cache. Not simulated: HTTP, and a store
+or queue that loses confirmed data.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from kvcore.errors import ConditionFailedError, IdempotencyKeyReusedError, Unava
 from kvcore.hookspecs import hookimpl
 from kvcore.model import ZERO, Ack, Entry, Version
 from kvcore.node import service
+from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.runtime import open_node, open_worker
 from kvcore.node.service import ABSENT, PRESENT, Condition, KeyValueService, ReadResult, WriteResult
@@ -64,7 +66,16 @@ from tests.consistency.transactions import Outcome, TransactionClient, record_tr
 from tests.consistency.workloads import LOCK_TTL_S, WORKLOADS, Workload
 from tests.support.virtual_time import VirtualTimeLoop
 
-__all__ = ("EPOCH_MS", "MAX_STALENESS_S", "Run", "SimulatedCluster", "resolve_settings", "run_scenario", "simulate")
+__all__ = (
+    "EPOCH_MS",
+    "MAX_STALENESS_S",
+    "FailoverCluster",
+    "Run",
+    "SimulatedCluster",
+    "resolve_settings",
+    "run_scenario",
+    "simulate",
+)
 
 MAX_STALENESS_S = 1.0
 _QUIET_S = 1.6
@@ -163,6 +174,7 @@ class _Process:
     links: dict[Kind, Link]
     ready: asyncio.Event = field(default_factory=asyncio.Event)
     service: KeyValueService = field(init=False)
+    feed: Feed | None = field(init=False)
     task: asyncio.Task[None] = field(init=False)
 
     @property
@@ -274,7 +286,7 @@ class SimulatedCluster:
             now_ms = self.build_clock(process.name)
             clock = HybridClock(max_ahead_ms=60_000, now_ms=now_ms, tag=self.rng.randbytes(4).hex())
             async with open_node(self.settings, _PLUGINS, clock=clock, tuning=self.tuning) as node:
-                process.service = node.service
+                process.service, process.feed = node.service, node.feed
                 process.ready.set()
                 await asyncio.Future()
 
@@ -320,7 +332,7 @@ class SimulatedCluster:
         return [key for key, cached, stored in entries if cached and cached.value != (stored and stored.value)]
 
 
-class _FailoverCluster(SimulatedCluster):
+class FailoverCluster(SimulatedCluster):
     """A cluster whose store fails over. `store` and `cache` are those of the newest timeline."""
 
     def __init__(self, rng: random.Random, run: Run, group: asyncio.TaskGroup) -> None:
@@ -696,7 +708,7 @@ def simulate(
         run.workload = workload or rng.choice(list(WORKLOADS))
     if not faults and run.has_faults and seed % 5 < len(_FAILOVERS):
         run.faults = [*run.faults, _FAILOVERS[seed % 5]]
-    cluster_type = SimulatedCluster if set(_FAILOVERS).isdisjoint(run.faults) else _FailoverCluster
+    cluster_type = SimulatedCluster if set(_FAILOVERS).isdisjoint(run.faults) else FailoverCluster
     return run_scenario(rng, run, cluster_type, _check_histories)
 
 

@@ -1,0 +1,315 @@
+"""The requests of the near cache, without I/O: reads that miss it, the polls of the feed, and the client's writes."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Final, Protocol, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from kvcore.client._arguments import to_str
+from kvcore.client._batch_operations import Delete, Get, Operation, Result, Written
+from kvcore.client._near_memory import MAX_AGE_S, Fill, Floor, NearEntry, NearMemory, PrefixFeed, get_expiry_unix_s
+from kvcore.client._per_process import PerProcess
+from kvcore.client._retry import Attempt, Retries, Steps, Wait, backoff_s
+from kvcore.client._watch import build_changes_call
+from kvcore.errors import CursorExpiredError, KvcoreError, UnavailableError, VersionNotReachedError
+from kvcore.wire.changes import NOW, ChangePage
+from kvcore.wire.keys import ListedKey
+from kvcore.wire.kv import Value
+
+__all__ = ("NearCache", "NearCacheStats")
+
+T = TypeVar("T")
+
+_POLL_WAIT_S: Final = 1
+_POLL: Final = Retries(try_timeout_s=3.0, deadline_s=10.0, max_delay_s=2.0)
+"""A poll that hangs is of no use, so it soon tries another connection."""
+_REFUSED_DELAY_S: Final = 10.0
+_FIRST_POLL_WAIT_S: Final = 0.5
+"""Reads wait this long for a follower that starts. Otherwise each thread of a new process would ask the node."""
+_MAX_READS_AT_ONCE: Final = 1000
+"""Then a read pauses. Hits never wait, so a loop of them would starve the follower and other tasks or greenlets."""
+_MAX_SILENCE_S: Final = 30.0
+"""A follower that has not polled for this long is replaced: its event loop has stopped."""
+
+_logger: Final = logging.getLogger("kvcore.client")
+
+
+class NearCacheStats(msgspec.Struct, frozen=True, kw_only=True):
+    """The near cache of this process.
+
+    `hits` and `misses` count the keys that were read from memory, and from a node. `keys` and `size_bytes` say what is
+    in memory. `is_following` is False while the change feed of a prefix is not followed, so that its keys have no hits.
+    """
+
+    hits: int = 0
+    misses: int = 0
+    keys: int = 0
+    size_bytes: int = 0
+    is_following: bool = False
+
+
+class _Reads(Protocol):
+    """The methods of `Operations` that the near cache calls."""
+
+    def get(
+        self, key: str, *, min_version: str | None = ..., wait_s: float = ..., from_store: bool = ...
+    ) -> Steps[Value | None]: ...
+
+    def get_many(self, keys: Iterable[str]) -> Steps[dict[str, Value]]: ...
+
+    def batch(self, operations: Iterable[Operation], *, from_store: bool) -> Steps[list[Result]]: ...
+
+
+class NearCache:
+    """The near cache of a client.
+
+    `operations` reads as a client without a near cache does. `fills` does so without retries. `start` runs steps in a
+    thread or task of their own.
+    """
+
+    def __init__(
+        self,
+        prefixes: Iterable[str],
+        max_bytes: int,
+        *,
+        operations: _Reads,
+        fills: _Reads,
+        fill_timeout_s: float,
+        start: Callable[[Steps[None]], object],
+        clock: Callable[[], float],
+    ) -> None:
+        names = set(prefixes)
+        self.prefixes = tuple(sorted(name for name in names if not name.startswith(tuple(names - {name}))))
+        # A forked process lacks the follower, and may have inherited a lock that is held. So it starts empty.
+        self._memory = PerProcess(lambda: NearMemory(self.prefixes, max_bytes, clock))
+        self._operations = operations
+        self._fills = fills
+        self._fill_timeout_s = fill_timeout_s
+        self._start = start
+        self._clock = clock
+        self._is_closed = False
+        self._reads = 0
+
+    def get_stats(self) -> NearCacheStats:
+        """Return the counts of this process."""
+        memory = self._memory.get()
+        return NearCacheStats(
+            hits=memory.hits,
+            misses=memory.misses,
+            keys=len(memory.entries),
+            size_bytes=memory.size_bytes,
+            is_following=all(feed.is_fresh() for feed in memory.feeds),
+        )
+
+    def close(self) -> None:
+        """Drop all entries. The followers end after their current poll."""
+        self._is_closed = True
+        memory = self._memory.get()
+        with memory.lock:
+            for feed in memory.feeds:
+                feed.follower = None
+                memory.reset(feed)
+
+    # --- reads --------------------------------------------------------------------------------------------------------
+
+    def find(self, key: object) -> NearEntry | None:
+        """Return the entry of a key if it may be served. After many hits in a row, return None: see `read`."""
+        self._reads += 1
+        return self._memory.get().find(key) if type(key) is str and self._reads < _MAX_READS_AT_ONCE else None
+
+    def read(self, keys: Sequence[str], wait_s: float) -> Steps[dict[str, Value | None]]:
+        """Return the values of distinct keys that have one of the prefixes: from memory, the store, or the node."""
+        memory = self._memory.get()
+        self._reads += 1
+        if self._reads >= _MAX_READS_AT_ONCE:
+            self._reads = 0
+            yield 0.0
+        for feed in dict.fromkeys(map(memory.get_feed, keys)):
+            yield from self._ensure_follower(memory, feed)
+        values = yield from self._find_or_fill(memory, keys)
+        floors = {key: memory.get_floor(key) for key in keys if key not in values}
+        if len(floors) > 1:  # a batch has no `min_version`, but mostly needs none
+            found = yield from self._operations.get_many(floors)
+            for key, floor in floors.items():
+                value = found.get(key)
+                if floor.admits(value, from_store=False) and memory.record_read(key, value, floor, from_store=False):
+                    values[key] = value
+        for key in floors:
+            while key not in values:
+                values |= yield from self._ask_node(memory, key, wait_s)
+        return values
+
+    def _find_or_fill(self, memory: NearMemory, keys: Sequence[str]) -> Steps[dict[str, Value | None]]:
+        """Find keys in memory, read them from the store, or wait for those who do. Leave out a key if that fails.
+
+        The node's cache must not fill: its value may be stale, or a queued write that the store will reject. No change
+        would report either.
+        """
+        own = Fill()
+        own.result.set_running_or_notify_cancel()  # so that no waiter can cancel it
+        stored: dict[str, Value | None] = {}
+        try:
+            with memory.lock:  # no fill may end between the two steps
+                values = {key: entry.value for key in keys if (entry := memory.find(key))}
+                memory.misses += len(keys) - len(values)
+                fills = memory.begin_fills((key for key in keys if key not in values), own)
+            with suppress(KvcoreError):  # the caller asks the node, which reports the error or serves its cache
+                stored = yield from self._read_store(list(own.floors))
+        finally:
+            memory.end_fill(own, stored)
+        for key, fill in fills.items():
+            if not fill.result.done():
+                yield Wait(fill.result, self._fill_timeout_s)
+                if not fill.result.done():
+                    break
+            result = fill.result.result()
+            # The store may have read it before this call began, and before it expired.
+            if key in result and (fill is own or time.time() < get_expiry_unix_s(result[key])):
+                values[key] = result[key]
+        return values
+
+    def _read_store(self, keys: Sequence[str]) -> Steps[dict[str, Value | None]]:
+        if len(keys) == 1:
+            return {keys[0]: (yield from self._fills.get(keys[0], from_store=True))}
+        results = yield from self._fills.batch(map(Get, keys), from_store=True)
+        return {key: result for key, result in zip(keys, results, strict=True) if isinstance(result, Value | None)}
+
+    def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[dict[str, Value | None]]:
+        """Read a key as a session does. Leave it out if it must be read again."""
+        floor = memory.get_floor(key)
+        try:
+            value = yield from self._operations.get(
+                key, min_version=floor.version or None, wait_s=0 if floor.is_stored else wait_s
+            )
+        except VersionNotReachedError:
+            # The version may never come: the store has rejected the write, or was restored from a backup.
+            memory.replace_floor(key, floor)
+            if not floor.is_stored:
+                raise
+            return {}
+        if value is not None and not floor.admits(value, from_store=False):
+            try:
+                if (yield from self._operations.get(key, from_store=True)) is None:
+                    return {key: None} if memory.record_read(key, None, floor, from_store=True) else {}
+            except UnavailableError:
+                if value.version == floor.version:  # we have seen it deleted
+                    raise
+        return {key: value} if memory.record_read(key, value, floor, from_store=False) else {}
+
+    # --- the other operations of the client ---------------------------------------------------------------------------
+
+    def track(self, operations: Sequence[Operation], steps: Steps[T], *, from_store: bool) -> Steps[T]:
+        """Run operations that bypass the near cache, and let later reads see what they have written and read.
+
+        `steps` returns the result of the only operation, or a list. `from_store` applies to the reads.
+        """
+        keys = [to_str("key", operation.key) for operation in operations]
+        results: Sequence[object] = [KvcoreError()] * len(keys)
+        try:
+            result = yield from steps
+            results = result if isinstance(result, list) else [result]
+            return result
+        finally:
+            for key, operation, outcome in zip(keys, operations, results, strict=False):
+                if key.startswith(self.prefixes):
+                    self._record_result(key, operation, outcome, from_store=from_store)
+
+    def _record_result(self, key: str, operation: Operation, result: object, *, from_store: bool) -> None:
+        memory = self._memory.get()
+        with memory.lock:
+            if isinstance(result, Written):
+                memory.raise_floor(key, Floor(result.version, isinstance(operation, Delete), result.stored))
+            elif isinstance(result, Value | ListedKey):
+                memory.raise_floor(key, Floor(result.version, is_stored=from_store or not isinstance(operation, Get)))
+            else:  # a miss, a failed condition, or a write that may have happened
+                memory.invalidate(key)
+
+    def overlaps(self, prefix: str) -> bool:
+        """Return True if a key with this prefix can be in the near cache."""
+        return prefix.startswith(self.prefixes) or any(own.startswith(prefix) for own in self.prefixes)
+
+    def track_prefix(self, prefix: str, steps: Steps[T]) -> Steps[T]:
+        """Run steps that change keys with a prefix in the store, and let later reads see that."""
+        memory = self._memory.get()
+        floors = memory.get_floors(prefix)
+        try:
+            result = yield from steps
+        finally:
+            memory.invalidate_prefix(prefix)
+        for key, floor in floors.items():  # a write that was queued is now stored, or never will be
+            memory.replace_floor(key, floor, replace(floor, is_stored=True))
+        return result
+
+    # --- the feed -----------------------------------------------------------------------------------------------------
+
+    def _ensure_follower(self, memory: NearMemory, feed: PrefixFeed) -> Steps[None]:
+        with memory.lock:
+            now = feed.read_at = self._clock()
+            if not self._is_closed and (feed.follower is None or now - feed.polled_at > _MAX_SILENCE_S):
+                first_poll: Future[None] = Future()
+                feed.follower = feed.first_poll = first_poll
+                first_poll.set_running_or_notify_cancel()
+                feed.started_at = feed.polled_at = now
+                with suppress(RuntimeError):  # no new thread, for example at exit; reads go to the node
+                    self._start(self._follow(memory, feed, first_poll))
+        if (wait_s := feed.started_at + _FIRST_POLL_WAIT_S - now) > 0 and feed.follower and not feed.first_poll.done():
+            yield Wait(feed.first_poll, wait_s)
+
+    def _follow(self, memory: NearMemory, feed: PrefixFeed, first_poll: Future[None]) -> Steps[None]:
+        """Poll a feed until another follower takes over, or all its entries are too old to be served."""
+        failures, wait_s, has_warned = 0, 0, False
+        try:
+            while feed.follower is first_poll and self._clock() - feed.read_at < MAX_AGE_S:
+                if self._memory.get() is not memory:  # a greenlet survives a fork
+                    return
+                delay_s = 0.0
+                try:
+                    page = yield from self._poll(memory, feed, first_poll, wait_s, reconnect=failures > 0)
+                    failures, wait_s, has_warned = 0, 0 if page.more else _POLL_WAIT_S, False
+                except UnavailableError as error:
+                    failures, wait_s = failures + 1, 0
+                    delay_s = backoff_s(_POLL, failures, error.retry_after_s)
+                    has_warned = has_warned or (not feed.is_fresh() and _warn(feed, error))
+                except KvcoreError as error:
+                    is_gap, wait_s = isinstance(error, CursorExpiredError) and feed.cursor != NOW, 0
+                    memory.reset(feed)  # after a refusal too: the token may no longer read these keys
+                    if not is_gap:
+                        delay_s, has_warned = _REFUSED_DELAY_S, has_warned or _warn(feed, error)
+                if not first_poll.done():
+                    first_poll.set_result(None)
+                if delay_s:
+                    yield delay_s
+            with memory.lock:
+                if feed.follower is first_poll:
+                    memory.reset(feed)
+        finally:
+            with memory.lock:
+                if feed.follower is first_poll:
+                    feed.follower = None
+
+    def _poll(
+        self, memory: NearMemory, feed: PrefixFeed, follower: object, wait_s: int, *, reconnect: bool
+    ) -> Steps[ChangePage]:
+        sent_at, sent_at_unix_s, cursor = self._clock(), time.time(), feed.cursor
+        feed.polled_at = sent_at
+        call = build_changes_call(feed.prefix, cursor, values=False, wait_s=wait_s)
+        # A new connection can lead to another node. A poll never waits behind the other calls of the client.
+        headers = {"Cache-Control": "no-cache"} | ({"Connection": "close"} if reconnect else {})
+        attempt = Attempt(replace(call, headers=headers, is_long_poll=True), _POLL.try_timeout_s, _POLL.deadline_s)
+        page = call.parse((yield attempt))
+        with memory.lock:
+            if feed.follower is follower and feed.cursor == cursor:
+                memory.apply_page(feed, page, sent_at, sent_at_unix_s)
+        return page
+
+
+def _warn(feed: PrefixFeed, error: KvcoreError) -> bool:
+    _logger.warning("The near cache of %r is off until the change feed works again: %s", feed.prefix, error)
+    return True

@@ -1,0 +1,287 @@
+"""What the near cache of one process knows: entries, floors, fills in progress, and its place in the change feed.
+
+An *entry* is a value or a miss that was read from the store while the feed had a cursor. So the feed reports every
+later write. Three rules keep an outdated entry from being served:
+
+* A change drops the entry of its key, and cancels its fill. Otherwise a slow fill would bring the old value back after
+  the only change that could have dropped it.
+* An entry is served only while its feed is *fresh*: a poll that was sent in the last `FRESH_S` came back complete. The
+  time of the response would prove nothing, because a proxy can hold it back.
+* If the feed has a gap, all its entries and fills go.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Final
+
+import msgspec
+
+from kvcore.wire.changes import NOW, Change, ChangePage
+from kvcore.wire.kv import Value
+
+__all__ = ("FRESH_S", "MAX_AGE_S", "Fill", "Floor", "NearEntry", "NearMemory", "PrefixFeed", "get_expiry_unix_s")
+
+FRESH_S: Final = 4.0
+"""A second below the 5 s that we promise. A healthy feed needs two: the wait of one poll, and that of the next."""
+MAX_AGE_S: Final = 300.0
+"""An entry is read again after this time. That repairs what no feed reports, such as a read from a former primary."""
+_OVERHEAD_BYTES: Final = 400
+"""What Python needs for an entry or a floor, without its key and value."""
+_MAX_FLOOR_BYTES: Final = 16 << 20
+
+
+class Floor(msgspec.Struct, frozen=True):
+    """The newest state of a key that the client has seen. No later read may return an older one.
+
+    `is_missing`: the key did not exist at `version`, or at some time after it. A 404 names no version.
+    `is_stored`: the store has shown this state. Otherwise it may be an accepted write.
+    """
+
+    version: str = ""
+    is_missing: bool = False
+    is_stored: bool = True
+
+    def admits(self, value: Value | None, *, from_store: bool) -> bool:
+        """Return True if the result of a read is not older than this."""
+        if value is None:
+            return self.is_missing or not self.version or (from_store and self.is_stored)
+        # The store lacks accepted deletes, and the cache may lack stored ones. So only the tier that has shown a key as
+        # missing can show that it exists again.
+        return value.version >= self.version and not (self.is_missing and from_store != self.is_stored)
+
+
+_NO_FLOOR: Final = Floor()
+
+
+class PrefixFeed:
+    """The change feed of one prefix. `follower` stands for the thread or task that polls it."""
+
+    def __init__(self, prefix: str, clock: Callable[[], float]) -> None:
+        self.prefix = prefix
+        self.cursor = NOW
+        self.follower: object = None
+        self.first_poll: Future[None] = Future()
+        self.started_at = self.polled_at = self.read_at = clock()
+        self._clock = clock
+        self._fresh_until = self._fresh_until_unix_s = float("-inf")
+
+    def is_fresh(self) -> bool:
+        """Return True if entries may be served. The monotonic clock alone would stop while the machine sleeps."""
+        return self._clock() < self._fresh_until and time.time() < self._fresh_until_unix_s
+
+    def confirm(self, sent_at: float, sent_at_unix_s: float) -> None:
+        """Note that all changes up to this time have been handled."""
+        self._fresh_until, self._fresh_until_unix_s = sent_at + FRESH_S, sent_at_unix_s + FRESH_S
+
+
+class NearEntry(msgspec.Struct):
+    """A value, or None for a missing key."""
+
+    value: Value | None
+    feed: PrefixFeed
+    expires_at_unix_s: float
+    size_bytes: int
+    was_read: bool = False
+
+
+class Fill(msgspec.Struct, eq=False):
+    """A read from the store. `floors` has its keys. Other readers wait for the values in `result`."""
+
+    floors: dict[str, Floor] = {}
+    result: Future[Mapping[str, Value | None]] = msgspec.field(default_factory=Future)
+
+
+def get_expiry_unix_s(value: Value | None) -> float:
+    """Return when a value expires, or infinity."""
+    return value.expires_at.timestamp() if value and value.expires_at else float("inf")
+
+
+class NearMemory:
+    """Any thread may call the methods. `find` takes no lock."""
+
+    def __init__(self, prefixes: Sequence[str], max_bytes: int, clock: Callable[[], float]) -> None:
+        self.feeds = [PrefixFeed(prefix, clock) for prefix in prefixes]
+        self.entries: OrderedDict[str, NearEntry] = OrderedDict()
+        self.hits = self.misses = self.size_bytes = 0
+        self.lock = threading.RLock()  # a signal handler or a finalizer may use the client too
+        self._max_bytes = max_bytes
+        self._fills: dict[str, Fill] = {}
+        self._floors: OrderedDict[str, Floor] = OrderedDict()
+        self._floor_bytes = 0
+
+    def get_feed(self, key: str) -> PrefixFeed:
+        """Return the feed of a key that has one of the prefixes."""
+        return next(feed for feed in self.feeds if key.startswith(feed.prefix))
+
+    def find(self, key: str) -> NearEntry | None:
+        """Return the entry of a key if it may be served, and count the hit."""
+        entry = self.entries.get(key)
+        # In this order: the poll that makes the feed fresh may have dropped the entry, which ends its time.
+        if entry is None or not entry.feed.is_fresh() or time.time() >= entry.expires_at_unix_s:
+            return None
+        entry.was_read = True
+        self.hits += 1
+        return entry
+
+    # --- fills --------------------------------------------------------------------------------------------------------
+
+    def begin_fills(self, keys: Iterable[str], own: Fill) -> dict[str, Fill]:
+        """Return the fill of each key whose feed is fresh. Add the keys that have none yet to `own`."""
+        fills = {}
+        with self.lock:
+            for key in keys:
+                if self.get_feed(key).is_fresh():
+                    if key not in self._fills:
+                        self._drop(key)  # it may have expired
+                        own.floors[key] = self.get_floor(key)
+                    fills[key] = self._fills.setdefault(key, own)
+        return fills
+
+    def end_fill(self, fill: Fill, values: Mapping[str, Value | None]) -> None:
+        """Keep the values that the store has returned, unless their keys have changed meanwhile."""
+        admitted = {}
+        try:
+            with self.lock:
+                valid = {key for key in fill.floors if self._fills.get(key) is fill}
+                for key in valid:
+                    del self._fills[key]
+                for key, value in values.items():
+                    floor = fill.floors[key]
+                    if floor.admits(value, from_store=True) and self.record_read(key, value, floor, from_store=True):
+                        admitted[key] = value
+                        if key in valid:
+                            self._keep(key, value)
+        finally:
+            fill.result.set_result(admitted)
+
+    def _keep(self, key: str, value: Value | None) -> None:
+        size_bytes = _measure(key) + (len(value.data) if value else 0)
+        if size_bytes > self._max_bytes:
+            return
+        # The clock algorithm: an entry that was read gets a second chance. Unlike LRU, a hit changes no order.
+        chances = len(self.entries)
+        while self.entries and self.size_bytes + size_bytes > self._max_bytes:
+            oldest, entry = next(iter(self.entries.items()))
+            if entry.was_read and (chances := chances - 1) > 0:
+                entry.was_read = False
+                self.entries.move_to_end(oldest)
+            else:
+                self._drop(oldest)
+        expires_at_unix_s = min(get_expiry_unix_s(value), time.time() + MAX_AGE_S)
+        self.entries[key] = NearEntry(value, self.get_feed(key), expires_at_unix_s, size_bytes)
+        self.size_bytes += size_bytes
+
+    def invalidate(self, key: str) -> None:
+        """Drop the entry of a key, and cancel its fill."""
+        with self.lock:
+            self._fills.pop(key, None)
+            self._drop(key)
+
+    def invalidate_prefix(self, prefix: str) -> None:
+        """Invalidate all keys that begin with a prefix."""
+        with self.lock:
+            for key in [key for key in (*self.entries, *self._fills) if key.startswith(prefix)]:
+                self.invalidate(key)
+
+    def _drop(self, key: str) -> None:
+        if (entry := self.entries.get(key)) is not None:
+            self._set_floor(key, self.get_floor(key))  # it may have been evicted while the entry had hits
+            entry.expires_at_unix_s = 0.0
+            self.size_bytes -= self.entries.pop(key).size_bytes
+
+    # --- floors -------------------------------------------------------------------------------------------------------
+
+    def get_floor(self, key: str) -> Floor:
+        """Return the floor of a key."""
+        with self.lock:
+            if (floor := self._floors.get(key)) is None and (entry := self.entries.get(key)) is not None:
+                return Floor(entry.value.version) if entry.value else Floor(is_missing=True)
+            return floor or _NO_FLOOR
+
+    def get_floors(self, prefix: str) -> dict[str, Floor]:
+        """Return the floors of the keys that begin with a prefix."""
+        with self.lock:
+            return {key: floor for key, floor in self._floors.items() if key.startswith(prefix)}
+
+    def replace_floor(self, key: str, old: Floor, new: Floor = _NO_FLOOR) -> None:
+        """Replace or forget a floor, unless it has changed."""
+        with self.lock:
+            if self.get_floor(key) == old:
+                self._set_floor(key, new)
+
+    def raise_floor(self, key: str, floor: Floor) -> None:
+        """Note a version that the client has written or read. If it is new, invalidate the key."""
+        with self.lock:
+            if floor.version > self.get_floor(key).version:
+                self.invalidate(key)
+                self._set_floor(key, floor)
+
+    def record_read(self, key: str, value: Value | None, floor: Floor, *, from_store: bool) -> bool:
+        """Note the result of a read that began when the key had `floor`. Return False if it must be read again."""
+        with self.lock:
+            if value is None:
+                return self._record_miss(key, floor, from_store=from_store)
+            if value.version == floor.version:
+                if floor.is_missing:
+                    self.invalidate(key)
+                self.replace_floor(key, floor, Floor(value.version, is_stored=from_store or floor.is_stored))
+            else:
+                self.raise_floor(key, Floor(value.version, is_stored=from_store))
+            return True
+
+    def _record_miss(self, key: str, floor: Floor, *, from_store: bool) -> bool:
+        if (current := self.get_floor(key)).is_missing:
+            return True
+        # A 404 has no version, so it cannot be ordered with a value that the client has seen meanwhile.
+        if floor.is_missing or current.version != floor.version:
+            return False
+        self.invalidate(key)
+        self._set_floor(key, Floor(floor.version, is_missing=True, is_stored=from_store))
+        return True
+
+    def _set_floor(self, key: str, floor: Floor) -> None:
+        if self._floors.pop(key, None) is None:
+            self._floor_bytes += _measure(key)
+        self._floors[key] = floor
+        while self._floors and self._floor_bytes > _MAX_FLOOR_BYTES:
+            self._floor_bytes -= _measure(self._floors.popitem(last=False)[0])
+
+    # --- the feed -----------------------------------------------------------------------------------------------------
+
+    def apply_page(self, feed: PrefixFeed, page: ChangePage, sent_at: float, sent_at_unix_s: float) -> None:
+        """Handle the response to a poll that was sent at this time."""
+        with self.lock:
+            for change in page.changes:
+                self._apply_change(change)
+            feed.cursor = page.cursor
+            if not page.more:
+                feed.confirm(sent_at, sent_at_unix_s)
+
+    def _apply_change(self, change: Change) -> None:
+        key = change.key
+        floor, entry = self.get_floor(key), self.entries.get(key)
+        if entry is None and floor is _NO_FLOOR and key not in self._fills:
+            return
+        # The fill after a write is often faster than the feed. An expiry has the version of its value.
+        if entry is None or (entry.value and entry.value.version) != (None if change.deleted else change.version):
+            self.invalidate(key)
+        # A change that creates the key may be older than a 404.
+        if change.version >= floor.version and (change.deleted or not floor.is_missing):
+            self._set_floor(key, Floor(change.version, is_missing=change.deleted))
+
+    def reset(self, feed: PrefixFeed) -> None:
+        """Drop all that depends on a feed, and start it again at its end."""
+        with self.lock:
+            feed.confirm(float("-inf"), float("-inf"))
+            feed.cursor = NOW
+            self.invalidate_prefix(feed.prefix)
+
+
+def _measure(key: str) -> int:
+    return sys.getsizeof(key) + _OVERHEAD_BYTES

@@ -1,0 +1,112 @@
+"""The near cache keeps its promises in the simulation, and breaks them without any of its rules."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from kvcore.client import _near_memory
+from kvcore.client._near_cache import NearCache
+from kvcore.client._near_memory import Floor, NearMemory, PrefixFeed
+from kvcore.wire.changes import NOW
+from tests.consistency.simulation.near_cache import simulate_near_cache
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_seed(seed: int) -> None:
+    """The promises hold; `python -m tests.consistency.simulation --near-cache --seed N` shows why not."""
+    assert simulate_near_cache(seed).violations == []
+
+
+@pytest.mark.slow
+def test_more_seeds() -> None:
+    """The promises hold for some hundred seeds."""
+    assert [seed for seed in range(6, 200) if simulate_near_cache(seed).violations] == []
+
+
+def count_from_the_response(feed: PrefixFeed, sent_at: float, sent_at_unix_s: float) -> None:
+    """Replace `PrefixFeed.confirm`."""
+    if sent_at != -math.inf:
+        sent_at, sent_at_unix_s = feed._clock(), time.time()
+    CONFIRM(feed, sent_at, sent_at_unix_s)
+
+
+def fill_from_the_cache(near: NearCache, keys: list[str]) -> Any:
+    """Replace `NearCache._read_store`."""
+    return dict.fromkeys(keys) | (yield from near._fills.get_many(keys))
+
+
+def ignore_fills(memory: NearMemory, change: Any) -> None:
+    """Replace `NearMemory._apply_change`."""
+    if change.key not in memory._fills:
+        APPLY_CHANGE(memory, change)
+
+
+def ignore_more(memory: NearMemory, feed: PrefixFeed, page: Any, *times: float) -> None:
+    """Replace `NearMemory.apply_page`."""
+    APPLY_PAGE(memory, feed, replace(page, more=False), *times)
+
+
+CONFIRM, APPLY_CHANGE, APPLY_PAGE = PrefixFeed.confirm, NearMemory._apply_change, NearMemory.apply_page
+BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str]] = {
+    "silence counts": (PrefixFeed, "is_fresh", lambda feed: feed.cursor != NOW, ["lost polls"], ["put"], "stale"),
+    "the response counts": (PrefixFeed, "confirm", count_from_the_response, ["buffered polls"], ["put"], "stale"),
+    "an incomplete page counts": (
+        NearMemory,
+        "apply_page",
+        ignore_more,
+        ["short pages", "buffered polls"],
+        ["put"],
+        "stale",
+    ),
+    "a change leaves a fill alone": (NearMemory, "_apply_change", ignore_fills, ["slow fills"], ["put"], "stale"),
+    "the cache fills": (NearCache, "_read_store", fill_from_the_cache, ["rejection", "backlog"], ["put"], "stale"),
+    "own writes are ignored": (NearCache, "_record_result", lambda *_, **__: None, ["backlog"], ["put"], "went back"),
+    "own deletions by prefix are ignored": (
+        NearCache,
+        "overlaps",
+        lambda *_: False,
+        ["backlog"],
+        ["put", "prefix"],
+        "own deletion",
+    ),
+    "floors are ignored": (Floor, "admits", lambda *_, **__: True, ["backlog"], ["put", "delete"], "went back"),
+    "expiry is ignored": (_near_memory, "get_expiry_unix_s", lambda _: math.inf, ["delay"], ["ttl"], "its expiry"),
+    "410 keeps the entries": (
+        NearMemory,
+        "reset",
+        lambda _, feed: setattr(feed, "cursor", NOW),
+        ["failover", "buffered polls"],
+        ["put"],
+        "stale",
+    ),
+    "a refusal counts": (
+        NearMemory,
+        "reset",
+        lambda _, feed: feed.confirm(math.inf, math.inf),
+        ["revoked token"],
+        ["put"],
+        "revoked",
+    ),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bug", BUGS)
+def test_the_check_fails_without_a_rule(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some seed fails with the bug, and passes without it."""
+    owner, name, replacement, faults, operations, message = BUGS[bug]
+    monkeypatch.setattr(owner, name, replacement)
+    for seed in range(300):
+        run = partial(simulate_near_cache, seed, faults=faults, operations=operations)
+        if any(message in violation for violation in run().violations):
+            monkeypatch.undo()
+            assert run().violations == []
+            return
+    pytest.fail("no seed noticed the bug")
