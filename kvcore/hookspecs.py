@@ -11,6 +11,7 @@ the same plugin returns from `kvcore_settings`, or None if it has none.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
 
 import pluggy
@@ -99,4 +100,14 @@ def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], N
     The function returns None to allow the write, and raises `RefusedError` with the reason to refuse it. Any other
     exception or result refuses it too. It must be fast, do no I/O and change nothing: it may run in any thread, while
     the store holds locks, and several times for one write. If this hook fails, the node does not start.
+    """
+
+
+@hookspec
+def kvcore_lifespan(context: Any, settings: Any, plugin_settings: Any) -> AbstractAsyncContextManager[object] | None:
+    """Return an async context manager that runs with each node and worker. `context` is a `PluginContext`.
+
+    It is entered before the process serves requests, and left after the last one. If it raises `SettingsError` while it
+    is entered, the process does not start. After any other failure, or if it needs more than 5 seconds to start or 3 to
+    stop, kvcore names the plugin in the log and in `/health`, and goes on.
     """

@@ -1,7 +1,7 @@
 """Everything that a plugin needs from kvcore. Plugins import no other module of it, except `kvcore.client`.
 
 Every process loads every installed plugin, so this module imports neither the server nor Typer until a plugin asks for
-a name that needs them: `KeyValueService`, `ReadResult`, `Settings`, and the helpers for commands.
+a name that needs them: `KeyValueService`, `PluginContext`, `ReadResult`, `Settings`, and the helpers for commands.
 """
 
 from __future__ import annotations
@@ -124,6 +124,7 @@ if TYPE_CHECKING:
     from kvcore.cli._output import AsJson, format_table, print_message, progress_bar, show
     from kvcore.cli.settings import ConfigFile, load_plugin_settings, load_settings
     from kvcore.config.settings import Settings
+    from kvcore.node.lifespans.runner import PluginContext
     from kvcore.node.service import KeyValueService, ReadResult
 
 __all__ = (
@@ -188,6 +189,7 @@ __all__ = (
     "Mutation",
     "OverloadedError",
     "Patch",
+    "PluginContext",
     "PluginError",
     "PoolStats",
     "Probes",
@@ -275,6 +277,7 @@ _LAZY: Final = {
     "load_plugin_settings": "kvcore.cli.settings",
     "load_settings": "kvcore.cli.settings",
     "KeyValueService": "kvcore.node.service",
+    "PluginContext": "kvcore.node.lifespans.runner",
     "ReadResult": "kvcore.node.service",
     "Settings": "kvcore.config.settings",
 }

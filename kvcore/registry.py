@@ -6,7 +6,7 @@ import inspect
 import logging
 import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractAsyncContextManager, contextmanager
 from functools import partial
 from importlib.metadata import EntryPoint, entry_points
 from pkgutil import resolve_name
@@ -216,6 +216,10 @@ class PluginRegistry:
             for name, plugin in sorted(self._manager.list_name_plugin())
         ]
 
+    def implements(self, hook: str) -> bool:
+        """Return True if a loaded plugin implements a hook."""
+        return bool(getattr(self._manager.hook, hook).get_hookimpls())
+
     def mark_broken(self, item: object, reason: str) -> None:
         """List the plugin that provided a factory or a command group as broken."""
         self.add_broken(self._get_provider(item), reason)
@@ -252,7 +256,8 @@ class PluginRegistry:
             trial.check_pending()
             for hook, impl in _get_implementations(trial, plugin):
                 if _is_async(impl.function):
-                    raise TypeError(f"{hook} must not be async")
+                    advice = ": put @asynccontextmanager below @hookimpl" if hook == "kvcore_lifespan" else ""
+                    raise TypeError(f"{hook} must not be async{advice}")
             self._manager.register(plugin, name)
             # pluggy ends a call at the first exception, and does not say whose result is whose. The guards add both.
             for hook, impl in _get_implementations(self._manager, plugin):
@@ -428,6 +433,9 @@ def _check_result(hook: str, result: object) -> None:
         if not (isinstance(result, type) and issubclass(result, msgspec.Struct)):
             raise TypeError(f"expected a subclass of msgspec.Struct, got {type(result).__name__}")
         _ = msgspec.structs.fields(result)  # raises if an annotation cannot be evaluated
+    elif hook == "kvcore_lifespan":
+        if not isinstance(result, AbstractAsyncContextManager):
+            raise TypeError(f"expected an async context manager, got {type(result).__name__}")
     elif not callable(result) or _is_async(result):
         raise TypeError(f"expected a function that is not async, got {type(result).__name__}")
 

@@ -1,27 +1,43 @@
-"""The example plugin, on a node in this process."""
+"""The example plugin, on a node of kvcore's fixtures. It need not be installed."""
 
 from __future__ import annotations
 
 import importlib
+import time
 from pathlib import Path
+from typing import Any
 
 import httpx
 import pytest
 
-from kvcore.config import resolve
-from kvcore.http.app import build_app
-from kvcore.node.runtime import open_node
-from kvcore.registry import load_plugins
+from kvcore.client import Client
 
 
-async def test_a_plugin_sees_what_is_applied_and_serves_a_route(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A write and a delete through the API appear in the plugin's own route, newest first."""
+@pytest.fixture
+def kvcore_plugins(monkeypatch: pytest.MonkeyPatch) -> dict[str, object]:
+    """Load the plugin from this folder."""
     monkeypatch.syspath_prepend(Path(__file__).parent)
-    audit = importlib.import_module("kvcore_audit")
-    plugins = load_plugins(extra=[("audit", audit.Audit())])
-    resolved = resolve(plugins, environment={}, flags={"profile": "memory"})
-    async with open_node(resolved, plugins) as node:
-        transport = httpx.ASGITransport(build_app(node, plugins))  # type: ignore[arg-type]  # each types ASGI in its own way
-        async with httpx.AsyncClient(transport=transport, base_url="http://127.0.0.1") as client:
-            assert (await client.post("/audit/snapshots?key=saved")).status_code == 409
-            assert (await client.get("/audit")).json() == []
+    return {"audit": importlib.import_module("kvcore_audit")}
+
+
+@pytest.fixture
+def kvcore_settings() -> dict[str, Any]:
+    """Record the changes of all keys."""
+    return {"plugins": {"audit": {"prefix": ""}}}
+
+
+def wait_for_records(url: str, count: int) -> list[tuple[str, str]]:
+    """Return the operation and the key of each record, as soon as there are enough."""
+    deadline_at = time.monotonic() + 10
+    with httpx.Client(trust_env=False) as client:
+        while len(records := client.get(f"{url}/audit").json()) < count and time.monotonic() < deadline_at:
+            time.sleep(0.02)  # the plugin works in the background
+    return [(record["operation"], record["key"]) for record in records]
+
+
+def test_changes_are_recorded(kvcore_client: Client, kvcore_url: str) -> None:
+    """The newest comes first, and the records themselves are not recorded."""
+    kvcore_client.put("a", 1)
+    assert wait_for_records(kvcore_url, 1) == [("put", "a")]
+    kvcore_client.delete("a")
+    assert wait_for_records(kvcore_url, 2) == [("delete", "a"), ("put", "a")]

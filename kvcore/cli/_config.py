@@ -203,7 +203,7 @@ def plugins(ctx: typer.Context, as_json: AsJson = False) -> None:
         resolved = resolve(registry)
         registry.collect("kvcore_check_write", resolved)
         registry.collect("kvcore_wrap_store", resolved)
-        if any("kvcore_routes" in plugin.hooks for plugin in registry.listing()):
+        if registry.implements("kvcore_routes"):
             require_server()
             from kvcore.http.app import build_routes
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
@@ -30,6 +29,7 @@ from kvcore.node.changes.feed import Feed
 from kvcore.node.clock import HybridClock
 from kvcore.node.cluster.reporter import Reporter
 from kvcore.node.cluster.view import ClusterView
+from kvcore.node.lifespans.runner import Lifespan, run_lifespans
 from kvcore.node.memory import MemoryBudget
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.retention import Retention
@@ -86,6 +86,7 @@ class Instance:
         )
         self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"
+        self.lifespans: Sequence[Lifespan] = ()
         self.metrics.ready.set_function(lambda: self.phase == "ready")
         # Concurrent requests share one ping of each tier.
         self._health = SharedCall(self._check_health)
@@ -133,7 +134,8 @@ class Instance:
         if "cache" in up:
             components["cache"] = msgspec.structs.replace(components["cache"], detail=self.invalidator.limitation)
         store_problem = components["store"].detail if "store" in up else self._migration.problem
-        detail = "; ".join(filter(None, (self.detail, store_problem, self.tasks.problem, self.invalidator.problem)))
+        problems = [self.detail, store_problem, self.tasks.problem, self.invalidator.problem]
+        detail = "; ".join(filter(None, problems + [lifespan.problem for lifespan in self.lifespans]))
         is_operational = self.is_operational(up) and not self.tasks.is_crash_looping
         is_healthy = not detail and all(
             component.status == "up" and component.breaker == BreakerState.CLOSED and not component.warnings
@@ -228,29 +230,13 @@ async def open_node(
     check_exposure(resolved)
     settings = resolved.settings
     checks = _build_checks(resolved, plugins)
-    if clock is None:
-        is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
-        clock = HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
+    clock = clock or _build_clock(resolved, plugins)
     async with AsyncExitStack() as stack:
         components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
         tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
         cache, queue, store = components.cache, tiers.get("queue"), tiers["store"]
-        feed = None
-        if Capability.CHANGES in store.backend.capabilities:
-            feed = Feed(settings, store, metrics, clock.now_ms)
-            await stack.enter_async_context(run_task("change feed", feed.poll))
+        service, feed = await _open_service(stack, resolved, components, clock, checks)
         on_applied = _build_on_applied(feed)
-        service = KeyValueService(
-            settings,
-            clock=clock,
-            cache=cache,
-            queue=queue,
-            store=store,
-            metrics=metrics,
-            checks=checks,
-            on_applied=on_applied,
-        )
-        stack.push_async_callback(service.aclose)
         if queue is not None and (settings.worker.in_node or "cache" in tiers):
             worker = Worker(
                 settings, cache=cache, queue=queue, store=store, metrics=metrics, tuning=tuning, on_applied=on_applied
@@ -275,6 +261,7 @@ async def open_node(
         )
         await _start_reporting(stack, node)
         stack.push_async_callback(node.cluster.aclose)
+        await _start_lifespans(stack, node, plugins, service, feed)
         yield node
 
 
@@ -293,8 +280,8 @@ async def open_worker(
     if settings.queue.backend == NO_QUEUE:
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
     async with AsyncExitStack() as stack:
-        tag = secrets.token_hex(4)
-        components = await _open_components(stack, resolved, plugins, tag, tuning)
+        clock = _build_clock(resolved, plugins)
+        components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
         tiers = components.tiers
         worker = Worker(
             settings,
@@ -304,9 +291,51 @@ async def open_worker(
             metrics=components.metrics,
             tuning=tuning,
         )
-        instance = WorkerInstance(resolved, tag, components, worker)
+        instance = WorkerInstance(resolved, clock.tag, components, worker)
         await _start_reporting(stack, instance)
+        if plugins.implements("kvcore_lifespan"):  # nothing else in a worker needs the service
+            service, feed = await _open_service(stack, resolved, components, clock, _build_checks(resolved, plugins))
+            await _start_lifespans(stack, instance, plugins, service, feed)
         yield instance
+
+
+def _build_clock(resolved: ResolvedSettings, plugins: PluginRegistry) -> HybridClock:
+    settings = resolved.settings
+    is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
+    return HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
+
+
+async def _open_service(
+    stack: AsyncExitStack,
+    resolved: ResolvedSettings,
+    components: Components,
+    clock: HybridClock,
+    checks: WriteChecks | None,
+) -> tuple[KeyValueService, Feed | None]:
+    settings, metrics, store = resolved.settings, components.metrics, components.tiers["store"]
+    feed = None
+    if Capability.CHANGES in store.backend.capabilities:
+        feed = Feed(settings, store, metrics, clock.now_ms)
+        await stack.enter_async_context(components.tasks.running("change feed", feed.poll))
+    service = KeyValueService(
+        settings,
+        clock=clock,
+        cache=components.cache,
+        queue=components.tiers.get("queue"),
+        store=store,
+        metrics=metrics,
+        checks=checks,
+        on_applied=_build_on_applied(feed),
+    )
+    stack.push_async_callback(service.aclose)
+    return service, feed
+
+
+async def _start_lifespans(
+    stack: AsyncExitStack, instance: Instance, plugins: PluginRegistry, service: KeyValueService, feed: Feed | None
+) -> None:
+    build = partial(Lifespan, role=instance.role, service=service, feed=feed, metrics=instance.metrics)
+    instance.lifespans = await stack.enter_async_context(run_lifespans(instance.resolved, plugins, build))
 
 
 async def _start_reporting(stack: AsyncExitStack, instance: Instance) -> None:

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from kvcore.client import AsyncClient, Client
     from kvcore.pytest_plugin._server import BackgroundServer
 
-__all__ = ("kvcore_async_client", "kvcore_client", "kvcore_settings", "kvcore_url")
+__all__ = ("kvcore_async_client", "kvcore_client", "kvcore_plugins", "kvcore_settings", "kvcore_url")
 
 
 @pytest.fixture(scope="session")
@@ -37,10 +37,18 @@ def kvcore_settings() -> dict[str, Any]:
 
 
 @pytest.fixture
-def kvcore_url(_kvcore_server: BackgroundServer, kvcore_settings: dict[str, Any]) -> Iterator[str]:
+def kvcore_plugins() -> dict[str, object]:
+    """Provide plugins that need not be installed, as modules or objects by name. Override this fixture to add some."""
+    return {}
+
+
+@pytest.fixture
+def kvcore_url(
+    _kvcore_server: BackgroundServer, kvcore_settings: dict[str, Any], kvcore_plugins: dict[str, object]
+) -> Iterator[str]:
     """Provide the URL of an empty node that only this test uses."""
     store = {"backend": "memory", **kvcore_settings.get("store", {})}
-    with _kvcore_server.open_node(kvcore_settings | {"store": store}) as url:
+    with _kvcore_server.open_node(kvcore_settings | {"store": store}, kvcore_plugins) as url:
         yield url
 
 

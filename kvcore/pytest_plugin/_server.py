@@ -5,7 +5,8 @@ from __future__ import annotations
 import itertools
 import socket
 from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import AbstractContextManager, asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager
+from importlib.metadata import entry_points
 from typing import Any
 
 import uvicorn
@@ -13,8 +14,9 @@ from anyio.from_thread import BlockingPortal, start_blocking_portal
 
 from kvcore.asgi import Application
 from kvcore.config import resolve_mapping
+from kvcore.errors import PluginError
 from kvcore.http.problems import problem
-from kvcore.registry import load_plugins
+from kvcore.registry import GROUP, load_plugins
 
 __all__ = ("BackgroundServer", "run_server")
 
@@ -29,10 +31,22 @@ class BackgroundServer:
         self._numbers = itertools.count(1)
         self._apps: dict[str, Application] = {}
 
-    def open_node(self, settings: Mapping[str, Any]) -> AbstractContextManager[str]:
-        """Return a context manager that opens a node and gives its URL."""
-        app = Application(resolve_mapping(self._plugins, settings), self._plugins)
-        return self._portal.wrap_async_context_manager(self._mount(app))
+    @contextmanager
+    def open_node(self, settings: Mapping[str, Any], extra: Mapping[str, object]) -> Iterator[str]:
+        """Open a node, and yield its URL. `extra` plugins replace the installed ones of the same name.
+
+        Raises:
+            PluginError: one of `extra` is broken. A test must not pass without it.
+        """
+        plugins = self._plugins
+        if extra:
+            installed = [point for point in entry_points(group=GROUP) if point.name not in extra]
+            plugins = load_plugins(installed, extra=extra.items())
+        app = Application(resolve_mapping(plugins, settings), plugins)
+        with self._portal.wrap_async_context_manager(self._mount(app)) as url:
+            if broken := [str(broken) for broken in plugins.broken if broken.name in extra]:
+                raise PluginError("; ".join(broken))
+            yield url
 
     async def __call__(self, scope: Any, receive: Any, send: Any) -> None:
         """Pass a request to the node that its path names."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Callable, Generator, Iterator
+from contextlib import nullcontext
 from importlib.metadata import EntryPoint
 from pathlib import Path
 from types import SimpleNamespace
@@ -76,6 +77,7 @@ RESULTS: dict[str, Callable[[str], Any]] = {
     "kvcore_routes": lambda name: [Router(name, route_handlers=[])],
     "kvcore_commands": lambda name: [typer.Typer(name=name)],
     "kvcore_check_write": lambda name: lambda write: None,
+    "kvcore_lifespan": lambda name: nullcontext(name),
     "kvcore_settings": lambda name: msgspec.defstruct(name, []),
 }
 every_hook = pytest.mark.parametrize("hook", RESULTS)
@@ -108,12 +110,12 @@ def test_a_wrapper_sees_all_results_in_order_and_can_change_them(hook: str, styl
     plugins = load(
         first=implement(hook, lambda: first, tryfirst=True),
         wrapper=implement(hook, wrapper, **{style: True}),
-        middle=implement(hook, lambda: middle if callable(middle) else iter(middle)),
+        middle=implement(hook, lambda: iter(middle) if isinstance(middle, list) else middle),
         nothing=implement(hook, lambda: None),
         last=implement(hook, lambda: last, trylast=True),
     )
     seen.clear()
-    assert plugins.results(hook, settings=None, plugin_settings=None) == [last, added]
+    assert plugins.results(hook, settings=None, plugin_settings=None, context=None) == [last, added]
     assert len(plugins.listing()) == 5
     assert (seen, plugins.broken) == ([[first, middle, last]], [])
 
@@ -164,7 +166,7 @@ def test_a_faulty_implementation_is_named_and_the_other_results_stay(hook: str) 
     result = RESULTS[hook]("a")
     for function, options in [*faults, (_returns_nothing, {"wrapper": True})]:
         plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function, **options))
-        assert plugins.results(hook, settings=None, plugin_settings=None) == [result], function
+        assert plugins.results(hook, settings=None, plugin_settings=None, context=None) == [result], function
         assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)], function
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import faulthandler
 import gc
 import os
 import signal
@@ -41,6 +42,9 @@ _NEXT_REQUEST_GRACE_S: Final = 0.05
 """Time for a busy client to send its next request, whose response says that the connection ends."""
 _FIRST_REQUEST_GRACE_S: Final = 1.0
 """Time for a new connection to send its first request during shutdown."""
+_CLOSE_TIMEOUT_S: Final = 10.0
+"""Time for the plugins and the backends to close."""
+_EXIT_TIMEOUT_S: Final = 3.0
 
 
 def run_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
@@ -50,7 +54,7 @@ def run_node(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
-    _run(_serve_node(resolved, plugins))
+    _run(_serve_node(resolved, plugins), plugins)
 
 
 def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
@@ -61,18 +65,21 @@ def run_worker(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
         SettingsError: the port is in use, a file for TLS cannot be used, or a backend cannot work with its settings.
         UnavailableError: a backend cannot be opened now.
     """
-    _run(_serve_worker(resolved, plugins))
+    _run(_serve_worker(resolved, plugins), plugins)
 
 
-def _run(coroutine: Coroutine[Any, Any, None]) -> None:
+def _run(coroutine: Coroutine[Any, Any, None], plugins: PluginRegistry) -> None:
     """Run a process. SIGHUP reloads its files. SIGTERM cancels its start; later, the server handles that signal."""
     use_one_heap()
+    has_lifespans = plugins.implements("kvcore_lifespan")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         loop = runner.get_loop()
         task = loop.create_task(coroutine)
 
         def cancel_start(_: int) -> None:
             _ignore_sigterm()
+            if has_lifespans:
+                _exit_within(_CLOSE_TIMEOUT_S)
             loop.call_soon_threadsafe(task.cancel)
 
         async def wait() -> None:
@@ -86,6 +93,17 @@ def _run(coroutine: Coroutine[Any, Any, None]) -> None:
                 runner.run(wait())  # it turns a cancellation by Ctrl-C into KeyboardInterrupt
             except asyncio.CancelledError:
                 announce(f"stopped during the start, process {os.getpid()}")
+            finally:
+                if has_lifespans:
+                    _exit_within(_EXIT_TIMEOUT_S)
+
+
+def _exit_within(timeout_s: float) -> None:
+    """If the process still runs after this time, print the stack of each thread and exit with the code 1.
+
+    Nothing else stops a plugin that blocks the event loop, or has left a thread or a task of its own behind.
+    """
+    faulthandler.dump_traceback_later(timeout_s, exit=True, file=2)
 
 
 def _ignore_sigterm() -> None:
@@ -173,6 +191,9 @@ class InstanceServer(UvicornServer):
     def handle_exit(self, sig: int, frame: FrameType | None) -> None:
         """Begin to stop, and show that in the health checks."""
         super().handle_exit(sig, frame)
+        if self._instance.lifespans and self._instance.phase != "draining":
+            http, worker = self._instance.settings.http, self._instance.settings.worker
+            _exit_within(http.drain_s + max(http.shutdown_s, worker.shutdown_s) + _CLOSE_TIMEOUT_S)
         self._instance.phase = "draining"
 
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:

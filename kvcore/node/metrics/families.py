@@ -71,7 +71,7 @@ class Metrics:
         self.task_crashes = families.counter(
             "kvcore_task_crashes_total",
             "Crashes of background tasks. Each is a bug. The task is restarted, and the log has the traceback.",
-            task="the name of the task, such as `invalidator`",
+            task="the name of the task, such as `invalidator` or `plugin audit`",
         )
         self.invalidation = InvalidationMetrics(families)
         self.http = HttpMetrics(families)

@@ -1,0 +1,149 @@
+"""Passes changes to a plugin at least once, across restarts, and in one process at a time.
+
+One key has the cursor and its owner. The owner writes it every few seconds. Another process takes over when the key has
+kept its version for longer, so no clocks are compared. Each write is conditional, so a former owner learns of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from kvcore.decoding import json_decoder
+from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
+from kvcore.model import Entry, Version
+from kvcore.node.changes.feed import Feed
+from kvcore.node.changes.log import Position
+from kvcore.node.service import ABSENT, Condition, Get, KeyValueService, Write
+
+__all__ = ("ChangeHandler", "Follower")
+
+ChangeHandler = Callable[[Mapping[str, Entry]], Awaitable[None]]
+
+_KEY_PREFIX: Final = "kvcore/cursors/"
+_RENEWAL_S: Final = 3.0
+_TAKEOVER_S: Final = 10.0
+_STANDBY_INTERVAL_S: Final = 1.0
+_SLOW_HANDLER_S: Final = 60.0
+
+
+class _State(msgspec.Struct, frozen=True):
+    """The value of the key. Without an `owner`, any process may take over at once."""
+
+    cursor: str
+    owner: str
+
+
+class Follower:
+    """Follows one prefix for one plugin. Call `prepare`, then `run`."""
+
+    def __init__(
+        self, service: KeyValueService, feed: Feed, handle: ChangeHandler, *, plugin: str, prefix: str, caller: str
+    ) -> None:
+        self._service, self._feed, self._handle = service, feed, handle
+        self._prefix, self._caller = prefix, caller
+        self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
+        self._id = secrets.token_hex(8)
+        self._cursor = ""
+        self._lock = asyncio.Lock()
+        self._slow_at = math.inf
+
+    @property
+    def problem(self) -> str:
+        """A warning if the handler seems to hang, or an empty string."""
+        is_slow = asyncio.get_running_loop().time() > self._slow_at
+        return f"its handler of changes has not returned for {_SLOW_HANDLER_S:g} s" if is_slow else ""
+
+    async def prepare(self) -> None:
+        """Save the end of the log as the cursor, unless there is one. Raise `UnavailableError` without a store."""
+        self._cursor = str((await self._feed.read(None, self._prefix)).position)
+        with suppress(ConditionFailedError):
+            await self._write(None, owner="")
+
+    async def run(self) -> None:
+        """Handle changes whenever this process is the owner, until cancelled or an error is raised."""
+        while True:
+            await self._wait_for_turn()
+            renewal = asyncio.create_task(self._renew())
+            try:
+                while await self._handle_page() and not renewal.done():
+                    pass
+            finally:
+                renewal.cancel()
+                with suppress(KvcoreError):
+                    await self._save(owner="")
+
+    async def _wait_for_turn(self) -> None:
+        now = asyncio.get_running_loop().time
+        seen, seen_at = None, now()
+        while True:
+            version, state = await self._read()
+            self._cursor = state.cursor
+            if version != seen:
+                seen, seen_at = version, now()
+            if state.owner in ("", self._id) or now() - seen_at >= _TAKEOVER_S:
+                with suppress(ConditionFailedError):
+                    await self._write(version, self._id)
+                    return
+            await asyncio.sleep(_STANDBY_INTERVAL_S)  # other processes send no signal
+
+    async def _renew(self) -> None:
+        """Save the cursor regularly, also while the handler works. Return if this process may have lost its turn."""
+        with suppress(KvcoreError):  # `_wait_for_turn` raises it, if it lasts
+            while True:
+                await asyncio.sleep(_RENEWAL_S)  # well within `_TAKEOVER_S`
+                if not await self._save(self._id):
+                    return
+
+    async def _handle_page(self) -> bool:
+        """Wait for changes, and handle them. Return False if another process has taken over."""
+        try:
+            page = await self._feed.read(Position.parse(self._cursor), self._prefix, wait_s=_RENEWAL_S)
+        except CursorExpiredError:
+            self._cursor = str((await self._feed.read(None, self._prefix)).position)
+            raise CursorExpiredError("changes were missed, because the cursor has expired; going on from now") from None
+        # Saving a cursor is a change too. Followers of all keys would wake each other without end.
+        changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
+        if changes:
+            if not await self._save(self._id):  # this also saves the cursor of the previous page
+                return False
+            self._slow_at = asyncio.get_running_loop().time() + _SLOW_HANDLER_S
+            try:
+                await self._handle(changes)
+            finally:
+                self._slow_at = math.inf
+        self._cursor = str(page.position)
+        return True
+
+    async def _save(self, owner: str) -> bool:
+        """Save the cursor. Return False if another process has taken over."""
+        async with self._lock:
+            version, state = await self._read()
+            if version is not None and state.owner != self._id:
+                return False
+            try:
+                await self._write(version, owner)
+            except ConditionFailedError:
+                return False
+            return True
+
+    async def _read(self) -> tuple[Version | None, _State]:
+        """Return the version and the value of the key. If somebody has deleted it, the last known cursor counts."""
+        (entry,) = await self._service.transact([Get(self._key)])
+        if entry is None:
+            return None, _State(self._cursor, "")
+        try:
+            return entry.version, json_decoder(_State).decode(entry.value or b"")
+        except msgspec.MsgspecError:
+            raise KvcoreError(f"the key {self._key!r} does not have a cursor: delete it") from None
+
+    async def _write(self, version: Version | None, owner: str) -> None:
+        value = msgspec.json.encode(_State(self._cursor, owner))
+        write = Write(self._key, value, condition=ABSENT if version is None else Condition(version))
+        await self._service.transact([write], caller=self._caller)
