@@ -124,7 +124,9 @@ nav:
           - plugins/store_encryption/README.md
           - plugins/auth_jwt/README.md
           - plugins/tracing_otel/README.md
+          - plugins/validate_jsonschema/README.md
   - Extend:
       - docs/plugins.md
+      - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
       - Report a vulnerability: SECURITY.md

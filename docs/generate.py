@@ -278,6 +278,8 @@ def format_type(type_: Any) -> str:
     type_names = {bool: "true or false", int: "integer", float: "number", str: "text", Secret: "secret text"}
     if type_ in type_names:
         name = type_names[type_]
+    elif get_origin(type_) is dict:
+        name = f"table of {format_type(get_args(type_)[1])}"
     elif get_origin(type_) in (list, tuple):
         name = f"list of {format_type(get_args(type_)[0])}"
     else:

@@ -11,7 +11,7 @@ COPY . .
 # hadolint ignore=DL3013
 RUN python -m venv --without-pip /opt/kvcore \
     && pip --python /opt/kvcore/bin/python install --compile --only-binary=:all: \
-        ".[deploy,embedded,encryption,jwt,otel,production]"
+        ".[deploy,embedded,encryption,jsonschema,jwt,otel,production]"
 
 FROM ${PYTHON_IMAGE}
 ARG VERSION=0.1.0

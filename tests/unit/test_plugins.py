@@ -232,7 +232,7 @@ def test_installed_plugins_import_no_drivers() -> None:
     code = "import sys, kvcore.registry as p; p.load_plugins().listing(); print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert "kvcore_cache_redis" in modules
-    assert not {"aio_pika", "cryptography", "opentelemetry", "psycopg", "redis"} & set(modules)
+    assert not {"aio_pika", "cryptography", "jsonschema_rs", "opentelemetry", "psycopg", "redis"} & set(modules)
     assert not {"litestar", "prometheus_client", "typer"} & set(modules)
 
 

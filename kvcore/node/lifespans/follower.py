@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from kvcore.backends.wrapper import find_unreadable
 from kvcore.decoding import json_decoder
 from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
 from kvcore.model import Entry, Version
@@ -110,6 +111,9 @@ class Follower:
             raise CursorExpiredError("changes were missed, because the cursor has expired; going on from now") from None
         # Saving a cursor is a change too. Followers of all keys would wake each other without end.
         changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
+        for key, entry in changes.items():
+            if error := find_unreadable(key, entry):  # skipping it would lose the change
+                raise error
         if changes:
             if not await self._save(self._id):  # this also saves the cursor of the previous page
                 return False

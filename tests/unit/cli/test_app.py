@@ -13,7 +13,7 @@ import pytest
 import typer
 from typer.main import get_command
 
-from kvcore import __version__, plugins
+from kvcore import __version__, registry
 from kvcore.cli._app import RootGroup, app
 from kvcore.hookspecs import hookimpl
 from tests.support.fake_node import kvctl
@@ -80,8 +80,8 @@ class GreetingPlugin:
 
 def install(monkeypatch: pytest.MonkeyPatch, *instances: GreetingPlugin) -> None:
     """Let kvctl find these plugins."""
-    loaded = plugins.PluginRegistry([], extra=[(f"plugin-{index}", plugin) for index, plugin in enumerate(instances)])
-    monkeypatch.setattr(plugins, "load_plugins", lambda: loaded)
+    loaded = registry.PluginRegistry([], extra=[(f"plugin-{index}", plugin) for index, plugin in enumerate(instances)])
+    monkeypatch.setattr(registry, "load_plugins", lambda: loaded)
 
 
 def test_a_plugin_can_add_commands(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -112,7 +112,9 @@ def test_plugins_are_listed_with_their_capabilities(monkeypatch: pytest.MonkeyPa
         if backend["kind"] == "store"
     }
     assert capabilities["sqlite"] == ["changes", "durable", "fences", "identity", "listing"]
-    monkeypatch.setattr(plugins, "entry_points", lambda group: [EntryPoint("broken", "kvcore_missing", plugins.GROUP)])
+    monkeypatch.setattr(
+        registry, "entry_points", lambda group: [EntryPoint("broken", "kvcore_missing", registry.GROUP)]
+    )
     result = kvctl("plugins", "--json")
     [broken] = json.loads(result.stdout)["broken"]
     assert (broken["name"], "kvcore_missing" in broken["reason"], "broken" in result.stderr) == ("broken", True, True)

@@ -231,3 +231,14 @@ async def test_an_expired_cursor_is_reported(caplog: pytest.LogCaptureFixture) -
                 await asyncio.sleep(0.1)  # in virtual time
         await node.service.transact([Write("a", b"1")])
         await recorder.wait_for("a")
+
+
+async def test_a_value_that_cannot_be_decoded_never_reaches_the_plugin() -> None:
+    """The changes go on when it has been replaced."""
+    recorder = Recorder()
+    async with recorder.open() as node:
+        await node.service.transact([Write("a", b"?", "@missing:1 application/json")])
+        await asyncio.sleep(5)  # in virtual time
+        assert (recorder.keys, "UnreadableValueError" in (await node.health()).detail) == ([], True)
+        await node.service.transact([Write("a", b"1")])
+        await recorder.wait_for("a")

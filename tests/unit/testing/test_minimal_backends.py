@@ -25,6 +25,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.model import Entry, Mutation, version_stamp
 from kvcore.node.runtime import open_node
+from kvcore.plugin import RefusedError, Write
 from kvcore.registry import GROUP, PluginRegistry, load_plugins
 from kvcore.testing import CacheConformance, QueueConformance, eventually
 from kvcore.testing.samples import version
@@ -62,13 +63,24 @@ def project(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def guide_plugins(project: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[PluginRegistry]:
-    """Provide the installed plugins, and what the entry point of the guide leads to."""
+    """Provide the installed plugins, and those of the guide."""
     monkeypatch.syspath_prepend(project)
     ((name, module),) = tomllib.loads((project / "pyproject.toml").read_text())["project"]["entry-points"][
         GROUP
     ].items()
-    yield load_plugins([*entry_points(group=GROUP), EntryPoint(name, module, GROUP)])
-    del sys.modules[module]
+    modules = {name: module, "store-example": "kvcore_store_example", "counter": "kvcore_counter"}
+    yield load_plugins([*entry_points(group=GROUP), *(EntryPoint(*item, GROUP) for item in modules.items())])
+    for module in modules.values():
+        del sys.modules[module]
+
+
+async def test_the_other_plugins_of_the_guide_work(guide_plugins: PluginRegistry) -> None:
+    """One refuses a deletion, and one reports a metric."""
+    resolved = resolve(guide_plugins, environment={}, flags={"profile": "memory", "plugins.counter.prefix": "a"})
+    async with open_node(resolved, guide_plugins) as node:
+        assert isinstance((await node.service.write([Write("config/a")]))[0], RefusedError)
+        assert node.metrics.registry.get_sample_value("counter_keys") == 0
+        assert ((await node.health()).status, guide_plugins.broken) == ("healthy", [])
 
 
 @pytest.mark.slow

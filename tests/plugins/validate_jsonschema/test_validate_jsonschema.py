@@ -1,0 +1,97 @@
+"""The plugin validate-jsonschema."""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvcore.client import Client
+from kvcore.config import resolve_mapping
+from kvcore.plugin import ProposedWrite, RefusedError, SettingsError
+from kvcore.registry import load_plugins
+from kvcore_validate_jsonschema.check import build_check
+
+USER = {"type": "object", "properties": {"age": {"type": "integer"}}, "required": ["age"]}
+
+
+def save(folder: Path, schema: object, name: str = "schema") -> str:
+    """Return the file of a schema."""
+    (file := folder / f"{name}.json").write_text(json.dumps(schema))
+    return str(file)
+
+
+@pytest.fixture
+def kvcore_settings(tmp_path: Path) -> dict[str, Any]:
+    """Configure two nested prefixes, on a node with a queue."""
+    schemas = {"users/": save(tmp_path, USER), "users/count": save(tmp_path, {"maximum": 1}, "count")}
+    return {"profile": "memory", "plugins": {"validate_jsonschema": {"schemas": schemas}}}
+
+
+def test_values_must_match_the_schema_of_their_longest_prefix(kvcore_client: Client) -> None:
+    """The client raises the reason. Results of patches count too, and deletions and other keys pass."""
+    kvcore_client.put("users/ada", {"age": 36})
+    kvcore_client.put("other", b"anything")
+    with pytest.raises(RefusedError, match=r"'validate-jsonschema'.*'users/': at /age, the value is not of type"):
+        kvcore_client.put("users/ada", {"age": "old"})
+    with pytest.raises(RefusedError, match="required"):
+        kvcore_client.merge("users/ada", {"age": None})
+    with pytest.raises(RefusedError, match="application/json"):
+        kvcore_client.put("users/ada", b'{"age": 1}')
+    kvcore_client.increment("users/count")
+    with pytest.raises(RefusedError, match="maximum"):
+        kvcore_client.increment("users/count")
+    value = kvcore_client.get("users/ada")
+    assert value is not None
+    assert value.json() == {"age": 36}
+    kvcore_client.delete("users/ada")
+
+
+def test_it_checks_nothing_until_it_is_configured() -> None:
+    """It is installed with kvcore."""
+    plugins = load_plugins()
+    assert "validate_jsonschema" in plugins.settings_classes
+    assert plugins.collect("kvcore_check_write", resolve_mapping(plugins, {})) == []
+
+
+def test_a_schema_that_cannot_be_used_is_named_and_nothing_is_fetched(tmp_path: Path) -> None:
+    """A reference reaches neither a server nor a file."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        references = [f"http://127.0.0.1:{server.getsockname()[1]}/", f"file://{save(tmp_path, USER, 'user')}"]
+        for schema in [{"type": "wrong"}, *({"$ref": reference} for reference in references)]:
+            with pytest.raises(SettingsError, match=r"schema\.json"):
+                build_check({"": save(tmp_path, schema)})
+        server.setblocking(False)
+        with pytest.raises(BlockingIOError):
+            server.accept()
+    with pytest.raises(SettingsError, match="missing"):
+        build_check({"": str(tmp_path / "missing")})
+
+
+NESTED = b"[" * 60 + b"1" + b"]" * 60
+BRANCHES = [{"type": "array", "items": {"$ref": "#"}}, {"type": "array", "items": {"$ref": "#"}, "maxItems": 5}]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("schema", "value"),
+    [
+        ({"pattern": r"^(a+)+\1$"}, b'"%s!"' % (b"a" * 5000)),
+        ({"uniqueItems": True}, json.dumps([2**70 + number for number in range(20_000)]).encode()),
+        ({"anyOf": BRANCHES}, NESTED),
+        ({}, b"{"),
+    ],
+    ids=["pattern", "uniqueItems", "anyOf", "not JSON"],
+)
+def test_a_hostile_value_is_refused_quickly(schema: object, value: bytes, tmp_path: Path) -> None:
+    """Without a limit, some would take hours. The next value is checked as usual."""
+    check = build_check({"": save(tmp_path, schema)})
+    started_at = time.monotonic()
+    with pytest.raises(RefusedError):
+        check(ProposedWrite("key", value))
+    assert time.monotonic() - started_at < 5
+    check(ProposedWrite("key", b"[]"))
