@@ -11,6 +11,7 @@ import aiohttp
 from yarl import URL
 
 from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s, split_upload
+from kvcore.client._reset import prepare_reset
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 from kvcore.errors import UnavailableError
@@ -49,7 +50,10 @@ class AiohttpTransport:
                 else:  # there is no tunnel, so the proxy reads the request itself
                     self._headers = endpoint.headers | proxy.proxy_headers()
         self._session = aiohttp.ClientSession(
-            connector=connector, cookie_jar=aiohttp.DummyCookieJar(), middlewares=(self._send_once,)
+            connector=connector,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            middlewares=(self._send_once,),
+            response_class=_ResettingResponse,
         )
 
     def __del__(self) -> None:
@@ -105,6 +109,22 @@ class AiohttpTransport:
         if isinstance(error, self._connect_errors):
             return self._endpoint.connect_error(reason)
         return self._endpoint.response_error(reason)
+
+
+class _ResettingResponse(aiohttp.ClientResponse):
+    """Resets the connection if the wait for the response ends early.
+
+    aiohttp would close it gracefully: send the rest of the request and, with TLS, wait for the node to agree.
+    """
+
+    async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
+        try:
+            return await super().start(connection)
+        except BaseException:  # also a cancellation
+            if (transport := connection.transport) is not None and not transport.is_closing():
+                prepare_reset(transport.get_extra_info("socket").fileno())
+                transport.abort()
+            raise
 
 
 @cache

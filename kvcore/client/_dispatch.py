@@ -135,6 +135,8 @@ class Dispatcher:
             if waiter.group and (waiter.future.result is _SEND or not waiter.group.has_sender):
                 _fail(waiter.group, self._endpoint)
                 self._queue.release(waiter.group)
+            elif waiter.group and not waiter.group.has_reply:
+                self._queue.abandon(waiter, waiter.group)
             self._start_requests()
             del self._waiters[thread]
             waiter.group = None  # a cycle would keep the request until the garbage collector runs
@@ -192,6 +194,8 @@ class AsyncDispatcher:
                 group.remaining -= 1
                 if not group.remaining:
                     self._end_request(group)
+                elif not group.has_reply:
+                    self._queue.abandon(waiter, group)
 
     def _schedule_start(self) -> None:
         self._loop.call_soon(self._start_requests)

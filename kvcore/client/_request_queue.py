@@ -51,12 +51,23 @@ class Waiter(msgspec.Struct, eq=False):
 class Group:
     """The calls that share one request. A single call sends its own request."""
 
-    __slots__ = ("_joins", "_operations", "deadline_at", "has_sender", "queue_key", "remaining", "task", "waiters")
+    __slots__ = (
+        "_joins",
+        "_operations",
+        "deadline_at",
+        "has_reply",
+        "has_sender",
+        "queue_key",
+        "remaining",
+        "task",
+        "waiters",
+    )
 
     def __init__(self, queue_key: Hashable) -> None:
         self.queue_key = queue_key
         self.waiters: list[Waiter] = []
         self.remaining = 0
+        self.has_reply = False
         self.deadline_at = 0.0
         self.task: Any = None
         self.has_sender = False
@@ -82,6 +93,7 @@ class Group:
 
         None stands for an invalid batch.
         """
+        self.has_reply = True
         if isinstance(reply, ReceivedResponse) and reply.status == 200:
             try:
                 results = parse_results(self._operations, reply, exact_values=True)
@@ -120,6 +132,8 @@ class RequestQueue:
         self._max_operations = _MAX_OPERATIONS
         self._waiting: dict[Hashable, deque[Waiter]] = {}
         self._active: set[Group] = set()
+        self._abandoned_keys: dict[Group, set[str]] = {}
+        self._held: list[Waiter] = []
 
     def __bool__(self) -> bool:
         """Return True if calls are waiting."""
@@ -127,6 +141,9 @@ class RequestQueue:
 
     def add(self, waiter: Waiter) -> None:
         """Let a call wait for `take`."""
+        if self._abandoned_keys and self._could_be_undone(waiter.attempt):
+            self._held.append(waiter)
+            return
         join = waiter.attempt.call.join
         queue_key: Hashable = join and (join.kind, join.ack, join.from_store, waiter.attempt.call.wait_s)
         if join is None and waiter.attempt.is_urgent:
@@ -154,11 +171,32 @@ class RequestQueue:
     def release(self, group: Group) -> None:
         """Note that the request of a group has ended."""
         self._active.discard(group)
+        if self._abandoned_keys.pop(group, None):
+            held, self._held = self._held, []
+            for waiter in held:
+                self.add(waiter)
+
+    def abandon(self, waiter: Waiter, group: Group) -> None:
+        """Note that a caller has left a batch that has no reply yet.
+
+        The connection stays open for the others, so the node may still apply its write. Later writes of the key wait
+        until the request has ended, or the abandoned write could undo them.
+        """
+        call = waiter.attempt.call
+        if call.is_write and call.join is not None and group in self._active:
+            self._abandoned_keys.setdefault(group, set()).add(call.join.operation.key)
 
     def adapt(self, group: Group, reply: object) -> None:
         """Send smaller batches from now on, if the node has refused this one for its size."""
         if isinstance(reply, ReceivedResponse) and reply.status == 413:
             self._max_operations = max(min(self._max_operations, len(group.waiters) // 2), 2)
+
+    def _could_be_undone(self, attempt: Attempt) -> bool:
+        """Return True if an attempt may write an abandoned key. Only a joinable call tells its key."""
+        if not attempt.call.is_write or attempt.is_urgent:
+            return False
+        join = attempt.call.join
+        return join is None or any(join.operation.key in keys for keys in self._abandoned_keys.values())
 
     def _is_full(self, queue_key: Hashable) -> bool:
         return (

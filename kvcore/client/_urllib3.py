@@ -17,6 +17,7 @@ from urllib3.exceptions import HTTPError, ReadTimeoutError
 from urllib3.util.ssltransport import SSLTransport
 
 from kvcore.client._endpoint import UPLOAD_CHUNK_BYTES, Endpoint, get_connect_timeout_s, split_upload
+from kvcore.client._reset import prepare_reset
 from kvcore.client._responses import ReceivedResponse
 from kvcore.client._retry import Call
 
@@ -169,6 +170,14 @@ def _extend_pool(pool_class: Any, endpoint: Endpoint) -> Any:
             if self.sock is not None:
                 _apply_deadline(self.sock)
             super().send(data)
+
+        def getresponse(self) -> Any:
+            sock = self.sock
+            try:
+                return super().getresponse()
+            except BaseException:  # also an interrupt; urllib3 closes the socket
+                prepare_reset(sock.fileno())
+                raise
 
         def connect(self) -> None:
             timeout_s: float = self.timeout  # type: ignore[has-type]  # set by urllib3

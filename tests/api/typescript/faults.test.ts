@@ -161,6 +161,18 @@ test("a frozen attempt is repeated, and the deadline also ends calls that wait f
   expect(errors.filter((error) => !(error instanceof UnavailableError))).toEqual([]);
 });
 
+test("the connection of an attempt is closed before its retry, and when its signal aborts", async () => {
+  const controller = new AbortController();
+  let wasClosed = false;
+  const retry: Fault = (response, forward) => ((wasClosed = proxy.requests[0]!.socket.destroyed), pass(response, forward));
+  const retries = { tryTimeoutMs: 500, initialDelayMs: 100 };
+  const proxy = await startProxy([() => {}, retry, () => controller.abort()], { retries });
+  await proxy.client.put(newKey(), 1);
+  expect(wasClosed).toBe(true);
+  await expect(proxy.client.put(newKey(), 1, { signal: controller.signal })).rejects.toThrow();
+  await vi.waitFor(() => expect(proxy.requests[2]!.socket.destroyed).toBe(true));
+});
+
 test("a signal ends requests, pauses and waits for a slot, and the client stays usable", async () => {
   const faults = [refuse(503, "overloaded", "not-applied", { "Retry-After": "600" }), ...Array(64).fill(() => {})];
   const retries = { deadlineMs: Infinity, tryTimeoutMs: Infinity, maxDelayMs: Infinity };

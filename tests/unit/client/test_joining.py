@@ -182,6 +182,23 @@ async def test_cancelling_a_call_affects_no_other() -> None:
     assert node.requests == [["a", "b"], ["d"]]
 
 
+async def test_a_write_waits_for_the_batch_of_a_cancelled_write_of_its_key() -> None:
+    """The node may still apply the cancelled one. Reads and other keys do not wait."""
+    node = HeldNode()
+    client = connect(lambda request: echo(request) if get_keys(request) == ["c"] else node(request))
+    cancelled, other = (asyncio.create_task(client.put(key, 1)) for key in "ab")
+    await node.has_request.wait()
+    cancelled.cancel()
+    await gather(cancelled)
+    later = asyncio.gather(client.put("a", 2), client.put("a", bytes(100_000)))
+    assert await client.get("c")
+    assert await client.put("c", 1)
+    assert node.requests == [["a", "b"]]
+    node.is_released.set()
+    await asyncio.gather(other, later)
+    assert node.requests == [["a", "b"], ["a"], ["a"]]
+
+
 @pytest.mark.parametrize("keys", ["a", "ab"])
 async def test_a_request_without_callers_frees_its_connection(keys: str) -> None:
     """Otherwise a few requests that hang would stop the client."""

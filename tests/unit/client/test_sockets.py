@@ -6,6 +6,7 @@ import asyncio
 import gzip
 import math
 import os
+import select
 import socket
 import ssl
 import struct
@@ -120,6 +121,28 @@ def respond_with_tls(authority: trustme.CA, connection: socket.socket, *, needs_
         context.verify_mode = ssl.CERT_REQUIRED
     with context.wrap_socket(connection, server_side=True) as tls:
         respond(tls)
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+def test_an_attempt_that_is_given_up_is_reset(
+    connect: Connect, serve: Serve, authority: trustme.CA, scheme: str
+) -> None:
+    """The node can tell at once, without reading. After a plain close, the kernel would deliver the request late."""
+    server_context, context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context()
+    authority.issue_cert(HOST).configure_cert(server_context)
+    authority.configure_trust(context)
+    was_reset = threading.Event()
+
+    def hang(connection: socket.socket) -> None:
+        with server_context.wrap_socket(connection, server_side=True) if scheme == "https" else connection as sock:
+            poller = select.poll()
+            poller.register(sock, select.POLLHUP)  # on Linux, a FIN alone does not cause this
+            if poller.poll(10_000):
+                was_reset.set()
+
+    client = connect(f"{scheme}://{HOST}:{serve(hang)}", timeout_s=0.3, ssl_context=context)
+    get_error(lambda: client.put("k", 1))
+    assert was_reset.wait(10)
 
 
 def test_a_refused_connection_has_changed_nothing(connect: Connect) -> None:
