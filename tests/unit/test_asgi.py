@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Iterator
+import socket
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from urllib.parse import quote, urljoin
 
 import httpx
 import pytest
+import uvicorn
+import uvloop
 from litestar import get
 from litestar.response import Redirect
 from litestar.testing import TestClient
 
 from kvcore.asgi import Application, create_app
 from kvcore.auth.tokens import hash_token, new_token
-from kvcore.client import Client
+from kvcore.client import AsyncClient, Client
 from kvcore.config import resolve_mapping
 from kvcore.errors import RequestError, SettingsError
 from kvcore.hookspecs import hookimpl
@@ -166,3 +170,29 @@ def test_the_url_of_the_keys_is_refused(url: str, http: httpx.Client) -> None:
                     next(client.watch_pages())
         http.put("/kv/health/live", json=http.get("/health/live").json(), headers=AUTHORIZATION).raise_for_status()
     assert http.get("/kv/kv/misplaced", headers=AUTHORIZATION).status_code == 404
+
+
+@pytest.mark.parametrize("create_loop", [asyncio.new_event_loop, uvloop.new_event_loop])
+def test_a_write_that_arrives_with_its_close_is_dropped(create_loop: Callable[[], asyncio.AbstractEventLoop]) -> None:
+    """The event loop does not run between the two, as in a process that is paused."""
+
+    async def abandon_writes() -> list[object]:
+        app = create_app(MEMORY)
+        server = uvicorn.Server(uvicorn.Config(app, log_config=None, ws="none", lifespan="on"))
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            address, values = listener.getsockname(), list[object]()
+            serving = asyncio.create_task(server.serve([listener]))
+            async with AsyncClient(f"http://127.0.0.1:{address[1]}") as client:
+                for method in (b"PUT", b"DELETE"):
+                    await client.put("a", 1)
+                    with socket.create_connection(address) as sock:
+                        sock.sendall(method + b" /kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 0\r\n\r\n")
+                    for _ in range(3):  # each takes at least as many turns as the abandoned write
+                        await client.put("b", 1)
+                    values.append((value := await client.get("a")) and value.data)
+            server.should_exit = True
+            await serving
+        return values
+
+    with asyncio.Runner(loop_factory=create_loop) as runner:
+        assert runner.run(abandon_writes()) == [b"1", b"1"]

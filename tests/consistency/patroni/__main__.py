@@ -59,7 +59,7 @@ def main() -> int:
 
 async def _check(topology: Topology, patroni: PatroniCluster, name: str, fault: Callable[[], None]) -> list[str]:
     """Record a history and increment a counter, until the former leader is the synchronous standby."""
-    load, key = Round(topology.urls, Random()), f"counter/{secrets.token_hex(4)}"
+    load, key = Round(topology.urls, topology.proxy.url, Random()), f"counter/{secrets.token_hex(4)}"
     stopped, promoted_at = asyncio.Event(), 0.0
 
     def fail_over() -> None:

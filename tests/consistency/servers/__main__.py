@@ -25,7 +25,8 @@ import msgspec
 from deploy.servers import CockroachCluster, PgBouncer, RabbitCluster, RedisServers, ReplicatedPostgres, database_class
 from tests.cluster.fault_runner import Fault
 from tests.consistency.checker import Operation, Read, check
-from tests.consistency.feed.faults import inject
+from tests.consistency.feed.faults import inject, node_paused
+from tests.consistency.servers.clients import count_retries
 from tests.consistency.servers.failovers import FAILOVERS, FailoverTopology
 from tests.consistency.servers.faults import mostly, schedule
 from tests.consistency.servers.rounds import MAX_STALENESS_S, Round
@@ -71,20 +72,24 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10, help="start no fault after this time (default: 10)")
     parser.add_argument("--seed", type=int, default=Random().randrange(1_000_000), help="decides faults and requests")
     parser.add_argument("--failovers", action="store_true", help="make failovers of PostgreSQL the main faults")
+    parser.add_argument("--pauses", action="store_true", help="make paused nodes the main faults")
     parser.add_argument("--pgbouncer", action="store_true", help="reach PostgreSQL through PgBouncer")
     arguments = parser.parse_args()
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     totals, random = _Totals(), Random(arguments.seed)
     print(f"seed {arguments.seed}", flush=True)
     with RedisServers() as redis, RabbitCluster() as rabbit, ExitStack() as stack:
-        if database_class() is CockroachCluster and not (arguments.failovers or arguments.pgbouncer):
+        if database_class() is CockroachCluster and not (
+            arguments.failovers or arguments.pauses or arguments.pgbouncer
+        ):
             linked = LinkedTopology(redis, rabbit, stack.enter_context(CockroachCluster()), name="consistency")
             _run(stack.enter_context(linked), schedule(random, ()), totals, random, arguments.minutes)
         else:
             postgres = stack.enter_context(ReplicatedPostgres())
             pooler = stack.enter_context(PgBouncer(postgres)) if arguments.pgbouncer else None
             topology = stack.enter_context(FailoverTopology(redis, rabbit, postgres, pooler, name="consistency"))
-            faults = mostly(random, FAILOVERS) if arguments.failovers else schedule(random, FAILOVERS)
+            main_faults = [*FAILOVERS] * arguments.failovers + [node_paused] * 3 * arguments.pauses
+            faults = mostly(random, main_faults) if main_faults else schedule(random, FAILOVERS)
             _run(topology, faults, totals, random, arguments.minutes)
     return 1 if totals.violations else 0
 
@@ -111,7 +116,7 @@ def _run_round(topology: T, make_fault: Callable[[T], Fault] | None, totals: _To
     print(f"{name}: ", end="", flush=True)
     duration_s = random.uniform(1, 2.5 * MAX_STALENESS_S)
     fault = partial(inject, topology, make_fault, totals.faults, duration_s=duration_s) if make_fault else None
-    load = Round(topology.urls, random)
+    load = Round(topology.urls, topology.proxy.url, random)
     history = asyncio.run(load.record(fault, operations=200 if make_fault else 3000))
     if isinstance(topology, FailoverTopology) and topology.promoted_at > started_at:
         total_s, after_promotion_s = load.longest_outage_s(), load.longest_outage_s(since=topology.promoted_at)
@@ -139,7 +144,7 @@ def _kind(operation: Operation) -> str:
     if isinstance(operation, Read):
         return f"reads, {operation.mode}"
     kind = "conditional" if operation.condition else "accepted" if operation.accepted else "stored"
-    return f"writes, {kind}, {operation.result}"
+    return f"writes, {kind}, {operation.result}{', retried' if count_retries(operation) else ''}"
 
 
 if __name__ == "__main__":

@@ -1,19 +1,27 @@
-"""A client that records its requests in the terms of the consistency checker."""
+"""Clients that record their requests in the terms of the consistency checker."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 import secrets
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final
 
+from kvcore.client import AsyncClient, Retries
+from kvcore.errors import ConditionFailedError, UnavailableError
+from kvcore.model import Ack
 from tests.consistency.checker import Condition, Operation, Read, ReadMode, Result, Write
 from tests.support.connection import Connection, NoResponseError, Response
 
-__all__ = ("NO_CACHE", "Recorder")
+__all__ = ("NO_CACHE", "Recorder", "RetryingRecorder", "add_earlier_attempts", "count_retries")
 
 NO_CACHE: Final = {"Cache-Control": "no-cache"}
+_RETRIES: Final = Retries(try_timeout_s=0.5, max_delay_s=0.2)
+"""Most faults last longer than this timeout."""
+_RETRIED: Final = "real client, attempts: "
 
 
 class Recorder(Connection):
@@ -91,3 +99,81 @@ class Recorder(Connection):
             return response.document["outcome"], response
         assert response.status in (200, 201, 202, 412), response
         return "condition-failed" if response.status == 412 else "ok", response
+
+
+class RetryingRecorder:
+    """The real client, with its retries. It adds each call to `history` as one write."""
+
+    def __init__(self, url: str, history: list[Operation]) -> None:
+        self.client = AsyncClient(url, retries=_RETRIES, sleep=self._pause)
+        self._history = history
+        self._attempts = 0
+
+    async def _pause(self, seconds: float) -> None:
+        self._attempts += 1
+        await asyncio.sleep(seconds)  # the client's pause before a retry
+
+    async def write(self, method: str, key: str, *, ack: Ack, if_absent: bool = False) -> None:
+        """PUT a new value, or DELETE the key."""
+        value = secrets.token_hex(6) if method == "PUT" else None
+        result: Result = "ok"
+        etag, start, self._attempts = None, time.monotonic(), 1
+        try:
+            call = (
+                self.client.put(key, value, ack=ack, if_absent=if_absent) if value else self.client.delete(key, ack=ack)
+            )
+            etag = (await call).version
+        except ConditionFailedError:
+            result = "condition-failed"
+        except UnavailableError as error:
+            result = error.outcome
+        write = Write(
+            key=key,
+            start=start,
+            end=time.monotonic(),
+            value=value,
+            result=result,
+            accepted=ack == "accepted",
+            condition="absent" if if_absent else None,
+            etag=etag,
+            note=f"{_RETRIED}{self._attempts}",
+        )
+        self._history.append(write)
+
+
+def count_retries(operation: Operation) -> int:
+    """Return how often the real client has repeated a write."""
+    return int(operation.note.removeprefix(_RETRIED)) - 1 if operation.note.startswith(_RETRIED) else 0
+
+
+def add_earlier_attempts(history: Sequence[Operation]) -> list[Operation]:
+    """Return a history for the checker, in which each attempt of an unconditional call is a write of its own.
+
+    Each of them may be applied. One whose ETag was read gets its own value, and must take effect before its call
+    returns: an attempt that lands later is a violation. The others can only explain a condition or a missing key, and
+    count as unknown.
+    """
+    retried = [
+        write
+        for write in history
+        if isinstance(write, Write) and count_retries(write) and not write.condition and write.result != "not-applied"
+    ]
+    puts = {write.value: write for write in retried if write.value is not None}
+    attempts: dict[object, Operation] = {
+        (index, retry): replace(
+            write,
+            value=None if write.value is None else f"{write.value}#{retry}",
+            result="unknown",
+            etag=None,
+            note="unseen attempt",
+        )
+        for index, write in enumerate(retried)
+        for retry in range(count_retries(write))
+    }
+    operations = list(history)
+    for index, read in enumerate(history):
+        if isinstance(read, Read) and (put := puts.get(read.value)) and read.etag != put.etag:
+            value = f"{read.value}@{read.etag}"
+            attempts[value] = replace(put, value=value, etag=read.etag, note="earlier attempt")
+            operations[index] = replace(read, value=value)
+    return [*operations, *attempts.values()]

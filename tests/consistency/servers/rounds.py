@@ -2,7 +2,7 @@
 
 Writers share two keys and move on to new ones after a few writes, because further writes would hide a lost write or a
 stale entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` run
-beside them.
+beside them. During a fault, the real client also writes through NGINX, with its retries.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Final
 
 from kvcore.testing.waiting import eventually
 from tests.consistency.checker import Operation, ReadMode, Write
-from tests.consistency.servers.clients import NO_CACHE, Recorder
+from tests.consistency.servers.clients import NO_CACHE, Recorder, RetryingRecorder, add_earlier_attempts
 from tests.consistency.servers.transactions import send_transaction
 from tests.consistency.transactions import TransactionClient, record_transaction
 from tests.consistency.workloads import WORKLOADS, Workload
@@ -32,6 +32,7 @@ MAX_STALENESS_S: Final = 5.0
 
 _WRITERS_PER_NODE: Final = 3
 _CLIENTS_PER_WORKLOAD: Final = 3
+_RETRYING_WRITERS: Final = 4
 _TICK_S: Final = 0.1
 _WRITE_WINDOW_S: Final = 0.2
 _READ_WINDOW_S: Final = 2 * MAX_STALENESS_S
@@ -50,12 +51,13 @@ class Round:
         violations: What the workloads have found, after `record`.
     """
 
-    def __init__(self, urls: Sequence[str], random: Random) -> None:
+    def __init__(self, urls: Sequence[str], proxy_url: str, random: Random) -> None:
         self.transactions = TransactionClient(
             partial(send_transaction, urls, Random(random.random())), Random(random.random()), time.monotonic
         )
         self.violations: list[str] = []
         self._urls = urls
+        self._proxy_url = proxy_url
         self._random = random
         self._name = f"consistency/{secrets.token_hex(4)}"
         self._history: list[Operation] = []
@@ -72,6 +74,8 @@ class Round:
         async with asyncio.TaskGroup() as group:
             for workload in workloads * _CLIENTS_PER_WORKLOAD:
                 group.create_task(self._run_workload(workload))
+            for _ in range(_RETRYING_WRITERS if fault else 0):
+                group.create_task(self._write_with_retries())
             for node in nodes:
                 for _ in range(_WRITERS_PER_NODE):
                     group.create_task(self._repeat(node, self._write))
@@ -89,7 +93,7 @@ class Round:
         for workload in workloads:
             self.violations += await workload.violations()
         self.violations += self.transactions.violations
-        return self._history
+        return add_earlier_attempts(self._history)
 
     def longest_outage_s(self, *, since: float = 0.0) -> float:
         """Return the longest time in which no node acknowledged a stored write, from a monotonic time on."""
@@ -137,6 +141,18 @@ class Round:
         elif (read := await client.read(key, "cached")) and read.value is not None:
             await client.write(method, key, condition="match", etag=read.etag)
         await client.read(key, "cached" if random.random() < 0.6 else "no-cache")
+
+    async def _write_with_retries(self) -> None:
+        """Write a key twice in a row. An attempt of the first call that lands late undoes the second."""
+        random, recorder = Random(self._random.random()), RetryingRecorder(self._proxy_url, self._history)
+        async with recorder.client:
+            while not self._stopped:
+                await _wait_for_tick(random)
+                key = random.choice(self._keys()[1])
+                if random.random() < 0.2:
+                    await recorder.write("PUT", key, ack="stored", if_absent=True)
+                for method in ("PUT", random.choice(["PUT", "PUT", "DELETE"])):
+                    await recorder.write(method, key, ack="stored" if random.random() < 0.5 else "accepted")
 
     async def _read(self, mode: ReadMode, client: Recorder, random: Random) -> None:
         _, keys = self._keys(ago_s=_READ_WINDOW_S * random.random() ** 2)

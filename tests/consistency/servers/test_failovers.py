@@ -46,7 +46,7 @@ async def test_with_a_failover(
 ) -> None:
     """No guarantee is broken, and the service is healthy afterwards."""
     former = replicated.postgres.primary
-    load = Round(replicated.urls, Random(seed))
+    load = Round(replicated.urls, replicated.proxy.url, Random(seed))
     history = await load.record(partial(inject, replicated, make, Counter[str](), duration_s=MAX_STALENESS_S))
     assert replicated.postgres.primary is not former
     assert check(history, faults=True, max_staleness_s=MAX_STALENESS_S).violations + load.violations == []

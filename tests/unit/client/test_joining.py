@@ -192,7 +192,7 @@ async def test_a_write_waits_for_the_batch_of_a_cancelled_write_of_its_key() -> 
     await gather(cancelled)
     later = asyncio.gather(client.put("a", 2), client.put("a", bytes(100_000)))
     assert await client.get("c")
-    assert await client.put("c", 1)
+    await client.put("c", 1)
     assert node.requests == [["a", "b"]]
     node.is_released.set()
     await asyncio.gather(other, later)
