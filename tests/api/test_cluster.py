@@ -6,10 +6,12 @@ import json
 from pathlib import Path
 
 import httpx
+import pytest
 from typer.testing import CliRunner
 
-from deploy.servers.nodes import running_node
+from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.cli._app import app
+from kvcore.client import Client
 
 
 def test_addresses_need_the_scope_admin_and_figures_do_not(tmp_path: Path) -> None:
@@ -36,3 +38,10 @@ def test_addresses_need_the_scope_admin_and_figures_do_not(tmp_path: Path) -> No
         ["cache", "embedded", "-"],
         ["store", "embedded", "-"],
     ]
+
+
+def test_the_view_shows_the_wrappers_of_the_store(embedded: NodeProcess, pytestconfig: pytest.Config) -> None:
+    """This also proves that the option `--encrypted` takes effect."""
+    with Client(embedded.url) as client:
+        (process,) = client.admin.cluster().processes
+    assert list(process.store_wrappers) == (["encryption"] if pytestconfig.getoption("--encrypted") else [])

@@ -6,7 +6,8 @@ import inspect
 import zlib
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from types import SimpleNamespace
+from pathlib import Path
+from types import ModuleType, SimpleNamespace
 from typing import Any, ClassVar, get_overloads, get_type_hints
 from unittest.mock import create_autospec
 
@@ -16,11 +17,12 @@ from msgspec.structs import replace
 from kvcore.backends import BackendFactory, Capability, KeyRange, Store, StoreWrapper, require
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result, iter_wrappers, strip_labels
 from kvcore.config import resolve_mapping
-from kvcore.errors import PluginError
+from kvcore.errors import PluginError, UnreadableValueError, unwrap
 from kvcore.hookspecs import hookimpl
 from kvcore.model import JSON, Entry
 from kvcore.node.admin.doctor import examine
 from kvcore.node.runtime import open_node, open_worker
+from kvcore.node.service import Patch
 from kvcore.registry import PluginRegistry, load_plugins
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
@@ -171,3 +173,23 @@ async def test_the_doctor_reports_a_broken_wrapper() -> None:
     assert [finding.level for section in sections if section.tier == "store" for finding in section.findings] == [
         "error"
     ]
+
+
+async def test_a_node_with_the_wrapper_of_the_guide_fails_only_a_damaged_value() -> None:
+    """A read in the same call works, and a patch leaves the value as it is."""
+    guide = (Path(__file__).parents[2] / "docs/plugins.md").read_text(encoding="utf-8")
+    module = ModuleType("kvcore_compression")
+    exec(guide.partition("# kvcore_compression.py")[2].partition("```")[0], vars(module))  # noqa: S102 - our own text
+    plugins = load_plugins(extra=[("compression", module)])
+    async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node:
+        (store,) = iter_wrappers(node.service.store)
+        damaged = Entry(version(1), b"damaged", f"@zlib:1 {JSON}")
+        await commit_entries(store, {"good": ENTRY})
+        await commit_entries(store.inner, {"bad": damaged})
+        bad, good = await node.service.read(["bad", "good"])
+        patched = await node.service.patch([Patch("bad", increment=1), Patch("bad", ttl_s=1)])
+        assert [type(result) for result in (bad, *patched)] == [UnreadableValueError] * 3
+        assert unwrap(good).entry == ENTRY
+        stored_bad, stored_good = await store.inner.get(["bad", "good"])
+        assert stored_bad == damaged
+        assert stored_good == Entry(ENTRY.version, zlib.compress(ENTRY.value or b""), f"@zlib:500 {JSON}")
