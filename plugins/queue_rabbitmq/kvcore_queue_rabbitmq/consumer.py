@@ -30,6 +30,11 @@ logger = logging.getLogger(__name__)
 
 _PREFETCH: Final = 64
 """How many messages a consumer holds: enough to receive more while it works, few enough for its memory."""
+_SMALL_DELIVERY_INTERVAL_S: Final = 0.01
+"""The least time from a small delivery to the next one, in which more writes arrive.
+
+Each delivery costs a commit in the store and one in RabbitMQ. Without this, a steady trickle would pay both per write.
+"""
 _SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
 _REPLY_TIMEOUT_S: Final = 1.0
@@ -118,6 +123,7 @@ class RabbitConsumer:
         self._received: deque[IncomingMessage] = deque()
         self._ready: deque[MutationRef] = deque()
         self._changed = asyncio.Event()
+        self._next_delivery_at = 0.0
         self._failure_reason = ""
 
     async def subscribe(self) -> None:
@@ -179,18 +185,26 @@ class RabbitConsumer:
         return self
 
     async def __anext__(self) -> RabbitDelivery:
+        if (wait_s := self._next_delivery_at - time.monotonic()) > 0:
+            await asyncio.sleep(wait_s)  # see `_SMALL_DELIVERY_INTERVAL_S`
         while True:
             self.check()
             while self._received:
                 await self._unpack(self._received.popleft())
             if self._ready:
-                return RabbitDelivery(self, [self._ready.popleft() for _ in range(min(self._limit, len(self._ready)))])
+                return self._take_delivery()
             self._changed.clear()
             try:
                 async with asyncio.timeout(self._idle_s):
                     await self._changed.wait()
             except TimeoutError:
                 await self.subscribe()
+
+    def _take_delivery(self) -> RabbitDelivery:
+        count = min(self._limit, len(self._ready))
+        if count < min(self._limit, _PREFETCH) // 4:  # a backlog gives larger deliveries, and must not wait
+            self._next_delivery_at = time.monotonic() + _SMALL_DELIVERY_INTERVAL_S
+        return RabbitDelivery(self, [self._ready.popleft() for _ in range(count)])
 
     async def _on_message(self, raw_message: DeliveredMessage) -> None:
         message = IncomingMessage(raw_message)

@@ -65,6 +65,21 @@ async def test_a_message_is_acknowledged_when_all_its_parts_are_settled(queue: R
     assert (await queue.stats()).waiting["writes"] == 0
 
 
+@pytest.mark.parametrize(("count", "waits"), [(15, True), (16, False)])
+async def test_only_a_small_delivery_delays_the_next_one(
+    queue: RabbitQueue, monkeypatch: pytest.MonkeyPatch, count: int, waits: bool
+) -> None:
+    """Writes that trickle in then share their commits, and a backlog drains at full speed."""
+    interval_s = 0.3 if waits else 600
+    monkeypatch.setattr("kvcore_queue_rabbitmq.consumer._SMALL_DELIVERY_INTERVAL_S", interval_s)
+    async with queue.consume("writes", 100) as deliveries:
+        started_at = time.monotonic()
+        for _ in range(2):
+            await queue.publish("writes", mutations(count))
+            await (await next_delivery(deliveries)).settle([APPLIED] * count)
+        assert (time.monotonic() - started_at > interval_s - 0.01) is waits
+
+
 async def test_consumes_writes_whose_sender_is_gone(
     queue: RabbitQueue, settings: RabbitSettings, channel: AbstractChannel
 ) -> None:
