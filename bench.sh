@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs the benchmark. See docs/performance.md.
-#   ./bench.sh                    all parts, in about 25 minutes
+#   ./bench.sh                    all parts, in about 30 minutes
 #   ./bench.sh goals              one part
 #   ./bench.sh report --publish   copy the saved results to docs/
 #   ./bench.sh --help             all parts and options

@@ -19,7 +19,7 @@ from typing import Final
 
 import msgspec
 
-from bench import changes, clients, comparisons, goals, guard, report, transactions
+from bench import applications, changes, clients, comparisons, goals, guard, queueing, report, transactions
 from bench.context import BenchContext, progress
 from bench.measure import Sample
 from bench.results import FIGURES, Result, format_label, format_number
@@ -32,8 +32,10 @@ _PARTS: Final[dict[str, Callable[[BenchContext, ExitStack, range], Iterator[Samp
     "ycsb": comparisons.ycsb,
     "connections": comparisons.connections,
     "writes": comparisons.writes,
+    "queue": queueing.queue,
     "transactions": transactions.transactions,
     "clients": clients.clients,
+    "applications": applications.applications,
     "stores": comparisons.stores,
     "changes": changes.changes,
     "values": comparisons.values,  # last, because it leaves the backends with much to clean up
@@ -74,7 +76,7 @@ def _parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
-    add("--runs", type=int, help="repetitions (default: 3 for goals, systems and clients, otherwise 1)")
+    add("--runs", type=int, help="repetitions (default: 3 for systems and parts with goals, otherwise 1)")
     add("--seconds", type=int, help="length of each measurement (default: 2)")
     add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
@@ -96,7 +98,7 @@ def _guard(options: argparse.Namespace) -> bool:
 
 
 def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> bool:
-    runs = options.runs or (3 if part in ("goals", "systems", "clients") and not context.quick else 1)
+    runs = options.runs or (3 if part in ("systems", *report.GOALS) and not context.quick else 1)
     started_at, completed = time.monotonic(), True
     samples: list[Sample] = []
     context.skipped.clear()

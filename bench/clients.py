@@ -46,7 +46,7 @@ GOALS: Final = (
     *(Goal(case, "ratio", 0.8) for case in (_ONE_CONNECTION, _NOT_MODIFIED, _MODIFIED, _MIN_VERSION, _TRACED)),
 )
 
-_KEYS: Final = [make_key(number) for number in range(HOT_KEYS)]
+KEYS: Final = [make_key(number) for number in range(HOT_KEYS)]
 _VALUE: Final = make_value().encode()
 _CURRENT, _OUTDATED = "0190000000000000", "0180000000000000"
 """The beginnings of versions. The number of the key follows, so wrk can send another version with each request."""
@@ -66,7 +66,7 @@ def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sa
         yield from _proxy_cases(context, stack, production, runs)
 
 
-def _compare(
+def compare(
     system: System, runs: range, reference: Load, cases: Mapping[str, Load], figure: str = "per_s"
 ) -> Iterator[Sample]:
     """Let the reference and the cases take turns. Divide each case by the mean of the reference before and after."""
@@ -105,12 +105,12 @@ def _node_cases(context: BenchContext, stack: ExitStack, node: Embedded, runs: r
         return request("GET", f"/kv?key={key}&min_version={_version(_CURRENT, key)}&wait=500")
 
     alone = partial(full_load, connections=1)
-    yield from _compare(node, runs, partial(alone, empty, empty.get), {_ONE_CONNECTION: partial(alone, node, node.get)})
+    yield from compare(node, runs, partial(alone, empty, empty.get), {_ONE_CONNECTION: partial(alone, node, node.get)})
     plain = partial(full_load, node, node.get)
     cases = {_NOT_MODIFIED: partial(conditional, _CURRENT, 304), _MODIFIED: partial(conditional, _OUTDATED, 200)}
-    yield from _compare(node, runs, plain, cases)
+    yield from compare(node, runs, plain, cases)
     cases = {_MIN_VERSION: partial(full_load, node, get_version), _TRACED: partial(full_load, traced, traced.get)}
-    yield from _compare(node, runs, plain, cases)
+    yield from compare(node, runs, plain, cases)
     wait_until(lambda: collector.exports > 0, timeout_s=10, what="the node has exported spans")
 
 
@@ -120,9 +120,9 @@ def _version(prefix: str, key: str) -> str:
 
 def _restore_keys(node: Embedded) -> None:
     """Write the keys with known versions, and read them into the cache."""
-    entries = [{"key": key, "value": json.loads(_VALUE), "version": _version(_CURRENT, key)} for key in _KEYS]
+    entries = [{"key": key, "value": json.loads(_VALUE), "version": _version(_CURRENT, key)} for key in KEYS]
     run_load(node.port, [send(request("POST", "/admin/restore", json.dumps({"entries": entries})))], connections=1)
-    if (loaded := run_load(node.port, (send(node.get(key)) for key in _KEYS)).succeeded) != HOT_KEYS:
+    if (loaded := run_load(node.port, (send(node.get(key)) for key in KEYS)).succeeded) != HOT_KEYS:
         raise ServerError(f"{node.name} returned only {loaded} of {HOT_KEYS} values")
 
 
@@ -163,16 +163,16 @@ class _ExportHandler(BaseHTTPRequestHandler):
 def _client_cases(context: BenchContext, stack: ExitStack, node: Embedded, runs: range) -> Iterator[Sample]:
     url, seconds = f"http://{node.server.address}", context.seconds / 2
     client, bare = stack.enter_context(Client(url)), stack.enter_context(httpx.Client(trust_env=False))
-    reference = partial(_run_sync, lambda key: bare.get(f"{url}/kv/{key}").raise_for_status(), seconds)
-    yield from _compare(node, runs, reference, {_CPU: partial(_run_sync, client.get, seconds)}, "cpu_us")
+    reference = partial(run_sync, lambda key: bare.get(f"{url}/kv/{key}").raise_for_status(), seconds)
+    yield from compare(node, runs, reference, {_CPU: partial(run_sync, client.get, seconds)}, "cpu_us")
     try:
-        redis_url = _fill_redis(context)
+        redis_url = fill_redis(context)
     except MissingServerError as error:
         context.skip("redis-py", error)
         return
-    reference = partial(_run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
-    yield from _compare(
-        node, runs, reference, {_ASYNC: partial(_run_async, partial(AsyncClient, url), _get, context.seconds)}
+    reference = partial(run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
+    yield from compare(
+        node, runs, reference, {_ASYNC: partial(run_async, partial(AsyncClient, url), _get, context.seconds)}
     )
 
 
@@ -191,7 +191,7 @@ def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs
         return
     context.versions.add(proxy.version)
     node.load(HOT_KEYS)
-    redis_url, seconds = _fill_redis(context), context.seconds / 2
+    redis_url, seconds = fill_redis(context), context.seconds / 2
     client = stack.enter_context(Client(proxy.url, token=node.token))
     direct = stack.enter_context(redis.Redis.from_url(redis_url))
     open_client = partial(AsyncClient, proxy.url, token=node.token)
@@ -203,21 +203,21 @@ def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs
         return sample
 
     for case, reference, load in (
-        ("Client.get", partial(_run_sync, direct.get), partial(_run_sync, client.get)),
-        ("Client.put", partial(_run_sync, partial(_set, direct)), partial(_run_sync, partial(_put, client))),
-        ("AsyncClient.get, 64 tasks", partial(_run_async, open_redis, _get), partial(_run_async, open_client, _get)),
-        ("AsyncClient.put, 64 tasks", partial(_run_async, open_redis, _set), partial(_run_async, open_client, _put)),
+        ("Client.get", partial(run_sync, direct.get), partial(run_sync, client.get)),
+        ("Client.put", partial(run_sync, partial(_set, direct)), partial(run_sync, partial(_put, client))),
+        ("AsyncClient.get, 64 tasks", partial(run_async, open_redis, _get), partial(run_async, open_client, _get)),
+        ("AsyncClient.put, 64 tasks", partial(run_async, open_redis, _set), partial(run_async, open_client, _put)),
     ):
         cases = {f"{case}, NGINX ÷ redis-py": partial(then_drain, partial(load, seconds))}
-        yield from _compare(node, runs, partial(reference, seconds), cases)
+        yield from compare(node, runs, partial(reference, seconds), cases)
 
 
-def _fill_redis(context: BenchContext) -> str:
+def fill_redis(context: BenchContext) -> str:
     """Write the keys to a database of the Redis master that kvcore does not use, and return its URL."""
     servers = context.backends.redis
     url = f"redis://:{servers.password}@{servers.master.address}/3"
     with redis.Redis.from_url(url) as connection:
-        connection.mset(dict.fromkeys(_KEYS, _VALUE))
+        connection.mset(dict.fromkeys(KEYS, _VALUE))
     context.versions.add(f"redis-py {redis.__version__}")
     return url
 
@@ -240,7 +240,7 @@ class _Tally:
     def __init__(self, seconds: float) -> None:
         gc.collect()  # a full collection of the benchmark's own objects would count for one of the turns
         self.succeeded = self.calls = 0
-        self._keys = cycle(_KEYS)
+        self._keys = cycle(KEYS)
         self._started_at, self._cpu_s = time.perf_counter(), time.process_time()
         self._deadline_at = self._started_at + seconds
 
@@ -259,9 +259,9 @@ class _Tally:
         return Sample(figures, self.calls - self.succeeded)
 
 
-def _run_sync(call: Callable[[str], object], seconds: float) -> Sample:
+def run_sync(call: Callable[[str], object], seconds: float) -> Sample:
     """Make one call after the other."""
-    call(_KEYS[0])  # connects
+    call(KEYS[0])  # connects
     tally = _Tally(seconds)
     while key := tally.next_key():
         try:
@@ -271,7 +271,7 @@ def _run_sync(call: Callable[[str], object], seconds: float) -> Sample:
     return tally.to_sample()
 
 
-def _run_async(
+def run_async(
     open_client: Callable[[], AbstractAsyncContextManager[Any]],
     call: Callable[[Any, str], Awaitable[object]],
     seconds: float,
@@ -288,7 +288,7 @@ def _run_async(
 
     async def run() -> Sample:
         async with open_client() as client:
-            await asyncio.gather(*(call(client, key) for key in _KEYS[:CONNECTIONS]))  # connects
+            await asyncio.gather(*(call(client, key) for key in KEYS[:CONNECTIONS]))  # connects
             tally = _Tally(seconds)
             await asyncio.gather(*(work(client, tally) for _ in range(CONNECTIONS)))
             return tally.to_sample()

@@ -8,11 +8,13 @@ from typing import Final
 
 import msgspec
 
-from bench import clients, goals
+from bench import applications, clients, goals
 from bench.charts import draw
 from bench.results import AXES, FIGURES, Result, format_label, format_number
 
-_GOALS: Final = {"goals": goals.GOALS, "clients": clients.GOALS}
+GOALS: Final = {"goals": goals.GOALS, "clients": clients.GOALS, "applications": applications.GOALS}
+_KINDS: Final = {"changes": ("keys_per_s", "p50_ms", "cpu_percent"), "queue": ("per_s", "success_percent")}
+"""The parts whose measurements share no figure, with a figure of each kind."""
 
 
 def save(result: Result, folder: Path) -> None:
@@ -55,9 +57,9 @@ def _summary(result: Result) -> str:
 
 def table(result: Result) -> str:
     """Return the table of a part and its notes. Columns are aligned for terminals."""
-    tables = [_goal_rows(result, goals.GOALS)] if result.part == "goals" else [*map(_comparison_rows, _split(result))]
-    if result.part == "clients":
-        tables.insert(0, _goal_rows(result, clients.GOALS))
+    tables = [] if result.part == "goals" else [*map(_comparison_rows, _split(result))]
+    if result.part in GOALS:
+        tables.insert(0, _goal_rows(result, GOALS[result.part]))
     lines = [line for rows in tables for line in (*_align_columns(rows), "")]
     notes = [result.environment, *(f"Skipped {reason}" for reason in result.skipped)]
     if result.quick:
@@ -67,13 +69,10 @@ def table(result: Result) -> str:
 
 
 def _split(result: Result) -> list[Result]:
-    """Provide each kind of measurement of the change feed its own table, because they share no figure."""
-    if result.part != "changes":
+    """Give each kind of measurement its own table."""
+    if result.part not in _KINDS:
         return [result]
-    kinds = (
-        [sample for sample in result.samples if name in sample.figures]
-        for name in ("keys_per_s", "p50_ms", "cpu_percent")
-    )
+    kinds = ([sample for sample in result.samples if name in sample.figures] for name in _KINDS[result.part])
     return [msgspec.structs.replace(result, samples=samples) for samples in kinds]
 
 
@@ -86,13 +85,13 @@ def _align_columns(rows: list[list[str]]) -> list[str]:
 def _section(result: Result, folder: Path, link: str) -> str:
     """Return the chart of a part, if it has one, and its table, which is folded."""
     summary = f"Table and notes ({sum(sample.errors for sample in result.samples):,} errors)"
-    if part_goals := _GOALS.get(result.part):
+    if part_goals := GOALS.get(result.part):
         statuses = [
             goal.evaluate([sample for sample in result.samples if sample.case == goal.case]) for goal in part_goals
         ]
         summary = f"{statuses.count('met')} of {len(statuses)} goals are met. {summary}"
     details = f"<details><summary>{summary}</summary>\n\n{table(result)}\n</details>\n"
-    if result.part in ("goals", "writes", "transactions", "clients", "changes") or not result.samples:
+    if result.part in (*GOALS, *_KINDS, "writes", "transactions") or not result.samples:
         return details
     draw(result, folder / f"{result.part}.svg")
     return f"![Chart of the table below]({link}/{result.part}.svg)\n\n{details}"

@@ -21,6 +21,8 @@ FIGURES: Final = {
     "p50_ms": "p50 ms",
     "p99_ms": "p99 ms",
     "p99.9_ms": "p99.9 ms",
+    "success_percent": "succeeded %",
+    "drain_s": "s to drain",
     "keys_per_s": "keys/s",
     "cost_percent": "cost %",
     "cost_p25_percent": "p25 of cost",
@@ -31,7 +33,13 @@ FIGURES: Final = {
     "cpu_growth_percent": "CPU growth %",
     "memory_growth_mb": "memory growth MB",
 }
-AXES: Final = {"values": "value bytes", "connections": "connections", "writes": "connections", "stores": "keys"}
+AXES: Final = {
+    "values": "value bytes",
+    "connections": "connections",
+    "writes": "connections",
+    "stores": "keys",
+    "queue": "ms away",
+}
 
 
 class Result(msgspec.Struct):

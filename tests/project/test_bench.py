@@ -109,7 +109,8 @@ def test_the_page_takes_every_part_and_sums_up_the_systems(tmp_path: Path) -> No
     """docs/performance.md has the markers of all parts. Only its summary is not folded."""
     page = tmp_path / "performance.md"
     page.write_bytes((Path(__file__).parents[2] / "docs" / page.name).read_bytes())
-    parts = ("goals", "ycsb", "values", "writes", "connections", "transactions", "clients", "stores", "changes")
+    parts = ["goals", "ycsb", "values", "writes", "connections", "transactions", "clients", "stores", "changes"]
+    parts += ["applications", "queue"]
     systems = Result("systems", "here", False, [], [Sample({"per_s": 4321}, system="etcd", case="PUT")])
     report.publish([systems, *(Result(part, "here", False, [], []) for part in parts)], page)
     unfolded = re.sub(r"<details>.*?</details>", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
