@@ -131,6 +131,9 @@ class _BaseClient(Generic[Pool]):
             clock=clock,
         )
 
+    def _read_page(self, watch: Watch) -> Steps[ChangePage]:
+        return watch.next_page() if self._near_cache is None else self._near_cache.track_page(watch.next_page())
+
     def _start_steps(self, steps: Steps[None]) -> None:
         """Run steps in the background, until they end or the client is closed."""
         raise NotImplementedError
@@ -311,7 +314,7 @@ class Client(_BaseClient[Connections]):
         """
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
         while True:
-            yield self._run_steps(watch.next_page())
+            yield self._run_steps(self._read_page(watch))
 
     def lock(self, name: str, *, ttl_s: float = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> Lock:
         """Return a lock on the key `name`, for one `with` block.
@@ -454,7 +457,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
         """Yield pages of changes, without end. See `Client.watch_pages`."""
         watch = Watch(self._retries, prefix, after, values=values, wait_s=wait_s, on_retry=on_retry)
         while True:
-            yield await self._run_steps(watch.next_page())
+            yield await self._run_steps(self._read_page(watch))
 
     def lock(self, name: str, *, ttl_s: float = DEFAULT_LOCK_TTL_S, timeout_s: float | None = None) -> AsyncLock:
         """Return a lock for one `async with` block. See `Client.lock`."""

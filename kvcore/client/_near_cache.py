@@ -20,12 +20,13 @@ from kvcore.client._retry import Attempt, Retries, Steps, Wait, backoff_s
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import CursorExpiredError, KvcoreError, UnavailableError, VersionNotReachedError
 from kvcore.wire.changes import NOW, ChangePage
-from kvcore.wire.keys import ListedKey
+from kvcore.wire.keys import KeyPage, ListedKey
 from kvcore.wire.kv import Value
 
 __all__ = ("NearCache", "NearCacheStats")
 
 T = TypeVar("T")
+Page = TypeVar("Page", bound=ChangePage | KeyPage)
 
 _POLL_WAIT_S: Final = 1
 _POLL: Final = Retries(try_timeout_s=3.0, deadline_s=10.0, max_delay_s=2.0)
@@ -230,6 +231,15 @@ class NearCache:
                 memory.raise_floor(key, Floor(result.version, is_stored=from_store or not isinstance(operation, Get)))
             else:  # a miss, a failed condition, or a write that may have happened
                 memory.invalidate(key)
+
+    def track_page(self, steps: Steps[Page]) -> Steps[Page]:
+        """Read a page of changes or keys, and let later reads see them.
+
+        A watcher often hears of a change before the follower does. If it then read the old value, it would keep it.
+        """
+        page = yield from steps
+        self._memory.get().apply_changes(page.changes if isinstance(page, ChangePage) else page.items)
+        return page
 
     def overlaps(self, prefix: str) -> bool:
         """Return True if a key with this prefix can be in the near cache."""

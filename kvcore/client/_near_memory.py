@@ -23,6 +23,7 @@ from typing import Final
 import msgspec
 
 from kvcore.wire.changes import NOW, Change, ChangePage
+from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
 __all__ = ("FRESH_S", "MAX_AGE_S", "Fill", "Floor", "NearEntry", "NearMemory", "PrefixFeed", "get_expiry_unix_s")
@@ -257,23 +258,28 @@ class NearMemory:
     def apply_page(self, feed: PrefixFeed, page: ChangePage, sent_at: float, sent_at_unix_s: float) -> None:
         """Handle the response to a poll that was sent at this time."""
         with self.lock:
-            for change in page.changes:
-                self._apply_change(change)
+            self.apply_changes(page.changes)
             feed.cursor = page.cursor
             if not page.more:
                 feed.confirm(sent_at, sent_at_unix_s)
 
-    def _apply_change(self, change: Change) -> None:
-        key = change.key
+    def apply_changes(self, changes: Iterable[Change | ListedKey]) -> None:
+        """Handle what the store has reported about keys. They may come in any order, and more than once."""
+        with self.lock:
+            for change in changes:
+                self._apply_change(change)
+
+    def _apply_change(self, change: Change | ListedKey) -> None:
+        key, is_deleted = change.key, isinstance(change, Change) and change.deleted
         floor, entry = self.get_floor(key), self.entries.get(key)
         if entry is None and floor is _NO_FLOOR and key not in self._fills:
             return
         # The fill after a write is often faster than the feed. An expiry has the version of its value.
-        if entry is None or (entry.value and entry.value.version) != (None if change.deleted else change.version):
+        if entry is None or (entry.value and entry.value.version) != (None if is_deleted else change.version):
             self.invalidate(key)
         # A change that creates the key may be older than a 404.
-        if change.version >= floor.version and (change.deleted or not floor.is_missing):
-            self._set_floor(key, Floor(change.version, is_missing=change.deleted))
+        if change.version >= floor.version and (is_deleted or not floor.is_missing):
+            self._set_floor(key, Floor(change.version, is_missing=is_deleted))
 
     def reset(self, feed: PrefixFeed) -> None:
         """Drop all that depends on a feed, and start it again at its end."""

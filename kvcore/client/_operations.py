@@ -433,7 +433,8 @@ class Operations:
             cursor=cursor,
             values="true" if values else None,
         )
-        return self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=json_parser(KeyPage)))
+        steps = self._retrier.run(Call(method="GET", target=f"/keys{query}", parse=json_parser(KeyPage)))
+        return steps if self._near_cache is None else self._near_cache.track_page(steps)
 
     def delete_prefix(
         self, prefix: str, *, ack: Ack | None = None, progress: Callable[[int], object] | None = None
@@ -473,7 +474,8 @@ class Operations:
             CursorExpiredError: the feed cannot continue without a gap. Start again from "beginning".
         """
         call = build_changes_call(prefix, after, values=values, wait_s=wait_s, limit=limit)
-        return self._retrier.run(call, self._retrier.begin(call, extra_s=call.wait_s))
+        steps = self._retrier.run(call, self._retrier.begin(call, extra_s=call.wait_s))
+        return steps if self._near_cache is None else self._near_cache.track_page(steps)
 
     # --- the node -----------------------------------------------------------------------------------------------------
 

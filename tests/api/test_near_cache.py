@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import free_port
@@ -20,6 +21,7 @@ from deploy.servers.process import wait_until
 from kvcore.auth.tokens import new_token
 from kvcore.client import AsyncClient, Client, Delete, Increment, NearCacheStats, Put, _near_cache
 from kvcore.client._aiohttp import AiohttpTransport
+from kvcore.client._near_memory import NearMemory
 from kvcore.client._urllib3 import Urllib3Transport
 from kvcore.contrib.django import KvcoreCache
 from kvcore.contrib.litestar import KvcoreStore
@@ -126,6 +128,28 @@ def test_it_never_goes_back_behind_another_read(near: Client, other: Client, key
     assert value is not None
     assert value.json() == read(near, key) == 5
     assert near.get(key, if_none_match=value.version) == value.version
+
+
+@pytest.mark.parametrize("method", ["watch", "changes", "page"])
+def test_it_never_goes_back_behind_a_page(
+    near: Client, other: Client, key: str, method: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A watcher that reads the changed key must get the new value, even if the follower is slower."""
+    apply_page = NearMemory.apply_page
+    monkeypatch.setattr(
+        NearMemory, "apply_page", lambda self, feed, page, *at: apply_page(self, feed, replace(page, changes=[]), *at)
+    )
+    other.put(key, 1, ack="stored")
+    wait_for_hit(near, key, 1)
+    cursor = other.changes(key).cursor
+    other.put(key, 2, ack="stored")
+    if method == "watch":
+        next(near.watch(key, after=cursor))
+    elif method == "changes":
+        near.changes(key, after=cursor, wait_s=20)
+    else:
+        near.page(key)
+    assert read(near, key) == 2
 
 
 def test_it_stays_within_its_size(node: Endpoint, other: Client, key: str) -> None:
