@@ -171,6 +171,8 @@ class AsyncDispatcher:
 
         self._tasks.add(task := self._loop.create_task(run(), name=name))
         task.add_done_callback(self._tasks.discard)
+        # After `run_until_complete`, the loop may never run again. asyncio would report the task as an error.
+        task._log_destroy_pending = False  # type: ignore[attr-defined]  # noqa: SLF001 - there is no public way
 
     async def send(self, attempt: Attempt) -> object:
         """Return the reply to an attempt. See `Dispatcher.send`."""

@@ -46,7 +46,7 @@ class NearCacheStats(msgspec.Struct, frozen=True, kw_only=True):
     """The near cache of this process.
 
     `hits` and `misses` count the keys that were read from memory, and from a node. `keys` and `size_bytes` say what is
-    in memory. `is_following` is False while the change feed of a prefix is not followed, so that its keys have no hits.
+    in memory. `is_following` is True if some prefix is in use, and the change feed of each such prefix works.
     """
 
     hits: int = 0
@@ -101,12 +101,13 @@ class NearCache:
     def get_stats(self) -> NearCacheStats:
         """Return the counts of this process."""
         memory = self._memory.get()
+        used_feeds = [feed for feed in memory.feeds if feed.follower or feed.is_fresh()]
         return NearCacheStats(
             hits=memory.hits,
             misses=memory.misses,
             keys=len(memory.entries),
             size_bytes=memory.size_bytes,
-            is_following=all(feed.is_fresh() for feed in memory.feeds),
+            is_following=bool(used_feeds) and all(feed.is_fresh() for feed in used_feeds),
         )
 
     def close(self) -> None:
@@ -286,12 +287,12 @@ class NearCache:
                 except UnavailableError as error:
                     failures, wait_s = failures + 1, 0
                     delay_s = backoff_s(_POLL, failures, error.retry_after_s)
-                    has_warned = has_warned or (not feed.is_fresh() and _warn(feed, error))
+                    has_warned = has_warned or (not feed.is_fresh() and self._warn(feed, error))
                 except KvcoreError as error:
                     is_gap, wait_s = isinstance(error, CursorExpiredError) and feed.cursor != NOW, 0
                     memory.reset(feed)  # after a refusal too: the token may no longer read these keys
                     if not is_gap:
-                        delay_s, has_warned = _REFUSED_DELAY_S, has_warned or _warn(feed, error)
+                        delay_s, has_warned = _REFUSED_DELAY_S, has_warned or self._warn(feed, error)
                 if not first_poll.done():
                     first_poll.set_result(None)
                 if delay_s:
@@ -319,7 +320,7 @@ class NearCache:
                 memory.apply_page(feed, page, sent_at, sent_at_unix_s)
         return page
 
-
-def _warn(feed: PrefixFeed, error: KvcoreError) -> bool:
-    _logger.warning("The near cache of %r is off until the change feed works again: %s", feed.prefix, error)
-    return True
+    def _warn(self, feed: PrefixFeed, error: KvcoreError) -> bool:
+        if not self._is_closed:  # the last poll can outlast the client, and fail because the node stops next
+            _logger.warning("The near cache of %r is off until the change feed works again: %s", feed.prefix, error)
+        return True

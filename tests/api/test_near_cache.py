@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import multiprocessing
 import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,7 +27,13 @@ from kvcore.client._near_memory import NearMemory
 from kvcore.client._urllib3 import Urllib3Transport
 from kvcore.contrib.django import KvcoreCache
 from kvcore.contrib.litestar import KvcoreStore
-from kvcore.errors import ConditionFailedError, SettingsError, UnauthenticatedError, VersionNotReachedError
+from kvcore.errors import (
+    ConditionFailedError,
+    SettingsError,
+    UnauthenticatedError,
+    UnavailableError,
+    VersionNotReachedError,
+)
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
 from tests.support.poison_node import PoisonNode
@@ -236,6 +244,42 @@ def test_event_loops_take_turns(embedded: NodeProcess, key: str) -> None:
     asyncio.run(near.close())
 
 
+@pytest.mark.filterwarnings("ignore::ResourceWarning")  # a closed loop cannot close its sockets
+def test_a_loop_that_never_runs_again_logs_nothing(
+    embedded: NodeProcess, key: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its follower is still pending when it is deleted."""
+    near = AsyncClient(embedded.url, cache_prefixes=[key])
+    with closing(asyncio.new_event_loop()) as loop:
+        loop.run_until_complete(near.get(key))
+    asyncio.run(near.close())
+    del near, loop
+    gc.collect()
+    assert not caplog.records
+
+
+def test_a_closed_client_does_not_warn(
+    embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Its last poll fails if the node stops next."""
+    pollers, is_closed, send = [], threading.Event(), Urllib3Transport.send
+
+    def fail_later(transport: Any, call: Any, *limits: float) -> Any:
+        if not (call.is_long_poll and call.wait_s):
+            return send(transport, call, *limits)
+        pollers.append(threading.current_thread())
+        is_closed.wait(20)
+        raise UnavailableError("the node has stopped")
+
+    monkeypatch.setattr(Urllib3Transport, "send", fail_later)
+    with Client(embedded.url, cache_prefixes=[key]) as near:
+        near.get(key)
+        wait_until(lambda: bool(pollers), timeout_s=20, what="a poll waits")
+    is_closed.set()
+    pollers[-1].join()
+    assert not caplog.records
+
+
 @pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_forked_process_follows_the_feed_itself(near: Client, other: Client, key: str) -> None:
     """It has none of the entries of its parent, whose follower it lacks."""
@@ -356,6 +400,8 @@ async def test_the_litestar_option(embedded: NodeProcess) -> None:
     """A prefix names keys, or a child namespace."""
     store = KvcoreStore(embedded.url, namespace="near", cache_prefixes=["pages/"])
     async with store:
+        while not store.near_cache_stats().is_following:  # although one of its two feeds is not in use
+            await store.with_namespace("pages").get("a")
         while store.near_cache_stats().keys < 2:
             for child, name in ((store.with_namespace("pages"), "a"), (store, "pages/a"), (store, "other")):
                 await child.get(name)
