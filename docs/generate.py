@@ -96,8 +96,10 @@ Three things differ. Two keys are two keys, not a range. Only `keys` takes a pat
 And `set n 5` stores text: to start a counter, add `--json-value`.
 
 `kvctl list app/ | xargs kvctl delete` is safe with any key. `list` puts a key with spaces in quotes, which `xargs` removes.
-It escapes a leading hyphen, double quotes, backslashes and control characters. kvctl refuses such an escaped key, and exits with 2.
-To pass on every key exactly, use `kvctl list app/ --json | jq --raw-output0 .key | xargs -0 kvctl delete --`.
+It escapes a leading hyphen, double quotes, backslashes and control characters.
+Without its quotes, such a key is refused with the exit code 2.
+To pass on every key, keep the lines whole: `kvctl list app/ | xargs -d '\\n' kvctl delete`.
+Commands take a key in quotes as `list` prints it, also after `--`.
 Do not loop over `$(kvctl list)`: the shell splits keys at spaces.
 
 """

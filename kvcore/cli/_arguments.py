@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 from collections import deque
 from typing import Annotated, Any, Final
@@ -11,7 +12,7 @@ import typer
 from typer.core import TyperCommand
 
 from kvcore.cli._habits import OPTION_HINTS, refuse_host_option, translate_set_options
-from kvcore.cli._output import is_escaped_key
+from kvcore.cli._output import format_key, is_escaped_key, parse_key
 from kvcore.errors import copy_error
 from kvcore.secret import redact
 
@@ -56,8 +57,8 @@ def _refuse_escaped_keys(ctx: Any, keys: list[str]) -> None:
     """Fail if xargs or a shell has passed on the output of `list` in a form that names another key."""
     for key in filter(is_escaped_key, keys):
         ctx.fail(
-            f"{key!r} looks like a key that `kvctl list` has escaped. To get exact keys, use `list --json`."
-            " If it is the key itself, put -- before it."
+            f"{key!r} looks like a part of a key that `kvctl list` has quoted. Pass whole lines, as"
+            f" `xargs -d '\\n'` does. If it is the key itself, write it as {shlex.quote(format_key(key))}."
         )
 
 
@@ -65,7 +66,7 @@ class FreeTextCommand(TyperCommand):
     """A command whose arguments may begin with a hyphen, such as -5 or a PEM certificate.
 
     An unknown `--word` is refused, because it is probably a mistyped option. So is `-word` as one of several keys, or
-    as a key before a value. After `--` everything is text.
+    as a key before a value. After `--` everything is text. A key may be quoted as `list` prints it.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -73,15 +74,18 @@ class FreeTextCommand(TyperCommand):
         options, positionals, text = self._split(ctx, args)
         if options[-1:] == [_MISSING_VALUE]:
             return super().parse_args(ctx, options[:-1])  # which raises the error
+        max_keys = len(args) if self.name in ("get", "delete", "list", "watch") else 1
         if not ctx.resilient_parsing:
-            keys = positionals if self.name in ("get", "delete", "list", "watch") else positionals[:1]
-            _refuse_escaped_keys(ctx, keys)
+            keys = positionals[:max_keys]
+            # `delete -- $(kvctl list)` would delete each word of a key with spaces.
+            _refuse_escaped_keys(ctx, keys + text if self.name == "delete" else keys)
             if len(positionals) + len(text) > 1:
                 self._refuse_short_options(ctx, keys)
             if self.name == "put":
                 positionals, options = positionals[:2], options + translate_set_options(ctx, positionals[2:])
             self._refuse_repeated_options(ctx, options)
         positionals += text
+        positionals[:max_keys] = map(parse_key, positionals[:max_keys])
         try:
             return super().parse_args(ctx, [*options, "--", *positionals])
         except Exception as error:  # the class is Click's or Typer's, depending on the version of Typer

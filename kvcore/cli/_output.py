@@ -31,6 +31,7 @@ __all__ = (
     "format_table",
     "format_text",
     "is_escaped_key",
+    "parse_key",
     "print_message",
     "progress_bar",
     "save_value",
@@ -122,9 +123,17 @@ def format_key(key: str) -> str:
     return f'"{escaped}"' if escaped != key or " " in key or "'" in key else key
 
 
+def parse_key(argument: str) -> str:
+    """Return the key that `format_key` prints as this argument, or else the argument."""
+    with suppress(ValueError):
+        if argument.startswith('"') and format_key(key := json.loads(argument)) == argument:
+            return str(key)
+    return argument
+
+
 def is_escaped_key(argument: str) -> bool:
-    """Return True if an argument still has a quote or an escape of `format_key`, and so is not the key itself."""
-    return re.search(r'^"|\\u[0-9a-f]{4}', argument) is not None
+    """Return True if an argument has a quote or an escape of `format_key`, but is only a part of its output."""
+    return re.search(r'^"|\\u[0-9a-f]{4}', argument) is not None and parse_key(argument) == argument
 
 
 def format_text(text: str) -> str:

@@ -262,8 +262,12 @@ def test_list_prints_one_key_on_each_line(node: FakeNode) -> None:
     node.respond_with(page("a", "b c", "é", cursor="x"), page(cursor="y"), page("d\ne", '"f"', "g\x1b[2J"))
     assert kvctl("list", "p/").stdout == 'a\n"b c"\né\n"d\\u000ae"\n"\\u0022f\\u0022"\n"g\\u001b[2J"\n'
     assert dict(node.last_request.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "y"}
+    node.respond_with(write_response())
+    kvctl("put", "--", '"d\\u000ae"', '"b c"')  # commands take a key in this form, but not a value
+    assert (node.last_request.url.params["key"], json.loads(node.last_request.content)) == ("d\ne", '"b c"')
 
 
+@pytest.mark.parametrize("separator", [(), ("--",)], ids=["plain", "after --"])
 @pytest.mark.parametrize(
     "splitter",
     [
@@ -272,7 +276,9 @@ def test_list_prints_one_key_on_each_line(node: FakeNode) -> None:
         pytest.param("tr '\\n' '\\0'", marks=pytest.mark.slow),
     ],
 )
-def test_a_listed_key_arrives_unchanged_or_is_refused(node: FakeNode, splitter: str) -> None:
+def test_a_listed_key_arrives_unchanged_or_is_refused(
+    node: FakeNode, splitter: str, separator: tuple[str, ...]
+) -> None:
     """Xargs and shells split at spaces, and xargs removes quotes and backslashes. No key becomes an option."""
     harmless = ["a b", "x --url evil:1 y", "it's", " a ", "é ü"]
     hostile = [
@@ -294,9 +300,11 @@ def test_a_listed_key_arrives_unchanged_or_is_refused(node: FakeNode, splitter: 
         words = subprocess.run(["sh", "-c", splitter], input=line, capture_output=True, check=True).stdout
         node.respond_with(write_response())
         node.requests.clear()
-        result = kvctl("delete", *words.decode().split("\0")[:-1])
-        if key in harmless and splitter.startswith("xargs"):
+        result = kvctl("delete", *separator, *words.decode().split("\0")[:-1])
+        if splitter.startswith("tr") or (key in harmless and splitter.startswith("xargs")):
             assert (node.last_request.url.host, node.last_request.url.params["key"]) == ("127.0.0.1", key)
+        elif splitter.startswith("set") and " " not in key:  # the shell leaves the line whole
+            assert node.last_request.url.params["key"] == key
         else:
             assert (result.exit_code, node.requests) == (2, []), key
 
