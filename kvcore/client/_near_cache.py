@@ -14,7 +14,16 @@ from msgspec.structs import replace
 
 from kvcore.client._arguments import to_str
 from kvcore.client._batch_operations import Delete, Get, Operation, Result, Written
-from kvcore.client._near_memory import MAX_AGE_S, Fill, Floor, NearEntry, NearMemory, PrefixFeed, get_expiry_unix_s
+from kvcore.client._near_memory import (
+    FRESH_S,
+    MAX_AGE_S,
+    Fill,
+    Floor,
+    NearEntry,
+    NearMemory,
+    PrefixFeed,
+    get_expiry_unix_s,
+)
 from kvcore.client._per_process import PerProcess
 from kvcore.client._retry import Attempt, Retries, Steps, Wait, backoff_s
 from kvcore.client._watch import build_changes_call
@@ -186,24 +195,29 @@ class NearCache:
     def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[dict[str, Value | None]]:
         """Read a key as a session does. Leave it out if it must be read again."""
         floor = memory.get_floor(key)
+        wait_s = 0 if floor.is_stored else wait_s
         try:
-            value = yield from self._operations.get(
-                key, min_version=floor.version or None, wait_s=0 if floor.is_stored else wait_s
-            )
+            value = yield from self._operations.get(key, min_version=floor.version or None, wait_s=wait_s)
+            if value is not None and not floor.admits(value, from_store=False):
+                value = yield from self._confirm(key, value, floor, wait_s)
         except VersionNotReachedError:
             # The version may never come: the store has rejected the write, or was restored from a backup.
             memory.replace_floor(key, floor)
             if not floor.is_stored:
                 raise
             return {}
-        if value is not None and not floor.admits(value, from_store=False):
-            try:
-                if (yield from self._operations.get(key, from_store=True)) is None:
-                    return {key: None} if memory.record_read(key, None, floor, from_store=True) else {}
-            except UnavailableError:
-                if value.version == floor.version:  # we have seen it deleted
-                    raise
         return {key: value} if memory.record_read(key, value, floor, from_store=False) else {}
+
+    def _confirm(self, key: str, value: Value, floor: Floor, wait_s: float) -> Steps[Value | None]:
+        """Read a key again that was missing, and now has a value. The node's cache may have lost the delete."""
+        if value.version != floor.version:
+            with suppress(UnavailableError):  # accepted writes go on while the store is down
+                return (yield from self._operations.get(key, from_store=True)) and value
+            return value
+        if get_expiry_unix_s(value) < time.time() + FRESH_S:  # it has expired by the clock of another node
+            return None
+        next_version = f"{int(value.version.ljust(48, '0'), 16) + 1:048x}"
+        return (yield from self._operations.get(key, min_version=next_version, wait_s=wait_s))
 
     # --- the other operations of the client ---------------------------------------------------------------------------
 

@@ -52,9 +52,11 @@ class Floor(msgspec.Struct, frozen=True):
         """Return True if the result of a read is not older than this."""
         if value is None:
             return self.is_missing or not self.version or (from_store and self.is_stored)
+        if not self.is_missing:
+            return value.version >= self.version
         # The store lacks accepted deletes, and the cache may lack stored ones. So only the tier that has shown a key as
-        # missing can show that it exists again.
-        return value.version >= self.version and not (self.is_missing and from_store != self.is_stored)
+        # missing can show that it exists again. The store may have the same version again after an import.
+        return from_store == self.is_stored and (value.version, from_store) > (self.version, False)
 
 
 _NO_FLOOR: Final = Floor()

@@ -18,7 +18,7 @@ from kvcore.wire.changes import NOW
 from tests.consistency.simulation.near_cache import simulate_near_cache
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", [*range(4), 9, 382])  # 9: a 404 races with a fill; 382: the cache loses a delete
 def test_seed(seed: int) -> None:
     """The promises hold; `python -m tests.consistency.simulation --near-cache --seed N` shows why not."""
     assert simulate_near_cache(seed).violations == []
