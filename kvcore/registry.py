@@ -216,6 +216,15 @@ class PluginRegistry:
             for name, plugin in sorted(self._manager.list_name_plugin())
         ]
 
+    def explain_missing_table(self, table: str) -> str:
+        """Return why the installed plugin of this name has no table of settings, or "" if none is installed."""
+        if reasons := [str(broken) for broken in self.broken if _get_table(broken.name) == table]:
+            return "; ".join(reasons)
+        for name in self._distributions:
+            if _get_table(name) == table:
+                return f"the plugin {name!r} has no settings: remove the table, or add `kvcore_settings` with @hookimpl"
+        return ""
+
     def implements(self, hook: str) -> bool:
         """Return True if a loaded plugin implements a hook."""
         return bool(getattr(self._manager.hook, hook).get_hookimpls())
@@ -371,7 +380,8 @@ class PluginRegistry:
 
     def _raise_failure(self, hook: str) -> None:
         if self._failures:
-            raise PluginError(f"{self._failures[0]}; kvcore does not run without its {hook}: repair or remove it")
+            advice = "correct its settings, repair it, or remove it"
+            raise PluginError(f"{self._failures[0]}; kvcore does not run without its {hook}: {advice}")
 
     def _describe_broken(self) -> str:
         return "".join(f"; {broken}" for broken in self.broken)

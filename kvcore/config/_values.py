@@ -46,6 +46,8 @@ def check_plugin_tables(plugins: PluginRegistry, values: Mapping[SettingPath, So
     """
     for path, value in values.items():
         if path[0] == "plugins" and len(path) > 1 and path[1] not in plugins.settings_classes:
+            if reason := plugins.explain_missing_table(path[1]):
+                raise PluginError(f"plugins.{path[1]} (from {value.source}): {reason}")
             message = (
                 f"plugins.{path[1]}: no plugin has this table (from {value.source}); install its plugin, or choose one"
                 f" of {_format_settings(plugins.settings_classes)}"

@@ -83,11 +83,20 @@ def test_an_error_names_the_setting(table: dict[str, object], message: str) -> N
         resolve_mapping(load({}), {"plugins": {"web_hook": table}})
 
 
-def test_the_table_of_a_missing_or_broken_plugin_is_an_error() -> None:
+@pytest.mark.parametrize(
+    ("table", "message"),
+    [
+        ("acme", r"plugins.acme [^;]*'acme'[^;]*is broken"),
+        ("no_hooks", r"plugins.no_hooks .*'no-hooks' has no settings"),
+        ("missing", r"plugins.missing: .*install its plugin"),
+    ],
+)
+def test_the_table_of_a_missing_or_broken_plugin_is_an_error(table: str, message: str) -> None:
     """The node must not run without a plugin that the operator has configured."""
-    plugins = load_plugins(extra=[("acme", SimpleNamespace(kvcore_unknown=hookimpl(lambda: None)))])
-    with pytest.raises(PluginError, match=r"plugins.acme.*'acme'.*is broken"):
-        resolve_mapping(plugins, {"plugins": {"acme": {"size": 1}}})
+    broken = SimpleNamespace(kvcore_unknown=hookimpl(lambda: None))
+    plugins = load_plugins(extra=[("acme", broken), ("no-hooks", SimpleNamespace())])
+    with pytest.raises(PluginError, match=message):
+        resolve_mapping(plugins, {"plugins": {table: {"size": 1}}})
 
 
 def test_a_command_loads_the_settings_of_its_plugin(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
