@@ -105,6 +105,8 @@ def rewrite(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson 
     )
     result = {"key_id": key_id, "values": total.checked, "rewritten": rewritten, "remove_other_keys_at": remove_at}
     show(result, text, as_json=as_json)
+    if not rewritten:  # the new key may not be the first yet, and then "the other keys" include the wrong one
+        print_message(f"no value had another key: check with `kvctl encryption status` that {key_id} is your new key")
 
 
 def _list_processes(client: Client) -> tuple[list[_Process], str]:

@@ -201,6 +201,7 @@ def test_a_key_is_replaced_on_two_nodes_under_load(database: Database, tmp_path:
             wait_for_keys([NEW_ID, OLD_ID], [NEW_ID, OLD_ID])
             first_run, second_run = (json.loads(kvctl("encryption", "rewrite", *url, "--json").stdout) for _ in names)
             assert (first_run["rewritten"] >= len(before), second_run["rewritten"]) == (True, 0)
+            assert f"{NEW_ID} is your new key" in kvctl("encryption", "rewrite", *url).stderr
             for name in names:
                 set_keys(name, NEW)
             wait_for_keys([NEW_ID], [NEW_ID])
