@@ -2,7 +2,8 @@
 
 A plugin is a module that an entry point in the group `kvcore.plugins` names. Its functions with `@hookimpl` are called
 when a process starts. They must return at once, and are never `async`. They can return None or an empty list. They can
-omit arguments. If one fails, kvcore reports the plugin and continues without that result.
+omit arguments. If one fails, kvcore reports the plugin and continues without that result, unless the hook checks writes
+or wraps the store.
 
 The argument `settings` is the `Settings` of the node or worker. `plugin_settings` is an instance of the Struct that
 the same plugin returns from `kvcore_settings`, or None if it has none.

@@ -72,7 +72,7 @@ from kvcore.backends import (
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers
 from kvcore.backoff import exponential_delays
-from kvcore.decoding import json_decoder, msgpack_decoder
+from kvcore.decoding import convert, json_decoder, msgpack_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import (
     BackendError,
@@ -239,6 +239,7 @@ __all__ = (
     "Write",
     "WriteResult",
     "build_change_record",
+    "convert",
     "derive_store_id",
     "evaluate_mutation",
     "exponential_delays",

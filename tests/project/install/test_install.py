@@ -154,6 +154,7 @@ def test_pytest_works_without_extras(wheel: Path, tmp_path: Path) -> None:
         ("embedded", "embedded", "kvcore_store_sqlite.maintenance"),
         ("production", "memory", "kvcore_cache_redis.cache, kvcore_queue_rabbitmq.queue, kvcore_store_cockroach.store"),
         ("encryption", "memory", "kvcore_store_encryption.routes"),
+        ("jsonschema", "memory", "kvcore_validate_jsonschema.check"),
         ("jwt,otel", "memory", "kvcore_auth_jwt.authenticator, kvcore_tracing_otel.exporter"),
     ],
 )
