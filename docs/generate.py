@@ -95,11 +95,10 @@ and say what to type.
 Three things differ. Two keys are two keys, not a range. Only `keys` takes a pattern; elsewhere `*` is part of the key.
 And `set n 5` stores text: to start a counter, add `--json-value`.
 
-`kvctl list app/ | xargs kvctl delete` is safe with any key. `list` puts a key with spaces in quotes, which `xargs` removes.
-It escapes a leading hyphen, double quotes, backslashes and control characters.
-Without its quotes, such a key is refused with the exit code 2.
-To pass on every key, keep the lines whole: `kvctl list app/ | xargs -d '\\n' kvctl delete`.
-Commands take a key in quotes as `list` prints it, also after `--`.
+To pass keys to another command, use `kvctl list app/ | xargs -d '\\n' kvctl delete`. This works with any key.
+`list` prints an unusual key as a JSON string, and commands accept that form, also after `--`.
+Plain `xargs` removes the quotes. That is safe too, but kvctl then refuses a key with a leading hyphen, a double quote,
+a backslash or a control character, and exits with 2.
 Do not loop over `$(kvctl list)`: the shell splits keys at spaces.
 
 """

@@ -145,7 +145,7 @@ class BatchSender:
 
 
 def _split_into_chunks(operations: Iterable[Operation], max_operations: int, max_bytes: int) -> Iterator[Chunk]:
-    """Divide operations into requests. A request can have each key only once."""
+    """Divide operations into requests. Each has a key only once, so that operations on one key keep their order."""
     chunk: Chunk = []
     keys: set[str] = set()
     size = 0

@@ -132,7 +132,7 @@ function prepare(operation: Operation): Item {
   };
 }
 
-/** Divide operations into requests. A request can have each key only once. */
+/** Divide operations into requests. Each has a key only once, so that operations on one key keep their order. */
 function* splitIntoChunks(items: Item[]): Generator<Item[]> {
   const encoder = new TextEncoder();
   const chunk = new Map<string, Item>();
