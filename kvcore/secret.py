@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -24,6 +24,8 @@ __all__ = (
     "register_secrets",
 )
 
+T = TypeVar("T")
+
 HIDDEN: Final = "******"
 _QUOTED: Final = re.compile(r"(?<=Invalid enum value) .*?(?= - at `[^`]*`$|$)", re.DOTALL)
 _PARAMETER: Final = re.compile(
@@ -38,6 +40,8 @@ _UP_TO_AT: Final = re.compile(r"(?<!\S)\S+(?=@)")
 _PASSWORD_ONLY: Final = re.compile(r"(?:redis|valkey)s?://([^:]+)@", re.IGNORECASE)
 _URL_IN_INPUT: Final = re.compile(r"""(?:://?|^|[="'])[\w.%@+$-]*:(?!//)(?!\d+/[^@]*\?\w+=)(.+)@""", re.DOTALL)
 """In a single value, the scheme may be missing, and the password may have any character."""
+_WEB_PATH: Final = re.compile(r"https?://[^/?]+[/?]+(\S+)", re.IGNORECASE)
+"""The part of a secret URL that has its token, as in the address of a webhook."""
 _QUERY: Final = re.compile(r"@[^@]*\?\w+=.*", re.DOTALL)
 _WEAK_PASSWORD: Final = re.compile(r"[a-z]{0,10}|.{0,5}")
 """A password such as "postgres". Hiding it in every sentence would give it away."""
@@ -92,18 +96,20 @@ def has_password(value: object) -> bool:
     """Return True if a string, list or table has a URL or connection string with a password."""
     return any(
         _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text) or _PARAMETER.search(text)
-        for text in _iter_strings(value)
+        for text in _iter_leaves(value, str)
     )
 
 
 def register_secrets(value: object) -> None:
     """Let `redact` hide the passwords in a `Secret`, text, list or table, also if a driver quotes only a part."""
-    if isinstance(value, Secret):
-        value = value.reveal()
-        if "://" not in value:
-            _register_password(value)
-            return
-    for text in _iter_strings(value):
+    for secret in _iter_leaves(value, Secret):
+        if "://" not in (text := secret.reveal()):
+            _register_password(text)
+        else:
+            register_secrets(text)
+            if path := _WEB_PATH.search(text):
+                _register_password(path[1])
+    for text in _iter_leaves(value, str):
         for parameter in _PARAMETER.finditer(text):
             _register_password(parameter[2].strip("\"'"))
         if url := _URL_IN_INPUT.search(text) or _PASSWORD_ONLY.search(text):
@@ -138,12 +144,14 @@ def redact_all(value: Any) -> Any:
     return redact(value) if isinstance(value, str) else value
 
 
-def _iter_strings(value: object) -> Iterator[str]:
-    if isinstance(value, str):
+def _iter_leaves(value: object, kind: type[T]) -> Iterator[T]:
+    if isinstance(value, kind):
         yield value
-    elif isinstance(value, list | tuple | dict):
+    elif isinstance(value, msgspec.Struct):
+        yield from _iter_leaves(msgspec.structs.astuple(value), kind)
+    elif isinstance(value, list | tuple | set | frozenset | dict):
         for item in value.values() if isinstance(value, dict) else value:
-            yield from _iter_strings(item)
+            yield from _iter_leaves(item, kind)
 
 
 def _register_password(password: str) -> None:

@@ -11,6 +11,7 @@ import pytest
 from kvcore.config import describe, resolve, resolve_mapping
 from kvcore.plugin import PluginError, Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
+from kvcore.secret import redact
 
 
 class HookSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -59,6 +60,22 @@ def test_each_plugin_gets_its_own_settings_from_all_sources(tmp_path: Path) -> N
     assert shown["plugins.web_hook.token"] == "******"
     assert str(file) in resolved.sources["plugins.web_hook.headers"]
     assert "plugins.web_hook.token_file" in {setting.path for setting in describe(plugins)}
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "token"),
+    [
+        ("headers", '{"A": "in-json-4711"}', "in-json-4711"),
+        ("token", "https://hooks.example/T1/in-path-4711", "T1/in-path-4711"),
+        ("token", "https://hooks.example?key=in-query-4711", "key=in-query-4711"),
+    ],
+)
+def test_messages_do_not_show_a_secret_of_a_plugin(name: str, value: str, token: str) -> None:
+    """The errors of HTTP clients quote URLs and headers, and kvcore logs the errors of a plugin."""
+    resolve(
+        load({}), environment={"KVCORE_PLUGINS__WEB_HOOK__URL": "u", f"KVCORE_PLUGINS__WEB_HOOK__{name.upper()}": value}
+    )
+    assert redact(f"404 for '{value}'") == f"404 for '{value.replace(token, '******')}'"
 
 
 def test_a_plugin_with_a_required_setting_is_off_without_its_table() -> None:
