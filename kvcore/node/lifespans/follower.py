@@ -52,6 +52,7 @@ class Follower:
         self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
         self._id = secrets.token_hex(8)
         self._cursor = ""
+        self._own_cursor = ""  # the last one that this process has got from the feed, and not from the key
         self._lock = asyncio.Lock()
         self._slow_at = math.inf
 
@@ -63,7 +64,7 @@ class Follower:
 
     async def prepare(self) -> None:
         """Save the end of the log as the cursor, unless there is one. Raise `UnavailableError` without a store."""
-        self._cursor = str((await self._feed.read(None, self._prefix)).position)
+        self._cursor = self._own_cursor = str((await self._feed.read(None, self._prefix)).position)
         with suppress(ConditionFailedError):
             await self._write(None, owner="")
 
@@ -107,8 +108,13 @@ class Follower:
         try:
             page = await self._feed.read(Position.parse(self._cursor), self._prefix, wait_s=_RENEWAL_S)
         except CursorExpiredError:
-            self._cursor = str((await self._feed.read(None, self._prefix)).position)
-            raise CursorExpiredError("changes were missed, because the cursor has expired; going on from now") from None
+            # An import can put the cursor of another store into the key. Going on from now would skip that import.
+            if self._cursor == self._own_cursor:
+                self._own_cursor = str((await self._feed.read(None, self._prefix)).position)
+            self._cursor = self._own_cursor
+            raise CursorExpiredError(
+                "the cursor has expired or is that of another store, so changes were missed unless it was imported"
+            ) from None
         # Saving a cursor is a change too. Followers of all keys would wake each other without end.
         changes = {change.key: change.entry for change in page.changes if not change.key.startswith(_KEY_PREFIX)}
         for key, entry in changes.items():
@@ -122,7 +128,7 @@ class Follower:
                 await self._handle(changes)
             finally:
                 self._slow_at = math.inf
-        self._cursor = str(page.position)
+        self._cursor = self._own_cursor = str(page.position)
         return True
 
     async def _save(self, owner: str) -> bool:

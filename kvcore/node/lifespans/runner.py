@@ -7,7 +7,7 @@ import logging
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, Literal, cast
 
 from prometheus_client import CollectorRegistry, Metric
@@ -278,14 +278,16 @@ async def run_lifespans(
     Raises:
         SettingsError: a plugin cannot work with its settings.
     """
-    get_lifespan = cache(build)
-    managers: dict[Lifespan, list[AbstractAsyncContextManager[object]]] = {}
-    for name, manager in plugins.collect("kvcore_lifespan", resolved, context=lambda name: get_lifespan(name).context):
-        managers.setdefault(get_lifespan(name), []).append(manager)
-    lifespans = list(managers)
+    by_plugin: dict[str, Lifespan] = {}
+
+    def get_context(plugin: str) -> PluginContext:
+        return (by_plugin.get(plugin) or by_plugin.setdefault(plugin, build(plugin))).context
+
+    managers = plugins.collect("kvcore_lifespan", resolved, context=get_context)
+    lifespans = list(by_plugin.values())  # a hook that returns nothing may still have started a task
     try:
         for lifespan in lifespans:
-            lifespan.start(managers[lifespan])
+            lifespan.start([manager for plugin, manager in managers if plugin == lifespan.plugin])
         if lifespans:
             await asyncio.wait([lifespan.started for lifespan in lifespans], timeout=_START_TIMEOUT_S)
         for lifespan in lifespans:

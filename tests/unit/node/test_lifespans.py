@@ -119,6 +119,20 @@ async def test_a_faulty_plugin_is_named_and_blocks_nothing(
     assert ("the plugin 'sample'" in caplog.text) == ((when, fault) != ("task", hang))
 
 
+async def test_a_hook_without_a_context_manager_is_looked_after_too() -> None:
+    """Its problem is shown, and its task ends with the node."""
+
+    def start(context: PluginContext) -> None:
+        context.problem = "it is bored"
+        context.start_task(hang)
+
+    plugins = load_plugins(extra=[("sample", SimpleNamespace(kvcore_lifespan=hookimpl(start)))])
+    async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins) as node:
+        detail = (await node.health()).detail
+    assert "it is bored" in detail
+    assert "plugin sample" not in [task.get_name() for task in asyncio.all_tasks()]
+
+
 async def test_wrong_settings_stop_the_start() -> None:
     """The error names the plugin."""
 
@@ -231,6 +245,18 @@ async def test_an_expired_cursor_is_reported(caplog: pytest.LogCaptureFixture) -
                 await asyncio.sleep(0.1)  # in virtual time
         await node.service.transact([Write("a", b"1")])
         await recorder.wait_for("a")
+
+
+async def test_importing_the_cursor_of_another_store_loses_no_change() -> None:
+    """An export of all keys has it. Its owner keeps the plugin waiting while the other keys arrive."""
+    recorder = Recorder()
+    async with recorder.open() as node:
+        await node.service.transact([Write("a", b"1")])
+        await recorder.wait_for("a")
+        cursor = Write("kvcore/cursors/sample/", b'{"cursor":"00000000.1","owner":"other"}')
+        await node.service.transact([cursor, Write("imported", b"1")])
+        await recorder.wait_for("imported")
+    assert recorder.keys == ["a", "imported"]
 
 
 async def test_a_value_that_cannot_be_decoded_never_reaches_the_plugin() -> None:
