@@ -259,7 +259,7 @@ class PluginRegistry:
             try:
                 trial.register(plugin, name)
             finally:
-                self._hooks[name] = {hook for hook in _FUNCTION_HOOKS if hasattr(plugin, hook)}
+                self._hooks[name] = set(_list_hook_names(plugin)).intersection(_FUNCTION_HOOKS)
             if any(impl.wrapper or impl.hookwrapper for impl in trial.hook.kvcore_authenticate.get_hookimpls()):
                 self._auth_wrappers.add(name)
             trial.check_pending()
@@ -409,6 +409,13 @@ def _create_manager() -> pluggy.PluginManager:
 def _get_implementations(manager: pluggy.PluginManager, plugin: object) -> list[tuple[str, pluggy.HookImpl]]:
     hooks = dict.fromkeys(hook for hook in manager.get_hookcallers(plugin) or () if hook.has_spec())
     return [(hook.name, impl) for hook in hooks for impl in hook.get_hookimpls() if impl.plugin is plugin]
+
+
+def _list_hook_names(plugin: object) -> Iterator[str]:
+    """Yield the names of all hooks that a plugin may implement, also if pluggy refuses the plugin."""
+    for name in dir(plugin):
+        options = getattr(inspect.getattr_static(plugin, name, None), f"{hookspecs.PROJECT}_impl", None)
+        yield (isinstance(options, dict) and options.get("specname")) or name
 
 
 def _start_wrapper(wrapper: Generator[None, object, object]) -> Generator[None, object, object]:

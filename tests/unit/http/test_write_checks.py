@@ -233,3 +233,11 @@ async def test_a_node_does_not_start_without_the_check_of_a_broken_plugin(hooks:
     with pytest.raises(PluginError, match="'bad'"):
         async with open_node(resolve_mapping(plugins, {"profile": "memory"}), plugins):
             pass
+
+
+async def test_a_broken_plugin_stops_the_start_whatever_its_check_is_called() -> None:
+    """`specname` lets the function have any name."""
+    plugin = SimpleNamespace(protect=hookimpl(specname="kvcore_check_write")(lambda unknown_argument: refuse_k))
+    plugins = load_plugins(extra=[("bad", plugin)])
+    with pytest.raises(PluginError, match="'bad'"):
+        plugins.collect("kvcore_check_write", resolve_mapping(plugins, {"profile": "memory"}))
