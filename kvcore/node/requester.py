@@ -19,8 +19,11 @@ from kvcore.errors import UnavailableError
 
 __all__ = ("REQUESTER", "Requester", "abandoned_error", "get_requester", "poll_requesters")
 
-_HANG_UP: Final = 0x2000 if sys.platform == "linux" else select.POLLHUP
-"""POLLRDHUP of poll(2), which some builds of Python lack. It reports a FIN even behind bytes that were not read."""
+_HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
+"""POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.
+
+Some builds of Python lack the first name. Windows lacks both, and kvctl imports this module there.
+"""
 
 
 class Requester(msgspec.Struct, eq=False, gc=False):
