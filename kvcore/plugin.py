@@ -99,6 +99,7 @@ from kvcore.hookspecs import hookimpl
 from kvcore.idempotency import RESULT_TTL_S
 from kvcore.model import (
     JSON,
+    LARGE_VALUE_BYTES,
     ZERO,
     Ack,
     ApplyResult,
@@ -130,6 +131,7 @@ if TYPE_CHECKING:
 __all__ = (
     "ABSENT",
     "JSON",
+    "LARGE_VALUE_BYTES",
     "LOCAL_URL",
     "MAX_KEY_BYTES",
     "MAX_READ_BYTES",

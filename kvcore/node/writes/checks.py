@@ -16,7 +16,7 @@ from typing import Final, Self
 import msgspec
 
 from kvcore.errors import RefusedError
-from kvcore.model import JSON, Entry
+from kvcore.model import JSON, LARGE_VALUE_BYTES, Entry
 
 __all__ = ("ProposedWrite", "WriteChecks")
 
@@ -84,6 +84,10 @@ class WriteChecks:
         refusals: list[RefusedError | None] = []
         started_at = time.perf_counter()
         for write in writes:
+            if len(write.value or b"") > LARGE_VALUE_BYTES:  # that can take seconds
+                refusals.append(await asyncio.to_thread(self.find_refusal, write))
+                started_at = time.perf_counter()
+                continue
             refusals.append(self.find_refusal(write))
             if (busy_s := time.perf_counter() - started_at) > _TURN_S:
                 await asyncio.sleep(busy_s)  # another request needs many iterations of the event loop

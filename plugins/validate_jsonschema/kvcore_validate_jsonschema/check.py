@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, cast
 
-from kvcore.plugin import JSON, ProposedWrite, RefusedError, SettingsError
+from kvcore.plugin import JSON, LARGE_VALUE_BYTES, ProposedWrite, RefusedError, SettingsError
 from kvcore_validate_jsonschema import child
 
 __all__ = ("build_check",)
@@ -26,12 +26,15 @@ __all__ = ("build_check",)
 def build_check(files: Mapping[str, str]) -> Callable[[ProposedWrite], None]:
     """Return the check for the files of schemas, by prefix. Raise `SettingsError` if one cannot be used."""
     prefixes = sorted(files, key=len, reverse=True)
-    validator = _Validator([_load_schema(files[prefix]) for prefix in prefixes])
+    schemas = [_load_schema(files[prefix]) for prefix in prefixes]
+    # A node checks a large value in a thread. The event loop must not wait behind it for the lock.
+    small, large = _Validator(schemas), _Validator(schemas)
 
     def check(write: ProposedWrite) -> None:
         index = next((index for index, prefix in enumerate(prefixes) if write.key.startswith(prefix)), None)
         if index is None or write.value is None:
             return
+        validator = large if len(write.value) > LARGE_VALUE_BYTES else small
         reason = validator.validate(index, write.value) if write.media_type == JSON else f"it must be {JSON}"
         if reason:
             raise RefusedError(f"the value does not match the schema of {prefixes[index]!r}: {reason}")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import socket
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,8 @@ import pytest
 
 from kvcore.client import Client
 from kvcore.config import resolve_mapping
+from kvcore.model import LARGE_VALUE_BYTES
+from kvcore.node.writes.checks import WriteChecks
 from kvcore.plugin import ProposedWrite, RefusedError, SettingsError
 from kvcore.registry import load_plugins
 from kvcore_validate_jsonschema.check import build_check
@@ -49,6 +53,20 @@ def test_values_must_match_the_schema_of_their_longest_prefix(kvcore_client: Cli
     assert value is not None
     assert value.json() == {"age": 36}
     kvcore_client.delete("users/ada")
+
+
+def test_a_large_value_is_checked_outside_the_event_loop(tmp_path: Path) -> None:
+    """That can take seconds, in which the node would serve nobody."""
+    check, threads = build_check({"": save(tmp_path, USER)}), []
+
+    def record(write: ProposedWrite) -> None:
+        threads.append(threading.current_thread())
+        check(write)
+
+    writes = [ProposedWrite("a", b'"%s"' % (b"x" * LARGE_VALUE_BYTES)), ProposedWrite("b", b'{"age": 1}')]
+    refusals = asyncio.run(WriteChecks([("schema", record)]).find_refusals(writes))
+    assert ["is not of type" in str(refusals[0]), refusals[1]] == [True, None]
+    assert [thread is threading.current_thread() for thread in threads] == [False, True]
 
 
 def test_it_checks_nothing_until_it_is_configured() -> None:
