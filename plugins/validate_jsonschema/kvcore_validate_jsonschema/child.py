@@ -6,6 +6,7 @@ then the value. The reply is a line that says whether it is valid. If not, a lin
 
 from __future__ import annotations
 
+import gc
 import json
 import signal
 import sys
@@ -29,6 +30,7 @@ def _serve() -> None:
     requests = sys.stdin.buffer
     validators = [compile_schema(schema) for schema in json.loads(requests.readline())]
     signal.signal(signal.SIGPROF, signal.SIG_DFL)  # it ends the process
+    gc.disable()  # JSON has no cycles, and scanning a value of many small objects could use up its CPU time
     for line in requests:
         index, size_bytes = map(int, line.split())
         data = requests.read(size_bytes)
