@@ -16,6 +16,8 @@
     │   ├── CounterOverflowError    the result does not fit into 64 bits
     │   ├── IdempotencyKeyReusedError  another request has used this idempotency key
     │   ├── RefusedError            a plugin refuses this write
+    │   ├── NotInHistoryError       the version or the deletion is not kept
+    │   ├── HistoryFullError        a deletion cannot keep its values: delete without undo
     │   ├── RejectedError           the store refuses this write
     │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
@@ -61,6 +63,7 @@ __all__ = (
     "DiskFullError",
     "FailedCondition",
     "ForbiddenError",
+    "HistoryFullError",
     "IdempotencyKeyReusedError",
     "InvalidKeyError",
     "KeyNotFoundError",
@@ -68,6 +71,7 @@ __all__ = (
     "KvcoreError",
     "LockLostError",
     "LockTimeoutError",
+    "NotInHistoryError",
     "OverloadedError",
     "PluginError",
     "RateLimitedError",
@@ -162,6 +166,14 @@ class IdempotencyKeyReusedError(RequestError):
 
 class RefusedError(RequestError):
     """A plugin refuses the write. The message names the plugin and its reason."""
+
+
+class NotInHistoryError(RequestError):
+    """The history does not have this version or deletion. It never existed, is too old, or was erased."""
+
+
+class HistoryFullError(RequestError):
+    """There is no room to keep the values of a deletion by prefix. This request deleted nothing."""
 
 
 class RejectedError(RequestError):

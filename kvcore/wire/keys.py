@@ -10,7 +10,17 @@ from msgspec import Meta, field
 
 from kvcore.wire.kv import EmbeddedValue, KeyVersion, Timestamp, Value, WriteQuery
 
-__all__ = ("DeletePageQuery", "DeletedCount", "DeletedPage", "KeyPage", "ListQuery", "ListedKey", "Prefix")
+__all__ = (
+    "Cursor",
+    "DeletePageHeaders",
+    "DeletePageQuery",
+    "DeletedCount",
+    "DeletedPage",
+    "KeyPage",
+    "ListQuery",
+    "ListedKey",
+    "Prefix",
+)
 
 Prefix = Annotated[
     str,
@@ -52,6 +62,18 @@ class DeletePageQuery(WriteQuery, frozen=True, forbid_unknown_fields=True, kw_on
     prefix: Prefix
     limit: Limit = 100
     cursor: Cursor = None
+    undo: Annotated[
+        bool, Meta(description="Whether to keep the values, so that the deletion can be undone. It is then stored.")
+    ] = True
+
+
+class DeletePageHeaders(msgspec.Struct, frozen=True):
+    """The headers of a deletion by prefix."""
+
+    idempotency_key: Annotated[
+        Annotated[str, Meta(pattern="^[!#-~]{1,255}$")] | None,
+        Meta(description="With the same key, a retry of the first page continues its deletion and starts no other."),
+    ] = field(name="Idempotency-Key", default=None)
 
 
 class ListedKey(EmbeddedValue, frozen=True):
@@ -83,6 +105,9 @@ class DeletedCount(msgspec.Struct, frozen=True):
     """How many keys were deleted."""
 
     deleted: int
+    deletion_id: Annotated[
+        str | None, Meta(description="The id for `POST /undo`, the same on every page. null: nothing is kept.")
+    ] = None
 
 
 class DeletedPage(msgspec.Struct, frozen=True):

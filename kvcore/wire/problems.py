@@ -15,11 +15,13 @@ from kvcore.errors import (
     FailedCondition,
     FailureOutcome,
     ForbiddenError,
+    HistoryFullError,
     IdempotencyKeyReusedError,
     InvalidKeyError,
     KeyNotFoundError,
     KeyTooLongError,
     KvcoreError,
+    NotInHistoryError,
     OverloadedError,
     RateLimitedError,
     RefusedError,
@@ -105,6 +107,14 @@ _TYPES: Final = (
         KeyNotFoundError,
     ),
     ProblemType(
+        "not-in-history",
+        404,
+        "Not in the history",
+        "The version or the deletion is not kept. It never existed, is too old, has made room for newer ones, or was"
+        " erased.",
+        NotInHistoryError,
+    ),
+    ProblemType(
         "no-such-dead-letter",
         404,
         "No such dead letter",
@@ -137,6 +147,14 @@ _TYPES: Final = (
         "Counter overflow",
         "The result of an increment does not fit into a signed 64-bit integer. Nothing was changed.",
         CounterOverflowError,
+    ),
+    ProblemType(
+        "history-full",
+        409,
+        "History full",
+        "A deletion by prefix cannot keep its values: they exceed `history.max_bytes`, or the disk is full. This request"
+        " deleted nothing. To delete the keys for good, send it with `undo=false`.",
+        HistoryFullError,
     ),
     ProblemType(
         "idempotency-key-reused",
