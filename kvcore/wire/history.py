@@ -26,7 +26,7 @@ __all__ = (
     "SkippedKey",
     "UndoCounts",
     "UndoPage",
-    "UndoQuery",
+    "UndoRequest",
     "VersionQuery",
 )
 
@@ -111,7 +111,7 @@ class DeletionPage(msgspec.Struct, frozen=True):
     cursor: str | None
 
 
-class UndoQuery(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+class UndoRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """Which deletion to undo."""
 
     id: _DeletionId
