@@ -70,6 +70,7 @@ nav:
       - docs/http-api.md
       - docs/transactions.md
       - docs/changes.md
+      - docs/history.md
       - docs/recipes.md
       - docs/console.md
       - docs/transfer.md

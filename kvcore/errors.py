@@ -121,7 +121,7 @@ class RequestError(KvcoreError):
 
 
 class InvalidKeyError(RequestError):
-    """A key is empty, has a NUL, or is not valid Unicode."""
+    """A key is empty, has a NUL, is not valid Unicode, or is reserved."""
 
 
 class KeyTooLongError(RequestError):

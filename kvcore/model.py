@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterable
 from datetime import UTC, datetime, timedelta
 from enum import StrEnum
-from typing import Final, Literal, NewType
+from typing import Final, Literal, NewType, overload
 
 import msgspec
 
@@ -19,6 +19,7 @@ __all__ = (
     "JSON",
     "LARGE_VALUE_BYTES",
     "MAX_TTL_S",
+    "RESERVED_PREFIX",
     "VERSION_PATTERN",
     "ZERO",
     "Ack",
@@ -64,6 +65,9 @@ LARGE_VALUE_BYTES: Final = 4 << 20
 
 MAX_TTL_S: Final = 100 * 366 * 86_400
 """The maximum TTL of a key."""
+
+RESERVED_PREFIX: Final = "\U0010ffff" * 4
+"""The keys that begin with this are rows of the history, and no client can name them. They sort after all others."""
 
 Ack = Literal["accepted", "stored"]
 """When a write is acknowledged: as soon as a durable queue has it, or when the store has it."""
@@ -226,6 +230,10 @@ def evaluate_mutation(
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
+@overload
+def to_datetime(unix_ms: int) -> datetime: ...
+@overload
+def to_datetime(unix_ms: int | None) -> datetime | None: ...
 def to_datetime(unix_ms: int | None) -> datetime | None:
     """Return the time that a number of milliseconds since 1970 stands for."""
     return None if unix_ms is None else _EPOCH + timedelta(milliseconds=unix_ms)

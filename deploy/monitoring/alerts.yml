@@ -118,11 +118,11 @@ groups:
       # listChanges is left out, because every restart sends watchers to another node with 503.
       - record: kvcore:operations:rate5m
         expr: >-
-          sum(rate(kvcore_http_request_duration_seconds_count{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|getRawValueByQuery|putRawValueByQuery|deleteRawValue|deleteRawValueByQuery|patchValue|patchRawValue|listKeys|deleteKeys|runBatch|none"}[5m]))
+          sum(rate(kvcore_http_request_duration_seconds_count{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|getRawValueByQuery|putRawValueByQuery|deleteRawValue|deleteRawValueByQuery|patchValue|patchRawValue|listKeys|deleteKeys|runBatch|listVersions|getVersion|revertKey|listDeletions|getDeletion|undoDeletion|none"}[5m]))
           + (sum(rate(kvcore_batch_operations_total[5m])) or vector(0))
       - record: kvcore:failed_operations:rate5m
         expr: >-
-          (sum(rate(kvcore_http_request_duration_seconds_count{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|getRawValueByQuery|putRawValueByQuery|deleteRawValue|deleteRawValueByQuery|patchValue|patchRawValue|listKeys|deleteKeys|runBatch|none", status=~"5..", status!="501"}[5m])) or vector(0))
+          (sum(rate(kvcore_http_request_duration_seconds_count{operation=~"getValue|putValue|deleteValue|getRawValue|putRawValue|getRawValueByQuery|putRawValueByQuery|deleteRawValue|deleteRawValueByQuery|patchValue|patchRawValue|listKeys|deleteKeys|runBatch|listVersions|getVersion|revertKey|listDeletions|getDeletion|undoDeletion|none", status=~"5..", status!="501"}[5m])) or vector(0))
           + (sum(rate(kvcore_batch_operations_total{status=~"5..", status!="501"}[5m])) or vector(0))
 
       # The objective is that 99.9 % of all operations succeed. These alerts compare the rate at which the monthly error budget is used

@@ -42,6 +42,10 @@ class ScanPage(msgspec.Struct, frozen=True, gc=False):
     items: Sequence[KeyMetadata]
     after: str | None
 
+    def first(self, count: int) -> ScanPage:
+        """Return the page with only its first keys. If it has any, `count` is at least 1."""
+        return self if count >= len(self.items) else ScanPage(self.items[:count], self.items[count - 1].key)
+
 
 class PurgeResult(msgspec.Struct, frozen=True, gc=False):
     """The number of freed values and removed rows, and whether there may be `more`."""
@@ -94,7 +98,8 @@ class Store(Protocol):
         """Free expired values, then remove old rows: up to `limit` of both together.
 
         An entry that has expired becomes a tombstone with the same version. Tombstones and fences are removed if they
-        are older than the time of `before`. Their time is `version_ms`, or the expiry of a key that has expired.
+        are older than the time of `before`. Their time is `version_ms`, or their `expires_at_ms` if that is later. An
+        expired key keeps its expiry, and a deletion that can be undone writes tombstones with one in the future.
 
         The store keeps its *horizon*: the highest `version_stamp` of the tombstones and fences that it has ever
         removed, or `ZERO`. No write below it can create a key, so a late write cannot undo a forgotten delete. A call

@@ -18,6 +18,7 @@ __all__ = (
     "AUTH_NONE",
     "AUTH_TOKENS",
     "DEFAULT_PROFILE",
+    "MAX_VERSIONS",
     "NO_CACHE",
     "NO_QUEUE",
     "ORIGIN_RULE",
@@ -25,6 +26,7 @@ __all__ = (
     "AuthSettings",
     "CacheSettings",
     "ClockSettings",
+    "HistorySettings",
     "HttpSettings",
     "LimitSettings",
     "LogSettings",
@@ -48,6 +50,8 @@ AUTH_NONE: Final = "none"
 """`auth.mode` of a node that asks for no tokens."""
 AUTH_TOKENS: Final = "tokens"
 """`auth.mode` of a node that asks for the tokens of `kvctl token`."""
+MAX_VERSIONS: Final = 100
+"""The highest `history.versions`. A write locks one row for each."""
 
 _MAX_DURATION_S: Final = 100 * 366 * 86_400.0
 """A hundred years. Longer times would overflow in milliseconds."""
@@ -369,6 +373,31 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
     ] = 1_000_000
 
 
+class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The [versions of keys, and undo](history.md). Give all nodes and workers the same settings."""
+
+    prefixes: Annotated[
+        tuple[str, ...],
+        Meta(description='Prefixes of the keys that keep their versions. "" is all keys. Their writes are not queued.'),
+    ] = ()
+    versions: Annotated[
+        int, Meta(ge=1, le=MAX_VERSIONS, description="How many versions such a key keeps, with the current one.")
+    ] = 10
+    retention_s: Annotated[Seconds, Meta(description="How long a version is kept.")] = 30 * 86_400.0
+    undo_s: Annotated[
+        float,
+        Meta(ge=0, le=_MAX_DURATION_S, description="How long a deletion by prefix can be undone. 0: it keeps nothing."),
+    ] = 86_400.0
+    max_bytes: Annotated[
+        int,
+        Meta(
+            ge=65_536,
+            description="Maximum size of all versions and deletions together, in bytes. The oldest make room. One"
+            " deletion may use 90 % of it.",
+        ),
+    ] = 256 << 20
+
+
 class WorkerSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """The worker, which brings writes from the queue to the store."""
 
@@ -425,4 +454,5 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=
     cache: CacheSettings
     queue: QueueSettings
     store: StoreSettings
+    history: HistorySettings = HistorySettings()
     worker: WorkerSettings = WorkerSettings()

@@ -32,6 +32,7 @@ from kvcore.http.routes.admin import (
 from kvcore.http.routes.batch import BatchController
 from kvcore.http.routes.changes import ChangesController
 from kvcore.http.routes.health import CacheStatsController, ClusterMetricsController, HealthController, MetricsPage
+from kvcore.http.routes.history import HistoryController
 from kvcore.http.routes.keys import KeysController
 from kvcore.http.routes.kv import JsonValueController, RawValueController
 from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, page_handlers
@@ -49,6 +50,7 @@ _CONTROLLERS: Final[Sequence[type[Controller]]] = (
     ChangesController,
     KeysController,
     BatchController,
+    HistoryController,
     HealthController,
     CacheStatsController,
     ClusterMetricsController,

@@ -45,6 +45,7 @@ _TAGS: Final = {
     "keys": "JSON values.",
     "raw values": "Values of any media type. The key is in the path or in the query, percent-encoded.",
     "many keys": "Batches, transactions, and all keys that begin with a prefix.",
+    "history": "The versions of a key, and undoing a deletion by prefix.",
     "operations": "The state of the node.",
     "administration": "For operators. These need a token with the scope `admin` for all keys.",
 }

@@ -239,7 +239,14 @@ async def open_node(
         on_applied = _build_on_applied(feed)
         if queue is not None and (settings.worker.in_node or "cache" in tiers):
             worker = Worker(
-                settings, cache=cache, queue=queue, store=store, metrics=metrics, tuning=tuning, on_applied=on_applied
+                settings,
+                clock=clock,
+                cache=cache,
+                queue=queue,
+                store=store,
+                metrics=metrics,
+                tuning=tuning,
+                on_applied=on_applied,
             )
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
@@ -250,6 +257,8 @@ async def open_node(
         retention = Retention(settings, tiers=tiers, metrics=metrics, tuning=tuning, now_ms=clock.now_ms)
         await stack.enter_async_context(run_task("change log", retention.run_trims))
         await stack.enter_async_context(run_task("purge", retention.run_purges))
+        if Capability.LISTING in store.backend.capabilities:
+            await stack.enter_async_context(run_task("history", service.cleanup.run))
         node = Node(
             resolved,
             components,
@@ -267,7 +276,7 @@ async def open_node(
 
 @asynccontextmanager
 async def open_worker(
-    resolved: ResolvedSettings, plugins: PluginRegistry, *, tuning: Tuning = TUNING
+    resolved: ResolvedSettings, plugins: PluginRegistry, *, clock: HybridClock | None = None, tuning: Tuning = TUNING
 ) -> AsyncIterator[WorkerInstance]:
     """Open a worker, yield it without running it, and close it.
 
@@ -280,11 +289,12 @@ async def open_worker(
     if settings.queue.backend == NO_QUEUE:
         raise SettingsError(f"queue.backend = {NO_QUEUE!r}: a worker needs a queue")
     async with AsyncExitStack() as stack:
-        clock = _build_clock(resolved, plugins)
+        clock = clock or _build_clock(resolved, plugins)
         components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
         tiers = components.tiers
         worker = Worker(
             settings,
+            clock=clock,
             cache=components.cache,
             queue=tiers["queue"],
             store=tiers["store"],

@@ -7,7 +7,7 @@ A read asks the cache, then the store, and fills the cache under a lease. There 
 
 * An unconditional write gets a version, and goes to the queue ("accepted") or the store ("stored"). The newest wins.
 * Everything that depends on what a key has is a transaction: atomic batches, patches and conditional writes. These
-  never use the queue, where they could succeed after they were refused.
+  never use the queue, where they could succeed after they were refused. So is each write of a key with a history.
 """
 
 from __future__ import annotations
@@ -15,16 +15,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TypeVar, cast
 
 from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError, unwrap
+from kvcore.errors import KvcoreError, SettingsError, unwrap
 from kvcore.model import ZERO, Ack, Entry, Limits, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
 from kvcore.node.clock import HybridClock
+from kvcore.node.history.cleanup import Cleanup
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.deletions import Deletions, UndoResult
+from kvcore.node.history.versions import Versions
 from kvcore.node.listing.folders import FolderPage, FolderRequest
-from kvcore.node.listing.prefixes import PrefixOperations
+from kvcore.node.listing.prefixes import DeletedKeys, DeletionPosition, PrefixOperations
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.reads.path import ReadPath, ReadResult
 from kvcore.node.tiers.tier import Tier
@@ -80,6 +85,11 @@ class KeyValueService:
     write that they refuse gets `RefusedError`, which is a `RequestError`.
 
     A write whose client has gone gets `UnavailableError`: see `kvcore.node.requester`.
+
+    Attributes:
+        versions: Reads the versions of keys.
+        deletions: Lists the deletions that `undo` can restore.
+        cleanup: Erases versions and deletions.
     """
 
     def __init__(
@@ -132,6 +142,13 @@ class KeyValueService:
             direct_writer=direct_writer,
             has_queue=self.can_queue_writes,
         )
+        history = HistoryStore(settings, clock=clock, cache=cache, store=store, metrics=metrics, observer=observer)
+        self._history_prefixes = settings.history.prefixes
+        if self._history_prefixes and not history.is_supported:
+            raise SettingsError(f"history.prefixes: {store.name} cannot list keys, or takes only short ones")
+        self.versions = Versions(history, validator, settings.limits)
+        self.deletions = Deletions(history)
+        self.cleanup = Cleanup(history, self.deletions, validator)
         self._transactions = TransactionPath(
             settings,
             clock=clock,
@@ -140,11 +157,19 @@ class KeyValueService:
             validator=validator,
             checks=checks,
             backlog=backlog,
+            history=history,
             metrics=metrics,
             observer=observer,
         )
         self._prefixes = PrefixOperations(
-            cache, store, clock=clock, validator=validator, checks=checks, write_path=self._write_path, backlog=backlog
+            cache,
+            store,
+            clock=clock,
+            validator=validator,
+            checks=checks,
+            backlog=backlog,
+            history=history,
+            deletions=self.deletions,
         )
 
     async def aclose(self) -> None:
@@ -238,27 +263,34 @@ class KeyValueService:
     ) -> list[WriteResult | KvcoreError]:
         """Write and delete keys. Deleting a key that does not exist succeeds.
 
-        `ack` is the least that a result may mean; None: `default_ack`. A conditional write is a transaction, and so is
-        always stored. If all writes are conditional, or none, and some need more time,
-        `on_early_result` may first get the results of the others.
+        `ack` is the least that a result may mean; None: `default_ack`. A write with a condition or a history is a
+        transaction, and so is always stored. If some writes need more time, `on_early_result` may first get the results
+        of the others.
 
         Errors of single keys: `RequestError` (the write can never succeed), `ConditionFailedError` (nothing was
         changed), `UnavailableError` (`outcome` says whether the write may have happened).
         """
         ack = ack or self.default_ack
-        conditional = [position for position, write in enumerate(writes) if write.condition is not None]
-        if not conditional:
+        transacted = [position for position, write in enumerate(writes) if write.condition is not None]
+        if prefixes := self._history_prefixes:
+            transacted = [
+                position for position, write in enumerate(writes) if write.condition or write.key.startswith(prefixes)
+            ]
+        if not transacted:
             return await self._write_path.write(writes, ack=ack, caller=caller, on_early_result=on_early_result)
-        if len(conditional) == len(writes):
+        if len(transacted) == len(writes):
             return await self._transact_each(writes, caller, _to_write_result, on_early_result)
         results: dict[int, WriteResult | KvcoreError] = {}
 
         async def write_part(positions: Sequence[int]) -> None:
             part = await self.write([writes[position] for position in positions], ack=ack, caller=caller)
             results.update(zip(positions, part, strict=True))
+            if on_early_result is not None and len(results) < len(writes):
+                for position in positions:
+                    on_early_result(position, results[position])
 
-        others = [position for position, write in enumerate(writes) if write.condition is None]
-        await asyncio.gather(write_part(conditional), write_part(others))
+        others = sorted(set(range(len(writes))).difference(transacted))
+        await asyncio.gather(write_part(transacted), write_part(others))
         return [results[position] for position in range(len(writes))]
 
     async def transact(
@@ -322,18 +354,46 @@ class KeyValueService:
         return list(map(convert, results))
 
     async def delete_prefix(
-        self, prefix: str, *, after: str | None = None, limit: int, ack: Ack | None = None, caller: str = ""
-    ) -> ScanPage:
-        """Delete a page of the keys that begin with a prefix, and return that page.
+        self,
+        prefix: str,
+        *,
+        after: DeletionPosition | None = None,
+        limit: int,
+        ack: Ack | None = None,
+        caller: str = "",
+        undo: bool = True,
+        idempotency_key: bytes = b"",
+    ) -> DeletedKeys:
+        """Delete a page of the keys that begin with a prefix. `after` is that of the previous page.
 
-        Together, the pages cover every write that was acknowledged before the first one began.
+        Together, the pages cover every write that was acknowledged before the first one began. With `undo`, the store
+        keeps the values for `history.undo_s`, and `ack` does not matter. A retry of the first page continues the same
+        deletion if it has the same `idempotency_key`.
 
         Raises:
             RequestError: the prefix is not a valid beginning of a key.
+            HistoryFullError: there is no room to keep the values.
+            NotInHistoryError: the deletion that `after` continues is gone, or is not that of this caller.
             UnsupportedError: the store cannot list keys, or this node has a queue and the store has no fences.
             UnavailableError: a tier does not respond. `outcome` says whether some keys may have been deleted.
         """
-        return await self._prefixes.delete(prefix, after=after, limit=limit, ack=ack or self.default_ack, caller=caller)
+        write = partial(self.write, ack=ack, caller=caller)
+        return await self._prefixes.delete(
+            prefix, after=after, limit=limit, caller=caller, undo=undo, idempotency_key=idempotency_key, write=write
+        )
+
+    async def undo(
+        self, deletion_id: str, *, after: str | None = None, dry_run: bool = False, caller: str = ""
+    ) -> UndoResult:
+        """Restore a page of a deletion by prefix. `after` is that of the previous page. Repeating a call is safe.
+
+        Keys that were written since, have expired, or are refused by a plugin or a limit, are skipped.
+
+        Raises:
+            NotInHistoryError: the deletion is not kept.
+            UnavailableError: a tier does not respond. `outcome` says whether the keys may have been restored.
+        """
+        return await self._prefixes.undo(deletion_id, after=after, dry_run=dry_run, caller=caller)
 
     async def restore(self, entries: Mapping[str, Entry], *, caller: str = "") -> list[RestoreStatus | KvcoreError]:
         """Write entries with the versions and expiry times that they had, unless the store has newer ones.
@@ -343,7 +403,12 @@ class KeyValueService:
         Errors of single keys: `RequestError` (the entry can never be restored), `UnavailableError` (`outcome` says
         whether it may have been restored).
         """
-        return await self._write_path.restore(entries, caller)
+        recorded = {key: entry for key, entry in entries.items() if key.startswith(self._history_prefixes)}
+        others = {key: entry for key, entry in entries.items() if key not in recorded}
+        results = await self._write_path.restore(others, caller)
+        results += await self._write_path.restore(recorded, caller, partial(self.versions.restore, author=caller))
+        by_key = dict(zip([*others, *recorded], results, strict=True))
+        return [by_key[key] for key in entries]
 
 
 def _to_entry(result: TransactionResult) -> Entry | KvcoreError:

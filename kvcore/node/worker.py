@@ -12,14 +12,18 @@ import logging
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from operator import attrgetter
 from typing import Final, TypeVar
 
 from kvcore.backends import Channel, Delivery, Queue, Store
 from kvcore.backoff import exponential_delays
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
-from kvcore.model import BELOW_HORIZON, ApplyResult, ApplyStatus, Entry, Mutation
+from kvcore.model import BELOW_HORIZON, FENCED, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
+from kvcore.node.clock import HybridClock
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.deletions import Deletions
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
 from kvcore.node.tiers.poison import PROBE, isolated_apply
@@ -39,6 +43,7 @@ _BELOW_HORIZON_REASON: Final = (
     "the write is older than the store's horizon: it was queued for too long, or its node's clock is behind."
     " If the key was deleted since, a replay brings it back"
 )
+_get_reason: Final = attrgetter("reason")
 
 T = TypeVar("T")
 DeliveryHandler = Callable[[Delivery], Awaitable[None]]
@@ -82,6 +87,7 @@ class Worker:
         self,
         settings: Settings,
         *,
+        clock: HybridClock,
         cache: CacheCoordinator,
         queue: Tier[Queue],
         store: Tier[Store],
@@ -97,6 +103,9 @@ class Worker:
         self._cache = cache
         self._metrics = metrics.worker
         self._observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)
+        self._deletions = Deletions(
+            HistoryStore(settings, clock=clock, cache=cache, store=store, metrics=metrics, observer=self._observer)
+        )
         deadline_s = settings.worker.deadline_s
         self._stats = queue.guarded_slow("stats", _STATS_INTERVAL_S, queue.backend.stats)
         self._publish_refresh = queue.guarded(
@@ -203,6 +212,9 @@ class Worker:
         try:
             results = await self._retry_until_available(apply, "writing to the store", "apply")
             results = list(map(_reject_if_below_horizon, results))
+            if FENCED in map(_get_reason, results):
+                keep = partial(self._deletions.keep_fenced, mutations, results)
+                await self._retry_until_available(keep, "keeping deleted writes for an undo", "apply")
         finally:
             self._metrics.set_oldest_unacked(None)
         self._metrics.observe_lag(versions, self._now_ms())

@@ -10,7 +10,7 @@ from typing import Final
 from msgspec import Raw
 
 from kvcore.errors import InvalidKeyError, KeyTooLongError, RequestError, ValueTooLargeError
-from kvcore.model import JSON, MAX_TTL_S, ZERO, Entry, Limits, is_version, version_base, version_ms
+from kvcore.model import JSON, MAX_TTL_S, RESERVED_PREFIX, ZERO, Entry, Limits, is_version, version_base, version_ms
 from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import EmbeddedValue
@@ -63,7 +63,7 @@ class EntryValidator:
         """Check a key.
 
         Raises:
-            InvalidKeyError: the key is empty, has a NUL, or is not valid Unicode.
+            InvalidKeyError: the key is empty, has a NUL, is not valid Unicode, or is reserved.
             KeyTooLongError: the key is too long.
         """
         if not key or "\0" in key:
@@ -76,6 +76,8 @@ class EntryValidator:
                 size = len(key.encode())
             except UnicodeEncodeError:
                 raise InvalidKeyError("the key is not valid Unicode: it has half of a surrogate pair") from None
+            if key.startswith(RESERVED_PREFIX):
+                raise InvalidKeyError("keys that begin with four times U+10FFFF are reserved for the history")
         if size > limit:
             raise KeyTooLongError(f"the key has {size} bytes, and at most {limit} are allowed", limit_bytes=limit)
 

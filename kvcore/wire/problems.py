@@ -78,7 +78,11 @@ _TYPES: Final = (
         " numbers that fit into a double.",
     ),
     ProblemType(
-        "invalid-key", 400, "Invalid key", "A key must be valid UTF-8, not empty, and without NUL.", InvalidKeyError
+        "invalid-key",
+        400,
+        "Invalid key",
+        "A key must be valid UTF-8, not empty, and without NUL. It must not begin with four times U+10FFFF.",
+        InvalidKeyError,
     ),
     ProblemType(
         "rejected-by-store", 400, "Rejected by the store", "The store will never accept this write.", RejectedError

@@ -34,6 +34,7 @@ EXPECTED_REJECTIONS = {
         "in the body: a transaction has one idempotency key",
         "in the body: a check needs",
         "in the body: there must be either value or value_base64",
+        "there must be either key or prefix",
         "a patch needs",
         "a patch can have either",
         "in the body: a patch needs",

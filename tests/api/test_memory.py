@@ -39,6 +39,8 @@ VALUE_BYTES = 1_000_000
 NESTED = b'{"a":[%s[]],"b":1}' % (b"[[[[[[[[]]]]]]]]," * (VALUE_BYTES // 20))
 """Decoded, it takes 40 times its size."""
 VERSION = "0" * 11 + "1" + "0" * 12
+DELETION_ID = "d" * 24
+"""Stands for the id of the node's deletion."""
 PLUGIN = """
 from litestar import Request, get, post
 from litestar.response import Stream
@@ -146,6 +148,13 @@ FLOODS = {
     "listKeys: long keys": Flood("GET /keys?prefix=long/&limit=1000"),
     "listKeys: folder": Flood("GET /keys?prefix=long/&limit=1000&delimiter=/"),
     "deleteKeys": small("DELETE /keys?prefix=gone/"),
+    "listVersions": small("GET /history?key=raw/0"),
+    "getVersion": Flood(f"GET /history/value?key=kept&version={VERSION}"),
+    "revertKey": Flood("POST /history/revert", {"key": "kept", "version": VERSION}, "If-None-Match: *\r\n"),
+    "listDeletions": small("GET /deletions"),
+    "getDeletion": small(f"GET /deletions/{DELETION_ID}"),
+    "undoDeletion": Flood("POST /undo", {"id": DELETION_ID, "dry_run": True}),
+    "eraseHistory": small("DELETE /admin/history?prefix=gone/"),
     "listChanges: stream": Flood("GET /changes?prefix=raw/&after=beginning&values=true", headers=EVENTS),
     "listChanges: pages": Flood("GET /changes?prefix=raw/&after=beginning&values=true"),
     "restoreEntries": Flood(
@@ -215,6 +224,11 @@ def full_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]
             client.put(f"raw/{n}", bytes(VALUE_BYTES))
             client.put(f"json/{n}", {"text": "x" * (VALUE_BYTES - 100)})
         client.put("medium", bytes(60_000))
+        for n in range(2):
+            client.put(f"deleted/{n}", bytes(VALUE_BYTES - 1000))
+        client.delete_prefix("deleted/")
+        kept = {"key": "kept", "value": "x" * (VALUE_BYTES - 2), "version": VERSION}
+        stack.enter_context(make_client(node)).post("/admin/restore", json={"entries": [kept]}).raise_for_status()
         yield node
 
 
@@ -257,7 +271,7 @@ def is_served(node: NodeProcess, request: bytes) -> bool:
         if response.status == 503:
             assert response.headers["Retry-After"]
         else:
-            assert response.status < 300 or response.status in (400, 413, 501), body
+            assert response.status < 300 or response.status in (400, 412, 413, 501), body
         return response.status != 503 and b'"status":503' not in body
     return False
 
@@ -271,10 +285,15 @@ def check_flood(node: NodeProcess, name: str, floods: list[Flood]) -> None:
     """Flood a node, and check its peak memory, that it serves an honest client, and that all room comes back."""
     status = Path(f"/proc/{node.pid}/status")
     status.with_name("clear_refs").write_text("5")  # resets the peak
-    payloads = [flood.encode(number) * flood.repeat for number in range(8) for flood in floods]
+    with make_client(node) as client:
+        page = client.get("/deletions").json()
+        while not page["data"]:  # past the empty deletions of a flood
+            page = client.get("/deletions", params={"cursor": page["cursor"]}).json()
+    ids = DELETION_ID.encode(), page["data"][0]["id"].encode()
+    payloads = [flood.encode(number).replace(*ids) * flood.repeat for number in range(8) for flood in floods]
     with ExitStack() as stack:
         send_without_reading(node, stack, payloads)
-        started_at, request = time.monotonic(), floods[0].encode(0)
+        started_at, request = time.monotonic(), floods[0].encode(0).replace(*ids)
         wait_until(lambda: is_served(node, request), timeout_s=RECOVERY_S, what="an honest client is served")
         served_s = time.monotonic() - started_at
     with make_client(node) as client:

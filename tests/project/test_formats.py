@@ -6,10 +6,12 @@ import msgspec
 import pytest
 
 from kvcore.backends import HighWatermarks, StoreIdentity, derive_store_id
+from kvcore.decoding import msgpack_decoder
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Mutation, Version
 from kvcore.node.changes.log import Position, _checksum
 from kvcore.node.cluster.report import Report
+from kvcore.node.history import rows
 from kvcore.node.transactions.operations import Check, Get, Patch, TransactionRequest
 from kvcore.node.transactions.saved_results import decode_result, key_digest, request_fingerprint
 from kvcore.node.writes.requests import Write
@@ -56,6 +58,20 @@ def test_finds_and_reads_saved_results() -> None:
     saved = bytes.fromhex(f"a7ffd09ea3e6c0d9940094{entry * 4}00c400")
     fingerprint = request_fingerprint(request, is_batch=True)
     assert decode_result(saved, request, fingerprint, lambda _: ENTRY, is_batch=True) == [ENTRY] * 4
+
+
+def test_finds_and_reads_rows_of_the_history() -> None:
+    """They stay for a month, and a deletion can be undone on another release."""
+    assert rows.slot_name(rows.list_name("key"), 7) == "\U0010ffff" * 4 + "kkey82af27c64245bfd15a520134b44e6bb1.07"
+    version = ENTRY.version
+    samples: list[tuple[type[msgspec.Struct], list[object]]] = [
+        (rows.VersionList, ["key", [[version, 1, "ada", 2, JSON, 3, 4, 5]]]),
+        (rows.DeletionRecord, ["shop/", "ada", 1, True, False, 2, 3, 4, True]),
+        (rows.DeletedKey, ["key", version, 1, JSON, 2, True]),
+    ]
+    for type_, fields in samples:
+        row = msgpack_decoder(type_).decode(msgspec.msgpack.encode([*fields, "a later field"]))
+        assert msgspec.json.encode(row) == msgspec.json.encode(fields)
 
 
 def test_cursors_stay_valid() -> None:

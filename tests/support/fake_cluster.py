@@ -112,7 +112,7 @@ class FakeCluster:
         """Return a worker that is not running."""
         arguments: dict[str, Any] = {"metrics": Metrics(), "tuning": self.tuning} | self._tiers() | overrides
         arguments["cache"] = self._coordinator(arguments, arguments["metrics"], "worker")
-        return Worker(self.settings, **arguments)
+        return Worker(self.settings, clock=HybridClock(max_ahead_ms=60_000, now_ms=loop_ms), **arguments)
 
     def _coordinator(self, tiers: dict[str, Any], metrics: Metrics, tag: str) -> CacheCoordinator:
         invalidator = Invalidator(self.settings.cache, tiers["cache"], tiers["store"], metrics)

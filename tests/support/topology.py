@@ -24,6 +24,7 @@ __all__ = ("SETTINGS", "Topology", "build_proxy")
 SETTINGS: Final[dict[str, SettingValue]] = {
     "http.trusted_proxies": [HOST],
     "log.requests": True,
+    "history.prefixes": ["history/"],
     # For a machine whose cores are all busy. NGINX waits longer than these.
     "cache.deadline_s": 2.0,
     "limits.read_deadline_s": 4.0,

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import Any, get_args
 
+import msgspec
 from litestar import Controller
 from litestar.connection import ASGIConnection
 from litestar.handlers import BaseRouteHandler
@@ -20,10 +21,11 @@ from kvcore.config import describe
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
 from kvcore.http.endpoint import Body, endpoint
-from kvcore.http.headers import check_json_headers, parse_read_headers
+from kvcore.http.headers import check_json_headers, parse_read_headers, parse_write_headers
 from kvcore.http.large_bodies import BodyParser
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import AnyRequest
+from kvcore.http.routes.keys import decode_cursor, encode_cursor
 from kvcore.model import JSON, Entry, Version, to_datetime, to_unix_ms
 from kvcore.node.admin.operations import Administration
 from kvcore.node.runtime import Node
@@ -34,6 +36,7 @@ from kvcore.validation.errors import InvalidRequestError
 from kvcore.validation.strict_json import check_json
 from kvcore.wire import admin as wire
 from kvcore.wire.cluster import Cluster
+from kvcore.wire.history import ErasedCount, ErasedPage, EraseQuery
 from kvcore.wire.kv import Data, embed_value
 
 __all__ = ("ClusterController", "DeadLetterController", "MaintenanceController", "NodeController", "QueueController")
@@ -45,6 +48,8 @@ async def _check_headers(connection: ASGIConnection[Any, Any, Any, Any], _: Base
     """Refuse conditions, and bodies that are not JSON."""
     if connection.scope.get("method") == "GET":
         parse_read_headers(connection.scope["headers"])
+    elif connection.scope.get("method") == "DELETE":  # it has no body
+        parse_write_headers(connection.scope["headers"]).refuse_condition("a request to /admin")
     else:
         check_json_headers(connection.scope["headers"], "a request to /admin")
 
@@ -115,6 +120,24 @@ class MaintenanceController(_AdminController):
             purged = await node.retention.purge()
             audit.result = f"{purged.removed} removed"
         return Data(wire.Purged(purged.removed, purged.more))
+
+    @endpoint("DELETE", "/admin/history", operation_id="eraseHistory", access="admin")
+    async def erase_history(self, query: EraseQuery, service: KeyValueService, grant: Grant) -> ErasedPage:
+        """Erase the versions of a key or prefix, and the values that deletions keep of it.
+
+        The current values stay. Continue until `cursor` is null. Repeating a request is safe.
+        """
+        if (query.key is None) == (query.prefix is None):
+            raise InvalidRequestError("there must be either key or prefix")
+        options = msgspec.json.encode((query.key, query.prefix))
+        with _audit_log(grant, "erase history") as audit:
+            erased, after = await service.cleanup.erase(
+                query.key or query.prefix or "",
+                is_prefix=query.key is None,
+                after=None if query.cursor is None else decode_cursor("", query.cursor, options),
+            )
+            audit.result = f"{erased} erased"
+        return ErasedPage(ErasedCount(erased), after and encode_cursor("", after, options))
 
     @endpoint("POST", "/admin/restore", operation_id="restoreEntries", access="admin")
     async def restore_entries(

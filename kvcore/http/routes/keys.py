@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Sequence
 from hashlib import blake2b
@@ -19,12 +20,21 @@ from kvcore.http.headers import parse_read_headers, parse_write_headers
 from kvcore.http.large_bodies import Throttle
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
-from kvcore.model import JSON, to_datetime
+from kvcore.model import JSON, Version, to_datetime
 from kvcore.node.listing.folders import FolderRequest
+from kvcore.node.listing.prefixes import DeletionPosition
 from kvcore.node.memory import get_reservation, response_bytes
 from kvcore.node.service import KeyValueService
 from kvcore.validation.errors import InvalidRequestError
-from kvcore.wire.keys import DeletedCount, DeletedPage, DeletePageQuery, KeyPage, ListedKey, ListQuery
+from kvcore.wire.keys import (
+    DeletedCount,
+    DeletedPage,
+    DeletePageHeaders,
+    DeletePageQuery,
+    KeyPage,
+    ListedKey,
+    ListQuery,
+)
 from kvcore.wire.kv import embed_value
 
 __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
@@ -36,6 +46,7 @@ _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
 )
+_DELETION_CURSOR: Final = re.compile(r"([0-9a-f]{24})\.(.*)")
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -67,22 +78,33 @@ class KeysController(Controller):
             return await _list_folder(service, query, delimiters, limits)
         return await _list_range(service, query, limits)
 
-    @endpoint("DELETE", "/keys", operation_id="deleteKeys", access="token", cache_control=NO_CACHE)
+    @endpoint(
+        "DELETE", "/keys", operation_id="deleteKeys", access="token", headers=DeletePageHeaders, cache_control=NO_CACHE
+    )
     async def delete_keys(
         self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant, throttle: Throttle
     ) -> DeletedPage:
         """Delete the keys that begin with a prefix.
 
         Each request deletes one page. Continue until `cursor` is null. Together, the pages cover every write that was
-        acknowledged before the first request.
+        acknowledged before the first request. `POST /undo` restores the keys, unless `undo` is false.
         """
-        parse_write_headers(request.scope["headers"]).refuse_condition("a request for many keys")
+        headers = parse_write_headers(request.scope["headers"])
+        if headers.condition is not None:
+            raise InvalidRequestError("a request for many keys cannot have a condition")
         grant.check("write", query.prefix)
         await throttle.wait_for_keys(query.limit)
         page = await service.delete_prefix(
-            query.prefix, after=_parse_position(query), limit=query.limit, ack=query.ack, caller=grant.name
+            query.prefix,
+            after=None if query.cursor is None else _parse_deletion_cursor(query.prefix, query.cursor),
+            limit=query.limit,
+            ack=query.ack,
+            caller=grant.name,
+            undo=query.undo,
+            idempotency_key=headers.idempotency_key,
         )
-        return DeletedPage(DeletedCount(len(page.items)), _build_cursor(query, page.after))
+        cursor = page.after and _build_deletion_cursor(query.prefix, page.after)
+        return DeletedPage(DeletedCount(len(page.keys), page.deletion_id), cursor)
 
 
 async def _list_range(service: KeyValueService, query: ListQuery, limits: LimitSettings) -> KeyPage:
@@ -120,7 +142,7 @@ def truncate_page(page: ScanPage, max_bytes: int, *, with_values: bool) -> ScanP
     for count, metadata in enumerate(page.items):
         total += len(_encode(metadata.key)) + with_values * metadata.size_bytes  # JSON escapes control characters
         if count and total > max_bytes:
-            return ScanPage(page.items[:count], page.items[count - 1].key)
+            return page.first(count)
     return page
 
 
@@ -161,20 +183,31 @@ async def _read_items_with_values(service: KeyValueService, listed: Sequence[Key
 # not tell whether its folder was listed.
 
 
-def _parse_position(query: ListQuery | DeletePageQuery) -> str | None:
+def _parse_position(query: ListQuery) -> str | None:
     return None if query.cursor is None else decode_cursor(query.prefix, query.cursor, _encode_options(query))
 
 
-def _build_cursor(query: ListQuery | DeletePageQuery, position: str | None) -> str | None:
+def _build_cursor(query: ListQuery, position: str | None) -> str | None:
     return None if position is None else encode_cursor(query.prefix, position, _encode_options(query))
 
 
-def _encode_options(query: ListQuery | DeletePageQuery) -> bytes:
+def _encode_options(query: ListQuery) -> bytes:
     """Return what a cursor depends on besides the prefix. The defaults add nothing, so saved cursors stay valid."""
-    if isinstance(query, DeletePageQuery):
-        return b""
     options = (query.start, query.end, query.reverse, query.delimiter, query.other_delimiter)
     return b"" if options == ("", None, False, None, None) else b"\0" + _encode(options)
+
+
+def _build_deletion_cursor(prefix: str, position: DeletionPosition) -> str:
+    """Return the cursor of a deletion. It begins with the id, if there is one."""
+    if position.deletion_id is None:
+        return encode_cursor(prefix, position.key)
+    return f"{position.deletion_id}.{encode_cursor(prefix, position.key, position.deletion_id.encode())}"
+
+
+def _parse_deletion_cursor(prefix: str, cursor: str) -> DeletionPosition:
+    if match := _DELETION_CURSOR.fullmatch(cursor):
+        return DeletionPosition(decode_cursor(prefix, match[2], match[1].encode()), Version(match[1]))
+    return DeletionPosition(decode_cursor(prefix, cursor), None)
 
 
 def encode_cursor(prefix: str, position: str, options: bytes = b"") -> str:

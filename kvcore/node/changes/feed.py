@@ -24,7 +24,7 @@ from kvcore.backends import HighWatermarks, Store
 from kvcore.backends.transactions import read_versions
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, read_only_call
-from kvcore.model import Entry, Version
+from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier, check_result_count
@@ -257,6 +257,8 @@ def _filter_by_prefix(
     matches: list[LogEntry] = []
     log_entry = None
     for log_entry in log:
+        if log_entry.key >= RESERVED_PREFIX:
+            continue
         if (index := bisect_right(shortest, log_entry.key)) and log_entry.key.startswith(shortest[index - 1]):
             matches.append(log_entry)
             if len(matches) == limit:

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from kvcore.backends import MAX_READ_BYTES, ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId, Store
 from kvcore.errors import CursorExpiredError, RequestError
-from kvcore.model import Version
+from kvcore.model import RESERVED_PREFIX, Version
 from kvcore.node.tiers.tier import Tier, check_result_count
 
 __all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position", "TrimResult")
@@ -146,7 +146,11 @@ class ChangeLogReader:
         versions: dict[str, Version] = {}
         for record_id, at_us, record in records:
             numbers[record_id.partition], times[record_id.partition] = record_id.number, at_us
-            versions |= {key: version for key, version in record.items() if version > versions.get(key, "")}
+            versions |= {
+                key: version
+                for key, version in record.items()
+                if version > versions.get(key, "") and key < RESERVED_PREFIX  # no cache has rows of the history
+            }
         return versions, Position(_strip_zeros(numbers), _checksum(watermarks, list(times.values())))
 
     async def _next_records(

@@ -22,10 +22,18 @@ K = TypeVar("K")
 N = TypeVar("N", int, float)
 
 REQUEST_KINDS: Final = {
-    "reads": ("getValue", "getRawValue", "getRawValueByQuery"),
-    "writes": ("putValue", "patchValue", "patchRawValue", "putRawValue", "putRawValueByQuery"),
+    "reads": ("getValue", "getRawValue", "getRawValueByQuery", "getVersion"),
+    "writes": (
+        "putValue",
+        "patchValue",
+        "patchRawValue",
+        "putRawValue",
+        "putRawValueByQuery",
+        "revertKey",
+        "undoDeletion",
+    ),
     "deletes": ("deleteValue", "deleteRawValue", "deleteRawValueByQuery", "deleteKeys"),
-    "listings": ("listKeys",),
+    "listings": ("listKeys", "listVersions", "listDeletions", "getDeletion"),
     "batches": ("runBatch",),
 }
 """The operations of each kind of request for keys."""

@@ -1,4 +1,4 @@
 """Listing keys and folders, and deleting by prefix.
 
-It may import `tiers`, `cache`, `reads` and `writes`.
+It may import `tiers`, `cache`, `reads`, `writes` and `history`.
 """

@@ -3,25 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable, Sequence
 from sys import getsizeof
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
-from kvcore.errors import UnavailableError, read_only_call, unwrap
-from kvcore.model import Ack
+from kvcore.errors import KvcoreError, UnavailableError, read_only_call, unwrap
+from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.memory import RESERVATION
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
-from kvcore.node.writes.path import WritePath
-from kvcore.node.writes.requests import Write
+from kvcore.node.writes.requests import Write, WriteResult
 from kvcore.validation.entries import EntryValidator
 
-__all__ = ("PrefixOperations",)
+__all__ = ("DeletedKeys", "DeletionPosition", "PrefixOperations")
 
 _PREFIX_TIMEOUT_S: Final = 2.0
 """The timeout of each call that prepares a deletion by prefix."""
@@ -32,10 +34,28 @@ _CHECKED_PAGE_KEYS: Final = 1000
 """Plugins check so many keys before a deletion begins. Without a limit, a large prefix could never be deleted."""
 _ITEM_BYTES: Final = 512
 """The memory of a listed key and of its part of the response, without the key itself."""
+_CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
+
+_WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
+
+
+class DeletionPosition(NamedTuple):
+    """Where a deletion by prefix continues: after this key. It has an id if it can be undone."""
+
+    key: str
+    deletion_id: Version | None
+
+
+class DeletedKeys(NamedTuple):
+    """The keys of a page of a deletion. `deletion_id` is None if they are not kept, and `after` on the last page."""
+
+    keys: Sequence[str]
+    deletion_id: Version | None
+    after: DeletionPosition | None
 
 
 class PrefixOperations:
-    """Lists and deletes keys page by page. With a queue, a deletion first fences off the queued writes."""
+    """Lists, deletes and restores keys page by page. With a queue, a deletion first fences off the queued writes."""
 
     def __init__(
         self,
@@ -45,16 +65,18 @@ class PrefixOperations:
         clock: HybridClock,
         validator: EntryValidator,
         checks: WriteChecks | None,
-        write_path: WritePath,
         backlog: Backlog,
+        history: HistoryStore,
+        deletions: Deletions,
     ) -> None:
         self._cache = cache
         self._store = store
         self._clock = clock
         self._validator = validator
         self._checks = checks
-        self._write_path = write_path
         self._backlog = backlog
+        self._history = history
+        self._deletions = deletions
         self._guarded_scan = store.guarded("scan", self._scan_store)
 
     async def scan(self, prefix: str, key_range: KeyRange, *, after: str | None, limit: int) -> ScanPage:
@@ -69,30 +91,81 @@ class PrefixOperations:
         with read_only_call():
             return await scan_folder(self._scan, request)
 
-    async def delete(self, prefix: str, *, after: str | None, limit: int, ack: Ack, caller: str) -> ScanPage:
-        """Delete a page of keys, and return it. See `KeyValueService.delete_prefix`."""
+    async def delete(
+        self,
+        prefix: str,
+        *,
+        after: DeletionPosition | None,
+        limit: int,
+        caller: str,
+        undo: bool,
+        idempotency_key: bytes,
+        write: _WriteKeys,
+    ) -> DeletedKeys:
+        """Delete a page of keys. See `KeyValueService.delete_prefix`. `write` deletes those that are not kept."""
         self._check_prefix(prefix)
         if self._checks is not None:
             await self._checks.check_all([ProposedWrite(prefix, caller=caller, is_prefix=True)])
+        key_range = _CLIENT_KEYS.with_prefix(prefix).after(after and after.key)
         may_have_applied = self._backlog.has_queue and after is None
         if may_have_applied:
-            await self._fence(prefix, caller)
+            require(self._store.backend, Capability.FENCES)
+        deletion_id = after.deletion_id if after and undo else None
+        if undo and deletion_id is None and self._deletions.are_kept:
+            await self._deletions.check_size(key_range)
+            deletion_id = await self._deletions.begin(prefix, caller, idempotency_key, is_fenced=may_have_applied)
+        if may_have_applied:
+            await self._fence(prefix, caller, deletion_id)
         elif after is None:
             await self._check_keys(prefix, caller)
         try:
-            page = await self.scan(prefix, KeyRange(), after=after, limit=limit)
-            self._clock.observe_all(metadata.version for metadata in page.items)
-            results = await self._write_path.write(
-                [Write(metadata.key) for metadata in page.items], ack=ack, caller=caller
-            )
-            may_have_applied |= any(
-                not isinstance(result, UnavailableError) or result.outcome == "unknown" for result in results
-            )
+            page = await self._scan_for_deletion(key_range, limit)
+            if deletion_id is None:
+                await self._delete_for_good(page, write)
+            else:
+                keys = [metadata.key for metadata in page.items]
+                if self._checks is not None:
+                    await self._checks.check_all(ProposedWrite(key, caller=caller) for key in keys)
+                await self._backlog.store_keys(keys)
+                page = await self._deletions.delete(deletion_id, prefix, caller, page)
+        except UnavailableError as error:
+            raise error.after(may_have_applied=may_have_applied) from error.__cause__
+        position = None if page.after is None else DeletionPosition(page.after, deletion_id)
+        return DeletedKeys([metadata.key for metadata in page.items], deletion_id, position)
+
+    async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
+        """Restore a page of a deletion. See `KeyValueService.undo`."""
+        validator, checks, now_ms = EntryValidator(self._validator.limits), self._checks, self._clock.now_ms()
+
+        def check(key: str, entry: Entry) -> None:
+            validator.check_key(key)
+            validator.check_value(entry.value or b"")
+            if checks and (refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, caller, now_ms))):
+                raise refusal
+
+        return await self._deletions.undo(
+            deletion_id, after=after, author=caller, is_dry_run=dry_run, catch_up=self._backlog.store_keys, check=check
+        )
+
+    async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
+        """Return a page with no more keys that have a history than one commit takes."""
+        with read_only_call():
+            page = await self._scan(key_range, limit)
+        keys = [metadata.key for metadata in page.items]
+        surplus = self._history.with_history(keys)[self._history.page_keys :]
+        return page.first(keys.index(surplus[0])) if surplus else page
+
+    async def _delete_for_good(self, page: ScanPage, write: _WriteKeys) -> None:
+        self._clock.observe_all(metadata.version for metadata in page.items)
+        results = await write([Write(metadata.key) for metadata in page.items])
+        try:
             for result in results:
                 unwrap(result)
         except UnavailableError as error:
+            may_have_applied = any(
+                not isinstance(result, UnavailableError) or result.outcome == "unknown" for result in results
+            )
             raise error.after(may_have_applied=may_have_applied) from error.__cause__
-        return page
 
     def _check_prefix(self, prefix: str) -> None:
         require(self._store.backend, Capability.LISTING)
@@ -111,7 +184,7 @@ class PrefixOperations:
             await reservation.reserve(size_bytes)
 
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
-        return await require(self._store.backend, Capability.LISTING).scan(key_range, limit)
+        return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)
 
     async def _check_keys(self, prefix: str, caller: str) -> None:
         """Raise RefusedError if a plugin refuses to delete one of the first keys, so that nothing is deleted."""
@@ -125,19 +198,21 @@ class PrefixOperations:
             if (after := page.after) is None:
                 return
 
-    async def _fence(self, prefix: str, caller: str) -> None:
+    async def _fence(self, prefix: str, caller: str, deletion_id: Version | None) -> None:
         """Store the accepted writes under a prefix, so that a listing finds them.
 
-        Fence off those that the cache lost.
+        Fence off those that the cache lost. The fence of a deletion that can be undone is its id.
         """
         fences = require(self._store.backend, Capability.FENCES)
-        version, started_ms = self._clock.stamp(), self._clock.now_ms()
+        version, started_ms = deletion_id or self._clock.stamp(), self._clock.now_ms()
         with read_only_call():
             async for cached in self._cache.list_accepted(prefix, floor=version):
                 await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
         await self._check_keys(prefix, caller)  # before the fence, which drops queued writes
+        if deletion_id is None:
+            await self._deletions.note_opt_out(version, prefix)
         requester = get_requester()
         poll_requesters([requester])  # a late fence would stop the writes that the client has queued since it left
         if requester.is_gone:

@@ -78,6 +78,7 @@ class Metrics:
         self.reads = ReadMetrics(families)
         self.writes = WriteMetrics(families)
         self.changes = ChangeMetrics(families)
+        self.history = HistoryMetrics(families)
         self.tiers = TierMetrics(families)
         self.worker = WorkerMetrics(families)
 
@@ -257,6 +258,24 @@ class ChangeMetrics:
             "kvcore_change_log_records",
             "Records in the change log of the store, one for each batch of writes. Nodes count them once a minute.",
         ).labels()
+
+
+class HistoryMetrics:
+    """Versions of keys, and deletions that can be undone."""
+
+    def __init__(self, families: MetricFamilies) -> None:
+        self.size = families.gauge(
+            "kvcore_history_bytes",
+            "Size of the history in the store. history.max_bytes is the limit. Nodes measure it about once a minute.",
+        ).labels()
+        self.written = families.counter(
+            "kvcore_history_written_bytes_total", "Bytes of versions and deletions that this process has kept."
+        ).labels()
+        self.evicted = families.counter(
+            "kvcore_history_evicted_bytes_total",
+            "Bytes of versions and deletions that were removed early. If this rises, raise history.max_bytes.",
+        ).labels()
+        self.restored = families.counter("kvcore_undo_restored_total", "Keys that undos have restored.").labels()
 
 
 # --- backends ---------------------------------------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from kvcore.errors import (
 )
 from kvcore.model import JSON, LARGE_VALUE_BYTES, ZERO, Entry, Mutation, Version, successor
 from kvcore.node.clock import HybridClock
+from kvcore.node.history.rows import list_name
 from kvcore.node.memory import MemoryReservation, response_bytes
 from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
 from kvcore.node.transactions.json_values import JsonWork
@@ -138,7 +139,12 @@ class PendingTransaction:
         read_keys: The keys on whose state it depends. Writes to other keys are blind.
         value_keys: The keys whose values it needs.
         refusal: An error to return instead of running it. A saved result takes precedence.
+        history_keys: Those of `write_keys` whose versions are kept.
+        reads_replaced: The snapshot has their values, in case the history lacks them.
     """
+
+    history_keys: Sequence[str] = ()
+    reads_replaced = True
 
     def __init__(
         self,
@@ -236,6 +242,7 @@ class Evaluation:
     Attributes:
         results: One result for each request that has run, in order.
         writes: The last write of each key.
+        history: Every write of a key whose versions are kept, in order, with its author.
         saved_results: The new results to save, by digest.
     """
 
@@ -255,6 +262,7 @@ class Evaluation:
     ) -> None:
         self.results: list[TransactionResult | Deferral] = []
         self.writes: dict[str, Mutation] = {}
+        self.history: list[tuple[Mutation, str]] = []
         self.saved_results: dict[bytes, SavedResult] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
@@ -377,6 +385,8 @@ class Evaluation:
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Run the operations of a request. Keep its writes only if all succeed."""
+        for key in pending.history_keys:  # a list that cannot be read must fail only this request
+            _readable(key, self._entries.get(list_name(key), _NEVER_WRITTEN))
         written: dict[str, Entry] = {}
         entries: list[Entry | None] = []
         failures: list[FailedCondition] = []
@@ -430,6 +440,8 @@ class Evaluation:
         for key, entry in written.items():
             self._entries[key] = entry
             self.writes[key] = Mutation(key, entry, traceparent=pending.traceparent)
+        for key in pending.history_keys:
+            self.history.append((self.writes[key], pending.caller))
 
     def _live_or_none(self, entry: Entry | None) -> Entry | None:
         return entry if entry is not None and entry.is_live(self._now_ms) else None

@@ -32,9 +32,11 @@ from kvcore.errors import (
     UnavailableError,
     copy_error,
 )
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Version
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.rows import Draft, record_versions
 from kvcore.node.memory import RESERVATION, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -67,6 +69,8 @@ _Group = Sequence[PendingTransaction]
 _GroupResults = Sequence[TransactionResult | Deferral]
 _GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
 
+_LIST_BYTES: Final = 96 << 10
+"""Enough for the longest key and its list of versions, which do not count towards what a request may read."""
 _BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
 
 
@@ -108,6 +112,7 @@ class TransactionPath:
         validator: EntryValidator,
         checks: WriteChecks | None,
         backlog: Backlog,
+        history: HistoryStore,
         metrics: Metrics,
         observer: WriteObserver,
     ) -> None:
@@ -119,6 +124,7 @@ class TransactionPath:
         self._validator = validator
         self._checks = checks
         self._backlog = backlog
+        self._history = history
         self._metrics = metrics.writes
         self._observer = observer
         refusals = (ResponseTooLargeError, RejectedError)
@@ -131,7 +137,8 @@ class TransactionPath:
 
         def item_size(pending: PendingTransaction) -> int:
             # A large request counts as one full group, or two of them would leave no room for a third to wait.
-            return min(max(pending.size_bytes, operation_bytes * len(pending.operations)), store.tuning.batch_bytes)
+            count = len(pending.operations) + len(pending.history_keys) * store.tuning.batch // history.page_keys
+            return min(max(pending.size_bytes, operation_bytes * count), store.tuning.batch_bytes)
 
         def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
             return store.batcher(
@@ -180,7 +187,11 @@ class TransactionPath:
                 call.results[position] = error
                 continue
             if request.operations:
-                waiting[position] = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
+                pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
+                waiting[position] = pending
+                if self._history.settings.prefixes:
+                    pending.history_keys = self._history.with_history(sorted(pending.write_keys))
+                    pending.is_costly |= len(pending.history_keys) > self._history.page_keys
             else:
                 call.results[position] = []
         await self._submit(call, waiting)
@@ -293,6 +304,8 @@ class TransactionPath:
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
+        if is_refusal(error) and _do_with_less_history(group, error):
+            return await self._run_group(group)
         if len(group) > 1 and is_refusal(error):
             return None
         if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
@@ -327,40 +340,48 @@ class TransactionPath:
         if group[0].budget.is_costly and not group[0].is_costly:
             return [Deferral(is_costly=True) for _ in takewhile(lambda pending: pending.budget.is_costly, group)]
         group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
+        keys = sorted({operation.key for pending in group for operation in pending.operations})
         transaction = Transaction(
-            keys=sorted({operation.key for pending in group for operation in pending.operations}),
+            keys=keys,
             value_keys=frozenset(key for pending in group for key in pending.value_keys),
             max_bytes=self._max_bytes,
             digests=sorted({pending.digest for pending in group if pending.digest}),
             read_only=is_read_only(group[0]),
             deadline_s=self._settings.store.deadline_s,
         )
+        if self._history.settings.prefixes:
+            transaction = self._add_history(transaction, group)
         write_keys = {key for pending in group for key in pending.write_keys}
         with await self._cache.reserve(sorted(write_keys)) as leases:
             # A lease on a key that is only read would cancel another reader's fill.
-            cached = leases.versions | await self._peek([key for key in transaction.keys if key not in write_keys])
+            cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
             evaluation = await self._evaluate(group, transaction, cached)
             for pending, result in zip(group, evaluation.results, strict=False):
                 pending.budget.charge(result)
-            await self._finish(evaluation, transaction.keys, cached, leases)
+            await self._finish(evaluation, keys, cached, leases)
         return evaluation.results
 
-    async def _peek(self, keys: Sequence[str]) -> dict[str, Version]:
-        """Return the cached versions of keys, if they can be newer than the stored ones."""
-        if not (keys and self._backlog.may_be_cached):
-            return {}
-        chunks = self._cache.peek(keys)
-        return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
+    def _add_history(self, transaction: Transaction, group: _Group) -> Transaction:
+        """Return a transaction with the rows that keep the versions of its keys."""
+        rows, lists = self._history.version_rows({key for pending in group for key in pending.history_keys})
+        replaced = (key for pending in group if pending.reads_replaced for key in pending.history_keys)
+        return replace(
+            transaction,
+            keys=[*transaction.keys, *sorted(rows)],
+            value_keys=transaction.value_keys.union(lists, replaced),
+            max_bytes=transaction.max_bytes + len(lists) * _LIST_BYTES,
+        )
 
     async def _evaluate(self, group: _Group, transaction: Transaction, cached: Mapping[str, Version]) -> Evaluation:
         """Call the store, which runs the group on its snapshot and commits the result."""
         clock, loop_time, now_ms = self._clock.fork(), asyncio.get_running_loop().time, self._clock.now_ms()
         validator = EntryValidator(self._validator.limits)
         evaluation: Evaluation | None = None
+        draft: Draft | None = None
         busy_s = 0.0
 
         def decide(snapshot: Snapshot) -> Commit:
-            nonlocal evaluation, busy_s
+            nonlocal evaluation, draft, busy_s
             started_at = time.perf_counter()
             evaluation = Evaluation(
                 snapshot,
@@ -373,8 +394,13 @@ class TransactionPath:
                 max_bytes=self._max_bytes,
             )
             evaluation.run(group, loop_time())
+            writes, draft = list(evaluation.writes.values()), None
+            if evaluation.history:
+                draft = Draft(snapshot, clock)
+                record_versions(draft, evaluation.history, self._history.settings, transaction.value_keys)
+                writes += draft.rows.values()
             busy_s += time.perf_counter() - started_at
-            return Commit(list(evaluation.writes.values()), evaluation.saved_results)
+            return Commit(writes, evaluation.saved_results)
 
         try:
             await (self._transact_costly if group[0].is_costly else self._transact)(transaction, decide)
@@ -389,6 +415,8 @@ class TransactionPath:
                 self._pause_ends_at = loop_time() + busy_s
         if evaluation is None:
             raise BackendError("the store did not run the transaction")
+        if draft is not None:
+            self._history.count(draft)
         return evaluation
 
     async def _finish(
@@ -421,6 +449,25 @@ def is_refusal(error: KvcoreError) -> bool:
     return isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied")
 
 
+def _do_with_less_history(group: _Group, error: KvcoreError) -> bool:
+    """Give up what the history adds to a group, if the group would otherwise fail. Return True if there was any."""
+    if not any(pending.history_keys for pending in group):
+        return False
+    if isinstance(error, ResponseTooLargeError) and len(group) == 1 and group[0].reads_replaced:
+        group[0].reads_replaced = False
+        return True
+    operations = (operation for pending in group for operation in pending.operations)
+    if isinstance(error, DiskFullError) and not any(map(_is_put, operations)):  # deletes must make room
+        for pending in group:
+            pending.history_keys = ()
+        return True
+    return False
+
+
+def _is_put(operation: Operation) -> bool:
+    return isinstance(operation, Patch) or (isinstance(operation, Write) and operation.value is not None)
+
+
 def _newest(mappings: Iterable[Mapping[str, Version]]) -> dict[str, Version]:
     """Return the highest version of each key, in the order of the keys."""
     return dict(sorted(item for versions in mappings for item in versions.items()))
@@ -432,6 +479,7 @@ def _with_advice(pending: PendingTransaction, error: UnavailableError) -> Unavai
         return error.with_outcome("not-applied")
     if pending.digest:
         return error.with_message(f"{error}; sending it again with the same Idempotency-Key is safe")
-    if not pending.is_batch and isinstance(pending.operations[0], Write):  # it could fail because of itself
-        return error.with_message(f"{error}; read the key before sending it again")
+    if not pending.is_batch and isinstance(pending.operations[0], Write):  # a condition could fail because of it
+        advice = "read the key before sending it again" if pending.read_keys else "sending it again is safe"
+        return error.with_message(f"{error}; {advice}")
     return error.with_message(f"{error}; without an Idempotency-Key, sending it again may apply it twice")

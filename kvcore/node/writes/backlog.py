@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import asyncio
+from collections.abc import Mapping, Sequence
 
 from kvcore.config.settings import Settings
 from kvcore.errors import read_only_call, unwrap
-from kvcore.model import ZERO, Mutation, Version
+from kvcore.model import ZERO, Entry, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.reads.path import ReadPath
 from kvcore.node.writes.direct import DirectWriter
@@ -37,6 +38,18 @@ class Backlog:
         self._cache = cache
         self._read_path = read_path
         self._direct_writer = direct_writer
+
+    async def peek(self, keys: Sequence[str]) -> dict[str, Version]:
+        """Return the cached versions of keys, if they can be newer than the stored ones."""
+        if not (keys and self.may_be_cached):
+            return {}
+        chunks = self._cache.peek(keys)
+        return {key: entry.version async for chunk in chunks for key, entry in chunk if isinstance(entry, Entry)}
+
+    async def store_keys(self, keys: Sequence[str]) -> None:
+        """Store the accepted writes of keys. Raises the errors of `store`."""
+        if cached := await self.peek(keys):
+            await self.store(cached, asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s)
 
     async def store(self, cached: Mapping[str, Version], deadline_at: float) -> dict[str, Version]:
         """Store the cached entries that are newer than the stored ones, given their versions.

@@ -35,6 +35,7 @@ _MAX_RETRY_DELAY_S: Final = 0.02
 _Send = Callable[
     [Sequence[Mutation], float, Sequence[Requester]], Awaitable[Sequence[ApplyResult | KvcoreError | None]]
 ]
+_Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult | KvcoreError]]]
 
 
 class _PendingWrite(msgspec.Struct, gc=False):
@@ -106,8 +107,10 @@ class WritePath:
             for pending in pending_writes
         ]
 
-    async def restore(self, entries: Mapping[str, Entry], caller: str) -> list[RestoreStatus | KvcoreError]:
-        """Store entries with their original versions. See `KeyValueService.restore`."""
+    async def restore(
+        self, entries: Mapping[str, Entry], caller: str, apply: _Apply | None = None
+    ) -> list[RestoreStatus | KvcoreError]:
+        """Store entries with their original versions, or let `apply` do so. See `KeyValueService.restore`."""
         results: dict[str, RestoreStatus | KvcoreError] = {}
         mutations: list[Mutation] = []
         for key, entry in entries.items():
@@ -129,11 +132,7 @@ class WritePath:
             )
             results |= {mutation.key: error for mutation, error in zip(mutations, refusals, strict=True) if error}
             mutations = [mutation for mutation in mutations if mutation.key not in results]
-        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
-        requester = get_requester()
-        poll_requesters([requester])
-        apply_results = await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
-        for mutation, result in zip(mutations, apply_results, strict=True):
+        for mutation, result in zip(mutations, await (apply or self._apply)(mutations), strict=True):
             if isinstance(result, KvcoreError):
                 results[mutation.key] = result
             elif result.status is ApplyStatus.REJECTED:
@@ -143,6 +142,12 @@ class WritePath:
                     result.version, "restored" if result.status is ApplyStatus.APPLIED else "newer"
                 )
         return [results[key] for key in entries]
+
+    async def _apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
+        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
+        requester = get_requester()
+        poll_requesters([requester])
+        return await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
 
     async def _attempt(self, writes: list[_PendingWrite], ack: Ack, started_ms: int, deadline_at: float) -> None:
         """Send writes once, and set the results of those that need no other attempt."""

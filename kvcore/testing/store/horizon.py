@@ -10,8 +10,8 @@ import pytest
 from kvcore.backends import Capability, Store, require
 from kvcore.model import BELOW_HORIZON, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor, version_at
 from kvcore.testing.samples import version
-from kvcore.testing.store.fixtures import StoreFixtures, Write, purge_all, read_snapshot
-from kvcore.testing.store.model import PAST_MS
+from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, purge_all, read_snapshot
+from kvcore.testing.store.model import FUTURE_MS, PAST_MS
 from kvcore.testing.waiting import now_ms
 
 __all__ = ("HorizonTests",)
@@ -42,6 +42,16 @@ class HorizonTests(StoreFixtures):
         assert list(await store.versions([key])) == [_STAMP]
         if Capability.CHANGES in store.capabilities:
             assert (await require(store, Capability.CHANGES).log_watermarks()).horizon == _STAMP
+
+    async def test_a_tombstone_with_an_expiry_stays_until_then(self, store: Store, prefix: str, write: Write) -> None:
+        """An undo needs the tombstones of its deletion. Written again without the expiry, they are purged as usual."""
+        tombstone = Entry(_STAMP, expires_at_ms=FUTURE_MS)
+        await write(store, {prefix: tombstone})
+        await purge_all(store, _BOUND)
+        assert list(await store.get([prefix])) == [tombstone]
+        await commit_entries(store, {prefix: Entry(_STAMP)})
+        await purge_all(store, _BOUND)
+        assert list(await store.get([prefix])) == [None]
 
     async def test_no_key_is_created_below_the_horizon(self, store: Store, prefix: str) -> None:
         """Puts and deletes are refused. A key that exists takes them, and restored entries and newer writes pass."""

@@ -123,7 +123,12 @@ def build_entry_parameters(mutations: Sequence[Mutation], partition: Int8) -> di
         "values": ByteaArray([entry.value for entry in entries]),
         "media_types": TextArray([entry.media_type for entry in entries]),
         "expiries": Int8Array([entry.expires_at_ms for entry in entries]),
-        "deletions": Int8Array([version_ms(entry.version) if entry.value is None else None for entry in entries]),
+        "deletions": Int8Array(
+            [
+                max(version_ms(entry.version), entry.expires_at_ms or 0) if entry.value is None else None
+                for entry in entries
+            ]
+        ),
         "partition": partition,
     }
 

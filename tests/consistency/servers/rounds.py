@@ -1,8 +1,8 @@
 """Records the history of one round: a load during one fault, and then the final state of each key.
 
 Writers share two keys and move on to new ones after a few writes, because further writes would hide a lost write or a
-stale entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` run
-beside them. During a fault, the real client also writes through NGINX, with its retries.
+stale entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` and
+`tests.consistency.history` run beside them. During a fault, the real client also writes through NGINX, with its retries.
 """
 
 from __future__ import annotations
@@ -20,10 +20,12 @@ from typing import Final
 
 from kvcore.testing.waiting import eventually
 from tests.consistency.checker import Operation, ReadMode, Write
+from tests.consistency.history import HistoryWorkload
 from tests.consistency.servers.clients import NO_CACHE, Recorder, RetryingRecorder, add_earlier_attempts
+from tests.consistency.servers.history import HttpHistoryApi
 from tests.consistency.servers.transactions import send_transaction
 from tests.consistency.transactions import TransactionClient, record_transaction
-from tests.consistency.workloads import WORKLOADS, Workload
+from tests.consistency.workloads import WORKLOADS
 
 __all__ = ("MAX_STALENESS_S", "Round")
 
@@ -71,9 +73,12 @@ class Round:
         self._started_at = time.monotonic()
         readers = [partial(self._read, "cached"), partial(self._read, "cached"), partial(self._read, "no-cache")]
         workloads = [make(self.transactions, f"{self._name}/{name}") for name, make in WORKLOADS.items()]
+        random = Random(self._random.random())
+        kept = HistoryWorkload(HttpHistoryApi(self._urls, random), self._name, random, has_faults=fault is not None)
+        steps = [*(workload.step for workload in workloads), kept.write_version] * _CLIENTS_PER_WORKLOAD
         async with asyncio.TaskGroup() as group:
-            for workload in workloads * _CLIENTS_PER_WORKLOAD:
-                group.create_task(self._run_workload(workload))
+            for step in (*steps, kept.delete_and_undo):
+                group.create_task(self._run_workload(step))
             for _ in range(_RETRYING_WRITERS if fault else 0):
                 group.create_task(self._write_with_retries())
             for node in nodes:
@@ -92,7 +97,8 @@ class Round:
         await asyncio.gather(*(self._read_final_state(node, keys[part::4]) for node in nodes for part in range(4)))
         for workload in workloads:
             self.violations += await workload.violations()
-        self.violations += self.transactions.violations
+        self.violations += self.transactions.violations + await kept.violations()
+        self.transactions.counts += kept.counts
         return add_earlier_attempts(self._history)
 
     def longest_outage_s(self, *, since: float = 0.0) -> float:
@@ -117,10 +123,10 @@ class Round:
                 await _wait_for_tick(random)
                 await step(client, random)
 
-    async def _run_workload(self, workload: Workload) -> None:
+    async def _run_workload(self, step: Callable[[], Awaitable[None]]) -> None:
         while not self._stopped:
             await _wait_for_tick(self.transactions.rng)
-            await workload.step()
+            await step()
 
     async def _transact(self, client: Recorder, random: Random) -> None:
         _, keys = self._keys()

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable
 
 from tests.consistency.checker import Read
+from tests.consistency.simulation.history import simulate_history
 from tests.consistency.simulation.near_cache import simulate_near_cache
 from tests.consistency.simulation.retention import simulate_retention
 from tests.consistency.simulation.simulation import MAX_STALENESS_S, Run, simulate
@@ -62,8 +63,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, help="replay one seed")
     parser.add_argument("--retention", action="store_true", help="simulate expiry and the purge instead")
     parser.add_argument("--near-cache", action="store_true", help="simulate clients with a near cache instead")
+    parser.add_argument("--history", action="store_true", help="simulate the versions of keys and undo instead")
     arguments = parser.parse_args()
     scenario = simulate_retention if arguments.retention else simulate_near_cache if arguments.near_cache else simulate
+    scenario = simulate_history if arguments.history else scenario
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     return 0 if (_search(scenario, seeds) if arguments.seed is None else _replay(scenario, arguments.seed)) else 1
 

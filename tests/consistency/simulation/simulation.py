@@ -12,8 +12,8 @@ with 503.
 
 In some runs, the store fails over to a synchronous standby, and the former primary may return: see `failover`.
 
-`retention` simulates expiry and the purge, and `near_cache` the clients' near cache. Not simulated: HTTP, and a store
-or queue that loses confirmed data.
+`retention` simulates expiry and the purge, `near_cache` the clients' near cache, and `history` versions and undo. Not
+simulated: HTTP, and a store or queue that loses confirmed data.
 """
 
 from __future__ import annotations
@@ -52,6 +52,7 @@ from kvcore_cache_memory.cache import MemoryCache, MemoryCacheSettings
 from kvcore_queue_memory.queue import MemoryQueue, MemoryQueueSettings
 from kvcore_store_memory.store import MemoryStore, MemoryStoreSettings
 from tests.consistency.checker import Operation, Read, ReadMode, Result, Write, check
+from tests.consistency.history import HISTORY_PREFIX
 from tests.consistency.simulation.failover import CacheServer, StoreServers, TimelineCacheLink, TimelineStoreLink
 from tests.consistency.simulation.network import (
     Link,
@@ -72,6 +73,8 @@ __all__ = (
     "FailoverCluster",
     "Run",
     "SimulatedCluster",
+    "choose_faults",
+    "cluster_for",
     "resolve_settings",
     "run_scenario",
     "simulate",
@@ -142,6 +145,7 @@ def resolve_settings(*others: tuple[str, str]) -> ResolvedSettings:
         "queue.deadline_s": "0.3",
         "worker.deadline_s": "0.5",
         "worker.shutdown_s": "0.001",
+        "history.prefixes": f'["{HISTORY_PREFIX}"]',
     }
     return resolve(_PLUGINS, environment={}, flags=flags | dict(others))
 
@@ -279,7 +283,9 @@ class SimulatedCluster:
     async def _serve(self, process: _Process) -> None:
         _LINKS.set(process.links)
         if process.name.startswith("worker"):
-            async with open_worker(self.settings, _PLUGINS, tuning=self.tuning) as instance:
+            tag = process.name[-1].encode().hex().zfill(8)
+            clock = HybridClock(max_ahead_ms=1 << 40, now_ms=self.build_clock("store"), tag=tag)
+            async with open_worker(self.settings, _PLUGINS, clock=clock, tuning=self.tuning) as instance:
                 process.ready.set()
                 await instance.worker.run()
         else:
@@ -322,6 +328,23 @@ class SimulatedCluster:
             process.crash()
             await asyncio.sleep(duration_s)
             await self.start(process.name).ready.wait()
+
+    def set_rates(self) -> None:
+        faults = self.run.faults
+        self.network.rates = {fault: self.rng.uniform(0, rate) for fault, rate in _MAX_RATES.items() if fault in faults}
+
+    def plan_faults(self, busy_s: float) -> Iterator[tuple[str, Coroutine[Any, Any, None]]]:
+        for fault in self.run.faults:
+            count = self.rng.randint(1, 20 if fault == "eviction" else 2)
+            if fault not in (*_MAX_RATES, "skew", "full cache"):
+                yield from ((fault, self.inject(fault, self.rng.uniform(0, busy_s))) for _ in range(count))
+
+    async def end_faults(self) -> None:
+        """Return when all writes are stored."""
+        self.network.rates = {}
+        self.run.events.append((self.now(), "the faults end"))
+        while not await self.is_drained():
+            await asyncio.sleep(0.1)
 
     async def is_drained(self) -> bool:
         stats = await self.queue.stats()
@@ -626,7 +649,7 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
     if rng.random() < 0.5:
         await clients.read(cluster.keys, "cached")
 
-    cluster.network.rates = {fault: rng.uniform(0, rate) for fault, rate in _MAX_RATES.items() if fault in run.faults}
+    cluster.set_rates()
     busy_s = rng.uniform(0.2, 0.7)
     deadline_at, has_faults = cluster.now() + busy_s, run.has_faults
     activities: list[Coroutine[Any, Any, None]] = [clients.work(deadline_at) for _ in range(rng.randint(2, 5))]
@@ -635,18 +658,11 @@ async def _check_histories(cluster: SimulatedCluster) -> None:
     if workload:
         busy_s += 1.5 * LOCK_TTL_S * (run.workload == "locks")
         activities += [clients.repeat(workload, cluster.now() + busy_s) for _ in range(3)]
-    for fault in run.faults:
-        count = rng.randint(1, 20 if fault == "eviction" else 2)
-        if fault in _FAILOVERS:
-            activities += [clients.work_after(cluster.inject(fault, rng.uniform(0, busy_s))) for _ in range(count)]
-        elif fault not in (*_MAX_RATES, "skew", "full cache"):
-            activities += [cluster.inject(fault, rng.uniform(0, busy_s)) for _ in range(count)]
+    for fault, injected in cluster.plan_faults(busy_s):
+        activities.append(clients.work_after(injected) if fault in _FAILOVERS else injected)
     await asyncio.gather(*activities)
 
-    cluster.network.rates = {}
-    run.events.append((cluster.now(), "the faults end"))
-    while not await cluster.is_drained():
-        await asyncio.sleep(0.1)
+    await cluster.end_faults()
     drained_at = cluster.now()
     while (differing := await cluster.differing_keys()) and cluster.now() < drained_at + 3 * MAX_STALENESS_S:
         await asyncio.sleep(0.1)
@@ -697,9 +713,8 @@ def simulate(
     The same arguments give the same run.
     """
     rng = random.Random(seed)
-    candidates = rng.choices(((), _BENIGN_FAULTS, _BENIGN_FAULTS + _FAULTS), (1, 3, 6))[0]
     run = Run(
-        faults or [fault for fault in candidates if rng.random() < _PROBABILITIES.get(fault, 0.4)],
+        choose_faults(rng, faults),
         operations or [name for name in _OPERATIONS if rng.random() < 0.6] + ["cached"],
         workload,
     )
@@ -708,8 +723,18 @@ def simulate(
         run.workload = workload or rng.choice(list(WORKLOADS))
     if not faults and run.has_faults and seed % 5 < len(_FAILOVERS):
         run.faults = [*run.faults, _FAILOVERS[seed % 5]]
-    cluster_type = SimulatedCluster if set(_FAILOVERS).isdisjoint(run.faults) else FailoverCluster
-    return run_scenario(rng, run, cluster_type, _check_histories)
+    return run_scenario(rng, run, cluster_for(run), _check_histories)
+
+
+def choose_faults(rng: random.Random, given: Sequence[str]) -> Sequence[str]:
+    """Return the faults of a run, other than failovers."""
+    candidates = rng.choices(((), _BENIGN_FAULTS, _BENIGN_FAULTS + _FAULTS), (1, 3, 6))[0]
+    return given or [fault for fault in candidates if rng.random() < _PROBABILITIES.get(fault, 0.4)]
+
+
+def cluster_for(run: Run) -> type[SimulatedCluster]:
+    """Return the kind of cluster that can have the faults of a run."""
+    return SimulatedCluster if set(_FAILOVERS).isdisjoint(run.faults) else FailoverCluster
 
 
 def run_scenario(rng: random.Random, run: Run, cluster_type: type[C], scenario: Callable[[C], Awaitable[None]]) -> Run:

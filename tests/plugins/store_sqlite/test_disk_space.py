@@ -179,7 +179,8 @@ def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) ->
                 results = client.post("/batch", json={"operations": [large, *deletes]}).json()["data"]
                 assert [result["status"] for result in results] == [503] + [200] * 10
             else:
-                assert client.delete("/keys", params={"prefix": "old/"}).json()["data"]["deleted"] == 30
+                assert client.delete("/keys?prefix=old/").json()["type"] == "/problems/history-full"
+                assert client.delete("/keys?prefix=old/&undo=false").json()["data"]["deleted"] == 30
             client.put(f"/kv/after/{delete_kind}", content=VALUE).raise_for_status()
             assert client.get("/health").json()["status"] == "healthy"
 

@@ -55,7 +55,7 @@ async def list_documented_requests(client: httpx.AsyncClient, method: str) -> li
     def example(operation: dict[str, Any]) -> Any:
         body = operation["requestBody"]["content"]["application/json"]["schema"]["$ref"].rpartition("/")[2]
         members = schema["components"]["schemas"][body]["properties"]
-        return {name: member["examples"][0] for name, member in members.items()}
+        return {name: member["examples"][0] for name, member in members.items() if "examples" in member}
 
     requests = [
         (path, example(operations[path]) if method == "post" else None) for path in operations if "{" not in path
@@ -74,8 +74,9 @@ async def test_every_post_is_read_strictly() -> None:
             for body in ("", "[]", "null", '{"unknown": 1}', '{"ids": []}', '{"entries": []}', '{"operations": []}'):
                 response = await client.post(path, content=body, headers={"content-type": "application/json"})
                 assert response.status_code == 400, path
+            condition = {"if-none-match": '"a"' if path == "/history/revert" else "*"}  # a revert is a write of one key
             for response in (
-                await client.post(path, json=example, headers={"if-none-match": "*"}),
+                await client.post(path, json=example, headers=condition),
                 await client.post(f"{path}?unknown=1", json=example),
             ):
                 assert status_and_type(response) == (400, "/problems/invalid-request"), path

@@ -64,10 +64,10 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
             assert calls(node) == WRITES_BY_QUEUE[queue]
         node.tiers["cache"].backend.slots.clear()
         store(node, make_keys(201))
-        page = await client.delete("/keys?prefix=key&limit=200&ack=accepted")
-        assert page.json()["data"] == {"deleted": 200}
-        assert calls(node) == WRITES_BY_QUEUE[queue] + (
-            Counter(scan=1) if queue == "none" else Counter(scan=2, fence=1, raise_floor=1)
+        page = await client.delete("/keys?prefix=key&limit=200&ack=accepted&undo=false")
+        assert page.json()["data"]["deleted"] == 200
+        assert calls(node) == WRITES_BY_QUEUE[queue] + (  # with a queue, the first row of the history starts a sweep
+            Counter(scan=1) if queue == "none" else Counter(scan=3, fence=1, raise_floor=1)
         )
 
 
@@ -164,7 +164,7 @@ async def test_a_deletion_that_fails_says_what_happened(faults: list[Any], outco
         store(node, make_keys(3))
         await asyncio.sleep(0.01)  # virtual time: the purge at startup must not take a fault
         node.tiers["store"].backend.faults.planned.extend(faults)
-        response = await client.delete("/keys?prefix=key")
+        response = await client.delete("/keys?prefix=key&undo=false")
         assert (response.status_code, response.json()["outcome"]) == (503, outcome)
         assert int(response.headers["retry-after"]) >= 1
 

@@ -25,4 +25,5 @@ async def test_a_queue_of_jobs_is_listed_in_one_page(tmp_path: Path, backend: st
         assert (page["prefixes"], page["cursor"]) == (["jobs/b/"], None)
         page = (await client.get("/changes?prefix=jobs/&after=beginning")).json()
         assert [change["key"] for change in page["data"]] == ["jobs/b/last"]
-        assert (await client.delete("/keys?prefix=jobs/")).json() == {"data": {"deleted": 1}, "cursor": None}
+        page = (await client.delete("/keys?prefix=jobs/")).json()
+        assert (page["data"]["deleted"], page["cursor"]) == (1, None)

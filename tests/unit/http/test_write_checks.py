@@ -68,12 +68,19 @@ WAYS = {
         for atomic in (False, True)
     ],
     "DELETE /keys": [Way("DELETE /keys?prefix=k", None, None)],
+    "POST /history/revert": [Way("POST /history/revert", b'{"key":"k","version":"VERSION"}', b"1")],
     "POST /admin/restore": [
         Way("POST /admin/restore", b'{"entries":[{"key":"k","value":2,"version":"%s"}]}' % OLD.encode(), b"2")
     ],
     "POST /admin/dead-letters/replay": [Way("POST /admin/dead-letters/replay", b'{"ids":["1"]}', b"2")],
 }
-WRITE_NO_KEYS = {"POST /admin/cache/clear", "POST /admin/purge", "POST /admin/dead-letters/discard"}
+WRITE_NO_KEYS = {
+    "POST /admin/cache/clear",
+    "POST /admin/purge",
+    "POST /admin/dead-letters/discard",
+    "DELETE /admin/history",
+}
+SKIPS_REFUSED_KEYS = {"POST /undo"}
 METHODS_THAT_DO_NOT_WRITE = {"aclose", "iter_reads", "read", "read_hits", "scan", "scan_folder"}
 
 
@@ -143,7 +150,7 @@ async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
         for path, handlers in routes.items()
         for method in handlers.keys() - {"GET", "HEAD", "OPTIONS"}
     }
-    assert unsafe - WRITE_NO_KEYS == WAYS.keys()
+    assert unsafe - WRITE_NO_KEYS - SKIPS_REFUSED_KEYS == WAYS.keys()
     async with open_guarded(refuse_k) as (node, app, guard):
         harness = ProtocolHarness(app=app, connections=1000, memory=node.memory)
         if fast_path:
@@ -151,7 +158,8 @@ async def test_every_way_to_write_is_refused(fast_path: bool) -> None:
         for way in (way for ways in WAYS.values() for way in ways):
             guard.seen.clear()
             headers = tuple(filter(None, (HOST, "Authorization: Bearer ada", way.header, way.condition)))
-            _, transport = harness.connect(request(way.line, way.body, headers))
+            body = way.body and way.body.replace(b"VERSION", guard.opened["FakeStore"].entries["k"].version.encode())
+            _, transport = harness.connect(request(way.line, body, headers))
             while not transport.written or harness.connections.tasks:
                 await asyncio.sleep(0.001)  # in virtual time
             assert b'"/problems/refused-by-plugin"' in transport.written, (way, transport.written)
@@ -177,7 +185,20 @@ async def test_every_method_of_the_service_is_checked() -> None:
         assert {write.caller for write in guard.seen[1:]} == {"ada"}
         assert await is_unchanged(node, guard)
         assert [item.key for item in (await service.scan("", limit=10)).items] == ["k"]
-    assert {name for name in vars(KeyValueService) if name[0] != "_"} - METHODS_THAT_DO_NOT_WRITE == calls.keys()
+    assert {name for name in vars(KeyValueService) if name[0] != "_"} - METHODS_THAT_DO_NOT_WRITE == {*calls, "undo"}
+
+
+async def test_an_undo_skips_the_keys_that_are_refused() -> None:
+    """The checks never see the rows of the history."""
+    async with open_guarded(lambda write: None) as (node, _, guard):
+        deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
+        guard.check = refuse_k
+        result = await node.service.undo(deletion_id, caller="ada")
+        assert (result.restored, [reason for _, reason, _ in result.skipped]) == (0, ["refused"])
+        assert (guard.seen[-1].value, guard.seen[-1].caller) == (b"1", "ada")
+        assert {write.key for write in guard.seen} == {"", "k"}
+        guard.check = lambda write: None
+        assert (await node.service.undo(deletion_id)).restored == 1
 
 
 @pytest.mark.parametrize("refused", ["the prefix", "a key on a later page", "a queued key"])

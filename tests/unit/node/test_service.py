@@ -24,7 +24,7 @@ from kvcore.errors import (
     ValueTooLargeError,
     VersionNotReachedError,
 )
-from kvcore.model import ZERO, Ack, ApplyResult, Entry, Mutation, Version
+from kvcore.model import RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version
 from kvcore.node.service import ABSENT, PRESENT, Condition, ReadResult
 from tests.support.fake_cluster import FakeCluster, SingleKeyService, make_settings, write_status
 from tests.support.fake_plugins import VolatileQueue, VolatileStore
@@ -428,8 +428,9 @@ async def test_a_write_without_a_response_says_what_to_do(
 # --- deleting by prefix -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("undo", [False, True])
 @pytest.mark.parametrize("evicted", [False, True])
-async def test_deleting_by_prefix_covers_queued_writes(evicted: bool) -> None:
+async def test_deleting_by_prefix_covers_queued_writes(evicted: bool, undo: bool) -> None:
     """The keys are gone at once and stay gone. Other keys and later writes are kept."""
     cluster = FakeCluster()
     await cluster.service.put("a/stored", b"0", ack="stored")
@@ -437,13 +438,13 @@ async def test_deleting_by_prefix_covers_queued_writes(evicted: bool) -> None:
         await cluster.service.put(key, b"before")
     if evicted:
         cluster.cache.slots.clear()
-    await cluster.service.batch.delete_prefix("a/", limit=10)
+    await cluster.service.batch.delete_prefix("a/", limit=10, undo=undo)
     assert [(await cluster.service.get(key)).entry for key in ("a/stored", "a/queued")] == [None, None]
     await cluster.service.put("a/created", b"after", condition=ABSENT)
     await cluster.service.put("a/written", b"after")
     async with cluster.run_worker():
         await cluster.wait_until_drained()
-    values = {key: entry.value for key, entry in cluster.store.entries.items() if entry.value}
+    values = {key: entry.value for key, entry in cluster.store.entries.items() if entry.value and key < RESERVED_PREFIX}
     assert values == {"a/created": b"after", "a/written": b"after", "b": b"before"}
 
 
@@ -469,7 +470,7 @@ async def test_a_deletion_by_prefix_that_fails_says_whether_it_has_begun(tier: s
     cluster = FakeCluster()
     await cluster.service.put("a/key", b"value")
     cluster.fail(**{tier: fault})
-    assert await write_status(cluster.service.batch.delete_prefix("a/", limit=10)) == outcome
+    assert await write_status(cluster.service.batch.delete_prefix("a/", limit=10, undo=False)) == outcome
     assert bool(cluster.store.fences) is (outcome == "unknown")
 
 

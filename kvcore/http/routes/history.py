@@ -1,0 +1,192 @@
+"""`/history`, `/deletions` and `/undo`: the versions of a key, and deletions by prefix that can be undone."""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import Final
+
+from litestar import Controller
+
+from kvcore.access import Grant
+from kvcore.config.settings import LimitSettings
+from kvcore.errors import NotInHistoryError
+from kvcore.http.auth import set_request_key
+from kvcore.http.endpoint import Body, endpoint
+from kvcore.http.headers import check_json_headers, check_json_type, parse_read_headers, parse_write_headers
+from kvcore.http.large_bodies import Throttle
+from kvcore.http.requests import AnyRequest
+from kvcore.http.responses import Response
+from kvcore.http.routes.keys import decode_cursor, encode_cursor
+from kvcore.http.routes.kv import build_read_response
+from kvcore.http.writes import build_write_response
+from kvcore.model import Version, to_datetime, version_ms
+from kvcore.node.history.rows import DeletionRecord, VersionRecord
+from kvcore.node.service import KeyValueService, ReadResult, Write
+from kvcore.wire import history as wire
+from kvcore.wire.kv import Data, WriteConditions, WriteResponse
+
+__all__ = ("HistoryController",)
+
+_DELETION_ID: Final = re.compile("[0-9a-f]{24}")
+_PAGE_KEYS: Final = 1000
+
+
+class HistoryController(Controller):
+    """The versions of a key, and recent deletions by prefix."""
+
+    tags = ("history",)
+
+    @endpoint("GET", "/history", operation_id="listVersions", access="token")
+    async def list_versions(
+        self, request: AnyRequest, query: wire.HistoryQuery, service: KeyValueService, grant: Grant
+    ) -> wire.KeyHistory:
+        """List the versions of a key, newest first.
+
+        Keys under `history.prefixes` keep their versions, including deletes. Other keys have only their stored value.
+        """
+        _check_read(request, grant, query.key)
+        records = await service.versions.list(query.key)
+        return wire.KeyHistory(list(map(_build_version, records)), service.versions.are_kept(query.key))
+
+    @endpoint("GET", "/history/value", operation_id="getVersion", access="token", responses={200: bytes})
+    async def get_version(
+        self, request: AnyRequest, query: wire.VersionQuery, service: KeyValueService, grant: Grant, throttle: Throttle
+    ) -> Response:
+        """Read a version of a key.
+
+        The response has the media type of that version. If the version is a delete, the problem is `key-not-found`.
+        """
+        _check_read(request, grant, query.key)
+        entry = await service.versions.read(query.key, query.version)
+        await throttle.wait_for_response(len(entry.value or b""))
+        return build_read_response(ReadResult(entry, "bypass"), is_raw=True, now_s=int(time.time()))
+
+    @endpoint(
+        "POST",
+        "/history/revert",
+        operation_id="revertKey",
+        access="token",
+        headers=WriteConditions,
+        responses={200: WriteResponse, 201: WriteResponse},
+    )
+    async def revert_key(
+        self,
+        request: AnyRequest,
+        body: Body[wire.VersionQuery],
+        service: KeyValueService,
+        grant: Grant,
+        limits: LimitSettings,
+    ) -> Response:
+        """Write a version of a key again.
+
+        This is a new write, with a new version. A value that had a TTL gets the same TTL, from now. The token needs the
+        scopes `read` and `write`.
+        """
+        headers = parse_write_headers(request.scope["headers"])
+        check_json_type(headers.content_type)
+        grant.check_scope("write")
+        data = await body.parse(limits)
+        set_request_key(request.scope, data.key)
+        grant.check("read", data.key)
+        grant.check("write", data.key)
+        entry = await service.versions.read(data.key, data.version)
+        ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
+        write = Write(data.key, entry.value, entry.media_type, ttl_s, headers.condition, headers.idempotency_key)
+        (result,) = await service.write([write], ack="stored", caller=grant.name)
+        return build_write_response(write, result)
+
+    @endpoint("GET", "/deletions", operation_id="listDeletions", access="token")
+    async def list_deletions(
+        self, request: AnyRequest, query: wire.DeletionsQuery, service: KeyValueService, grant: Grant
+    ) -> wire.DeletionPage:
+        """List the deletions by prefix that can be undone, newest first.
+
+        The token sees those whose prefix it may read. A page can be empty. Continue until `cursor` is null.
+        """
+        parse_read_headers(request.scope["headers"])
+        grant.check_scope("read")
+        before = None if query.cursor is None else decode_cursor("", query.cursor)
+        found, before = await service.deletions.list(before, query.limit)
+        items = [_build_deletion(*pair) for pair in found if pair[1].prefix.startswith(grant.prefixes)]
+        return wire.DeletionPage(items, before and encode_cursor("", before))
+
+    @endpoint("GET", "/deletions/{id:path}", operation_id="getDeletion", access="token")
+    async def get_deletion(
+        self, request: AnyRequest, path: wire.DeletionPath, service: KeyValueService, grant: Grant
+    ) -> Data[wire.Deletion]:
+        """Return a deletion by prefix.
+
+        The token must be allowed to read or write its prefix.
+        """
+        parse_read_headers(request.scope["headers"])
+        if not _DELETION_ID.fullmatch(path.id):
+            raise NotInHistoryError("the id of a deletion has 24 hex digits")
+        record = await service.deletions.get(path.id)
+        grant.check("read" if "read" in grant.scopes else "write", record.prefix)
+        return Data(_build_deletion(Version(path.id), record))
+
+    @endpoint("POST", "/undo", operation_id="undoDeletion", access="token")
+    async def undo_deletion(
+        self,
+        *,
+        request: AnyRequest,
+        body: Body[wire.UndoRequest],
+        service: KeyValueService,
+        grant: Grant,
+        limits: LimitSettings,
+        throttle: Throttle,
+    ) -> wire.UndoPage:
+        """Restore the keys of a deletion by prefix.
+
+        Each request restores one page, with the media types and expiry times that the keys had. Continue until `cursor`
+        is null. Keys that were written since are skipped. Repeating a request is safe.
+        """
+        check_json_headers(request.scope["headers"], "an undo")
+        grant.check_scope("write")
+        data = await body.parse(limits)
+        if not _DELETION_ID.fullmatch(data.id):  # the pattern of the schema allows a final line break
+            raise NotInHistoryError("the id of a deletion has 24 hex digits")
+        after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
+        grant.check("write", (await service.deletions.get(data.id)).prefix)
+        await throttle.wait_for_keys(_PAGE_KEYS)
+        result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
+        counts = wire.UndoCounts(
+            restored=result.restored,
+            already_restored=result.already_restored,
+            skipped=len(result.skipped),
+            skipped_keys=[wire.SkippedKey(*skipped) for skipped in result.skipped] if "read" in grant.scopes else [],
+        )
+        return wire.UndoPage(counts, result.after and encode_cursor("", result.after, data.id.encode()))
+
+
+def _check_read(request: AnyRequest, grant: Grant, key: str) -> None:
+    parse_read_headers(request.scope["headers"])
+    set_request_key(request.scope, key)
+    grant.check("read", key)
+
+
+def _build_version(record: VersionRecord) -> wire.KeptVersion:
+    return wire.KeptVersion(
+        version=record.version,
+        time=to_datetime(record.at_ms),
+        author=record.author,
+        deleted=record.media_type is None,
+        size_bytes=record.size_bytes,
+        media_type=record.media_type,
+        expires_at=to_datetime(record.expires_at_ms),
+    )
+
+
+def _build_deletion(deletion_id: Version, record: DeletionRecord) -> wire.Deletion:
+    return wire.Deletion(
+        id=deletion_id,
+        prefix=record.prefix,
+        author=record.author,
+        time=to_datetime(version_ms(deletion_id)),
+        expires_at=to_datetime(record.expires_at_ms),
+        keys=record.keys,
+        restored=record.restored,
+        size_bytes=record.size_bytes,
+        complete=record.is_complete,
+    )

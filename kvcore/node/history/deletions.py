@@ -1,0 +1,453 @@
+"""Deletions by prefix that can be undone. One commit deletes a page of keys and keeps their values.
+
+An undo restores a key only while it has the tombstone that the deletion gave it. If the purge removed that tombstone,
+nobody could tell whether the key was written and deleted again since. So the tombstone has the expiry of the deletion,
+and stays as long: see `kvcore.backends.Store.purge`.
+
+With a queue, the tombstone is the successor of the deleted version, and the fence stops older writes. So a worker sees
+each queued write that the deletion has missed, because the cache had lost it, and adds it: see `keep_fenced`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from functools import partial
+from hashlib import blake2b
+from itertools import accumulate
+from typing import Final, Literal
+
+import msgspec
+
+from kvcore.backends import KeyMetadata, KeyRange, SavedResult, ScanPage
+from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
+from kvcore.errors import (
+    DiskFullError,
+    HistoryFullError,
+    NotInHistoryError,
+    OverloadedError,
+    RejectedError,
+    RequestError,
+    ResponseTooLargeError,
+    UnreadableValueError,
+    read_only_call,
+)
+from kvcore.idempotency import result_ttl_s
+from kvcore.model import FENCED, ZERO, ApplyResult, Entry, Mutation, Version, successor
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.rows import DELETIONS, PAGES, DeletedKey, DeletionRecord, Draft
+from kvcore.node.memory import RESERVATION, acquire_room
+
+__all__ = ("KEPT_SHARE", "Deletions", "UndoResult")
+
+logger = logging.getLogger(__name__)
+
+KEPT_SHARE: Final = 0.9
+"""A sweep leaves this share of `history.max_bytes`. So it is also the most that one deletion may use."""
+
+_PAGE_BYTES: Final = 2 << 20
+_KEY_BYTES: Final = 80
+"""What a page needs for a key, besides its name, media type and value."""
+_MEASURE_S: Final = 3.0
+"""After this time, a deletion stops measuring and begins. It then finds out page by page whether it fits."""
+_OPT_OUT: Final = "This request deleted nothing. To delete the keys for good, send it with undo=false"
+
+_Page = list[DeletedKey]
+_SkipReason = Literal["changed", "expired", "refused"]
+
+
+class UndoResult(msgspec.Struct):
+    """What an undo did with a page. `skipped` has keys, reasons and details. `after` is None on the last page."""
+
+    after: str | None
+    restored: int = 0
+    already_restored: int = 0
+    skipped: list[tuple[str, _SkipReason, str]] = []
+
+
+class Deletions:
+    """Keeps, lists and undoes deletions. All methods raise `UnavailableError` if the store does not respond."""
+
+    def __init__(self, store: HistoryStore) -> None:
+        self._store = store
+        self._settings = store.settings
+        self._max_bytes = int(KEPT_SHARE * store.settings.max_bytes)
+
+    @property
+    def are_kept(self) -> bool:
+        """Whether a deletion can be undone on this node."""
+        return self._settings.undo_s > 0 and self._store.is_supported
+
+    @property
+    def _page_bytes(self) -> int:
+        return min(_PAGE_BYTES, self._store.backend.limits.max_value_bytes)
+
+    # --- deleting -----------------------------------------------------------------------------------------------------
+
+    async def check_size(self, key_range: KeyRange) -> None:
+        """Raise `HistoryFullError` if the keys in a range will not fit."""
+        loop, size_bytes = asyncio.get_running_loop(), 0
+        deadline_at = loop.time() + _MEASURE_S
+        while loop.time() < deadline_at:
+            page = await self._store.scan(key_range, 1000)
+            size_bytes += sum(_kept_bytes(item.key, item.media_type, item.size_bytes) for item in page.items)
+            self._check_fits(size_bytes)
+            if page.after is None:
+                return
+            key_range = key_range.after(page.after)
+            await asyncio.sleep(0)  # an embedded store never yields to other requests
+
+    async def begin(self, prefix: str, author: str, idempotency_key: bytes, *, is_fenced: bool) -> Version:
+        """Return the id of a new deletion, or of the one with the same prefix, author and idempotency key.
+
+        Raises:
+            HistoryFullError: the disk is full.
+        """
+        new_id, request = self._store.clock.stamp(), msgspec.msgpack.encode((prefix, author, idempotency_key))
+        digests = [blake2b(request, digest_size=16).digest()] if idempotency_key else []
+
+        def decide(draft: Draft) -> Version:
+            for saved in draft.snapshot.results.values():
+                if error := find_unreadable_result(saved):
+                    raise error
+                return Version(saved.decode())
+            _save(draft, new_id, DeletionRecord(prefix, author, self._expiry_ms(draft), is_fenced))
+            draft.results = dict.fromkeys(digests, SavedResult(new_id.encode(), result_ttl_s(idempotency_key)))
+            return new_id
+
+        with read_only_call(), _explain_refusals():  # it changes no key
+            return await self._store.commit(decide, rows=[DELETIONS + new_id], digests=digests)
+
+    async def note_opt_out(self, fence: Version, prefix: str) -> None:
+        """Keep later deletions from taking the queued writes that this fence will stop for their own."""
+
+        def decide(draft: Draft) -> None:
+            _save(draft, fence, DeletionRecord(prefix, "", self._expiry_ms(draft), is_fenced=True, keeps_values=False))
+
+        if self.are_kept:
+            with read_only_call(), suppress(DiskFullError, RejectedError):
+                await self._store.commit(decide, rows=[DELETIONS + fence])
+
+    def _expiry_ms(self, draft: Draft) -> int:
+        return draft.now_ms + int(1000 * self._settings.undo_s)
+
+    async def delete(self, deletion_id: Version, prefix: str, author: str, listed: ScanPage) -> ScanPage:
+        """Delete and keep the listed keys, or the first ones. Return those.
+
+        Raises:
+            HistoryFullError: they do not fit.
+            NotInHistoryError: the deletion is gone, or belongs to another prefix or author.
+        """
+        listed = listed.first(self._count_fitting(map(_listed_bytes, listed.items)))
+        keys, page = [item.key for item in listed.items], self._new_page(deletion_id)
+        size_bytes = sum(map(_listed_bytes, listed.items))
+        await _hold(2 * size_bytes)
+
+        def decide(draft: Draft) -> ScanPage:
+            record = draft.read(DELETIONS + deletion_id, DeletionRecord)
+            if record is None or (record.prefix, record.author, record.keeps_values) != (prefix, author, True):
+                raise NotInHistoryError("this token has no such deletion in progress: start again without the cursor")
+            entries = [(key, draft.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
+            count = self._count_fitting(_entry_bytes(key, entry) for key, entry in entries)  # values may have grown
+            deleted = listed.first(count)
+            record.is_complete = deleted.after is None
+            self._keep(draft, record, page, [pair for pair in entries[:count] if pair[1].value is not None])
+            return deleted
+
+        with _explain_refusals():
+            return await self._store.commit(
+                decide,
+                values=[DELETIONS + deletion_id, *keys],
+                rows=[page + "k", page + "v"],
+                keys=keys,
+                author=author,
+                max_bytes=2 * (size_bytes + _PAGE_BYTES),
+            )
+
+    async def keep_fenced(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
+        """Add the queued writes that a fence has stopped to their deletions, as if they had been stored in time."""
+        fenced = [pair for pair in zip(mutations, results, strict=True) if pair[1].reason == FENCED]
+        try:
+            if fenced and self._store.is_supported:
+                await self._keep_fenced(fenced)
+        except (RequestError, DiskFullError, UnreadableValueError) as error:  # the queue must not wait for a remedy
+            logger.warning("an undo may miss up to %d writes that were queued: %s", len(fenced), error)
+
+    async def _keep_fenced(self, fenced: Sequence[tuple[Mutation, ApplyResult]]) -> None:
+        newest = {mutation.key: mutation for mutation, _ in sorted(fenced, key=lambda pair: pair[0].version)}
+        # A result names the highest fence. But it is the first deletion after a write that has deleted it.
+        start = min(mutation.version for mutation in newest.values())
+        key_range = KeyRange(DELETIONS + start, DELETIONS + max(result.version for _, result in fenced) + "\x01")
+        while newest:
+            found, after = await self._list(key_range, 100)
+            for deletion_id, record in found:
+                keys = [key for key, write in newest.items() if key.startswith(record.prefix)]
+                late = [newest.pop(key) for key in keys if record.is_fenced and newest[key].version < deletion_id]
+                while late and record.keeps_values:
+                    count = self._count_fitting(_entry_bytes(write.key, write.entry) for write in late)
+                    await self._keep_late(deletion_id, late[:count])
+                    late = late[count:]
+            if after is None:
+                return
+            key_range = key_range.after(after)
+
+    async def _keep_late(self, deletion_id: Version, writes: Sequence[Mutation]) -> None:
+        page = self._new_page(deletion_id)
+
+        def decide(draft: Draft) -> None:
+            if (record := draft.read(DELETIONS + deletion_id, DeletionRecord)) is None:
+                return
+            entries = []
+            for write in writes:
+                current = draft.snapshot.entries.get(write.key, Entry(draft.snapshot.horizon))
+                if current.version < write.version and not current.is_live(draft.now_ms):
+                    if write.entry.value is None:  # the key was gone before the deletion, so no undo restores it
+                        draft.writes.append(Mutation(write.key, write.entry))
+                    else:
+                        entries.append((write.key, write.entry))
+            if entries:
+                self._keep(draft, record, page, entries)
+
+        keys = [write.key for write in writes]
+        await self._store.commit(decide, values=[DELETIONS + deletion_id], rows=[page + "k", page + "v"], keys=keys)
+
+    def _keep(self, draft: Draft, record: DeletionRecord, page: str, entries: Sequence[tuple[str, Entry]]) -> None:
+        """Delete keys, and add their entries to a deletion as a page."""
+        deletion_id, items = _id_of(page), []
+        for key, entry in entries:
+            if error := find_unreadable(key, entry):
+                raise error
+            stamp = draft.stamp(above=entry.version)
+            tombstone = successor(entry.version, stamp) if record.is_fenced else stamp
+            draft.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
+            items.append(DeletedKey(key, tombstone, len(entry.value or b""), entry.media_type, entry.expires_at_ms))
+        if items:
+            record.keys += len(items)
+            record.size_bytes += _save_page(draft, page, items, [entry.value or b"" for _, entry in entries], record)
+            self._check_fits(record.size_bytes)
+        _save(draft, deletion_id, record)
+
+    def _new_page(self, deletion_id: Version) -> str:
+        return PAGES + deletion_id + self._store.clock.stamp()
+
+    def _count_fitting(self, sizes: Iterable[int]) -> int:
+        """Return how many of the first keys make a page. It has at least one."""
+        count = total_bytes = 0
+        page_bytes = self._page_bytes
+        for size_bytes in sizes:
+            total_bytes += size_bytes
+            if count and total_bytes > page_bytes:
+                break
+            count += 1
+        return count
+
+    def _check_fits(self, size_bytes: int) -> None:
+        if size_bytes > self._max_bytes:
+            raise HistoryFullError(
+                f"the keys need more than the {self._max_bytes} bytes that a deletion may keep for an undo"
+                f" (history.max_bytes). {_OPT_OUT}"
+            )
+
+    # --- listing and undoing ------------------------------------------------------------------------------------------
+
+    async def list(self, before: str | None, limit: int) -> tuple[Sequence[tuple[Version, DeletionRecord]], str | None]:
+        """Return a page of the deletions that keep keys, newest first, and the `before` of the next page."""
+        key_range = KeyRange(reverse=True).with_prefix(DELETIONS).after(before and DELETIONS + before)
+        found, after = await self._list(key_range, limit)
+        return [pair for pair in found if pair[1].keys], after and after.removeprefix(DELETIONS)
+
+    async def _list(
+        self, key_range: KeyRange, limit: int
+    ) -> tuple[Sequence[tuple[Version, DeletionRecord]], str | None]:
+        page = await self._store.scan(key_range, limit)
+        names = [item.key for item in page.items]
+        await _hold(2 * sum(item.size_bytes for item in page.items))
+        draft = await self._store.read(names) if names else None
+        found = [(Version(name.removeprefix(DELETIONS)), draft and draft.read(name, DeletionRecord)) for name in names]
+        return [(deletion_id, record) for deletion_id, record in found if record], page.after
+
+    async def get(self, deletion_id: str) -> DeletionRecord:
+        """Return a deletion. Raise `NotInHistoryError` if it is not kept."""
+        return _require(await self._store.read([DELETIONS + deletion_id]), deletion_id)
+
+    async def undo(
+        self,
+        deletion_id: str,
+        *,
+        after: str | None,
+        author: str,
+        is_dry_run: bool,
+        catch_up: Callable[[Sequence[str]], Awaitable[None]],
+        check: Callable[[str, Entry], None],
+    ) -> UndoResult:
+        """Restore the next page of a deletion. See `KeyValueService.undo`.
+
+        `catch_up` stores the accepted writes of keys. `check` raises `RequestError` to refuse a write.
+        """
+        key_range = KeyRange().with_prefix(PAGES + deletion_id).after(after and f"{PAGES}{deletion_id}{after}v")
+        listed = await self._store.scan(key_range, 3)  # a page has two rows; a third shows that it is not the last
+        name = DELETIONS + deletion_id
+        if not listed.items:
+            await self.get(deletion_id)
+            return UndoResult(listed.after and listed.after[-25:-1])
+        page = listed.items[0].key[:-1]
+        next_after = page[-24:] if listed.after or len(listed.items) > 2 else None
+        await _hold(3 * sum(item.size_bytes for item in listed.items if item.key.startswith(page)))
+        keys = [item.key for item in (await self._store.read([page + "k"])).read(page + "k", _Page) or ()]
+        await catch_up(keys)
+
+        def decide(draft: Draft) -> UndoResult:
+            record, result = _require(draft, deletion_id), UndoResult(next_after)
+            items, values = _read_page(draft, page)
+            for item, value in zip(items, values, strict=True):
+                if item.is_restored:
+                    result.already_restored += 1
+                elif obstacle := _restore(draft, Version(deletion_id), item, value, check):
+                    result.skipped.append((item.key, *obstacle))
+                else:
+                    item.is_restored = True
+                    result.restored += 1
+            if result.restored:
+                record.restored += result.restored
+                draft.put(page + "k", items, record.expires_at_ms, Version(deletion_id))
+                _save(draft, Version(deletion_id), record)
+            return result
+
+        result = await self._store.commit(
+            decide, values=[name, page + "k", page + "v"], keys=keys, author=author, is_dry_run=is_dry_run
+        )
+        self._store.metrics.restored.inc(0 if is_dry_run else result.restored)
+        return result
+
+    # --- forgetting ---------------------------------------------------------------------------------------------------
+
+    async def forget(self, page: str, matches: Callable[[str], bool] | None = None) -> int:
+        """Remove the keys that match from a page, and let the purge have their tombstones. Return their number.
+
+        Without `matches`, the deletion must be gone. This then only deletes, so it works on a full disk, and even if
+        the page cannot be read.
+        """
+        name, rows = DELETIONS + _id_of(page), [page + "k", page + "v"]
+        found: _Page = []
+        with nullcontext() if matches else suppress(UnreadableValueError):
+            found = (await self._store.read(rows[:1])).read(rows[0], _Page) or []
+        gone = {item.key: item for item in found if matches is None or matches(item.key)}
+        if matches and not gone:
+            return 0
+
+        def decide(draft: Draft) -> None:
+            for key, item in gone.items():
+                if (entry := draft.snapshot.entries.get(key)) and entry.version == item.tombstone:
+                    draft.rows[key] = Mutation(key, Entry(entry.version))
+            for row in rows:
+                draft.remove(row)
+            if matches and (record := draft.read(name, DeletionRecord)):
+                _keep_others(draft, record, page, gone)
+
+        await self._store.commit(decide, values=[name, *rows] if matches else (), rows=[*rows, *gone])
+        return len(gone)
+
+
+def _keep_others(draft: Draft, record: DeletionRecord, page: str, gone: Container[str]) -> None:
+    """Write a page again without some keys."""
+    kept: _Page = []
+    values: list[bytes] = []
+    for item, value in zip(*_read_page(draft, page), strict=True):
+        if item.key in gone:
+            record.keys -= 1
+            record.restored -= item.is_restored
+            record.size_bytes = max(0, record.size_bytes - _kept_bytes(item.key, item.media_type, item.size_bytes))
+        else:
+            kept.append(item)
+            values.append(value)
+    if kept:
+        _save_page(draft, page, kept, values, record)
+    _save(draft, _id_of(page), record)
+
+
+def _restore(
+    draft: Draft, deletion_id: Version, item: DeletedKey, value: bytes, check: Callable[[str, Entry], None]
+) -> tuple[_SkipReason, str] | None:
+    """Add the write that restores a key, or return why there is none."""
+    current = draft.snapshot.entries.get(item.key)
+    if current is None or current.version != item.tombstone:
+        return "changed", ""
+    # As with a conditional write, a write that is still queued wins, unless a later deletion has deleted it.
+    fence = draft.snapshot.fences.get(item.key, ZERO)
+    replaced = max(current.version, fence if fence > deletion_id else ZERO)
+    version = successor(replaced, draft.stamp(above=replaced))
+    entry = Entry(version, value, item.media_type, item.expires_at_ms)
+    if not entry.is_live(draft.now_ms):
+        return "expired", ""
+    try:
+        check(item.key, entry)
+    except RequestError as error:
+        return "refused", str(error)
+    draft.writes.append(Mutation(item.key, entry))
+    return None
+
+
+def _require(draft: Draft, deletion_id: str) -> DeletionRecord:
+    record = draft.read(DELETIONS + deletion_id, DeletionRecord)
+    if record is None or not record.keeps_values:
+        raise NotInHistoryError(
+            "there is no such deletion, or it is no longer kept (history.undo_s, history.max_bytes)"
+        )
+    return record
+
+
+def _save(draft: Draft, deletion_id: Version, record: DeletionRecord) -> None:
+    draft.put(DELETIONS + deletion_id, record, record.expires_at_ms, deletion_id)
+
+
+def _save_page(draft: Draft, page: str, items: _Page, values: Sequence[bytes], record: DeletionRecord) -> int:
+    put = partial(draft.put, expires_at_ms=record.expires_at_ms, deletion_id=_id_of(page))
+    return put(page + "k", items) + put(page + "v", b"".join(values))
+
+
+def _read_page(draft: Draft, page: str) -> tuple[_Page, Sequence[bytes]]:
+    items, data = draft.read(page + "k", _Page), draft.value(page + "v")
+    if items is None or data is None:
+        return [], []
+    ends = accumulate(item.size_bytes for item in items)
+    return items, [data[end - item.size_bytes : end] for item, end in zip(items, ends, strict=True)]
+
+
+def _id_of(page: str) -> Version:
+    return Version(page.removeprefix(PAGES)[:24])
+
+
+def _kept_bytes(key: str, media_type: str, size_bytes: int) -> int:
+    return len(key.encode()) + len(media_type) + size_bytes + _KEY_BYTES
+
+
+def _listed_bytes(item: KeyMetadata) -> int:
+    return _kept_bytes(item.key, item.media_type, item.size_bytes)
+
+
+def _entry_bytes(key: str, entry: Entry) -> int:
+    return _kept_bytes(key, entry.media_type, len(entry.value or b""))
+
+
+async def _hold(size_bytes: int) -> None:
+    """Count memory in the reservation of the request, if there is one."""
+    if RESERVATION.get() is not None:
+        await acquire_room(size_bytes)
+
+
+@contextmanager
+def _explain_refusals() -> Iterator[None]:
+    try:
+        yield
+    except ResponseTooLargeError:
+        raise OverloadedError("the values have grown while they were listed: try again") from None
+    except UnreadableValueError as error:
+        raise error.with_message(f"{error}. {_OPT_OUT}") from None
+    except RejectedError as error:
+        raise HistoryFullError(f"the store refuses to keep the keys for an undo: {error}. {_OPT_OUT}") from None
+    except DiskFullError as error:
+        if error.outcome == "unknown":
+            raise
+        raise HistoryFullError(f"the disk is too full to keep the keys for an undo. {_OPT_OUT}") from None

@@ -1,0 +1,254 @@
+"""The names and formats of the history's rows, and how a transaction changes them. No I/O.
+
+After `RESERVED_PREFIX`, the name of a row is one of these::
+
+    d<id>               a deletion: `DeletionRecord`
+    k<stem><digest>.    the versions of a key: `VersionList`
+    k<stem><digest>.NN  the value of one of these versions
+    p<id><page>k        the keys of a page of a deletion: a list of `DeletedKey`
+    p<id><page>v        their values, one after the other
+
+A value has a row of its own, and a name has only the *stem* of a key. So the largest key and value of a store still
+fit. A key reuses the rows of its values, so overwriting it leaves no tombstones. The base of a row's version is its
+age, and all rows of a deletion have the age of its id. Every row expires, so nothing outlasts a removed setting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from hashlib import blake2b
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from kvcore.backends import SavedResult, Snapshot
+from kvcore.backends.wrapper import find_unreadable
+from kvcore.config.settings import HistorySettings
+from kvcore.decoding import msgpack_decoder
+from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor, version_ms
+from kvcore.node.clock import HybridClock
+
+__all__ = (
+    "DELETIONS",
+    "MAX_NAME_BYTES",
+    "PAGES",
+    "VERSIONS",
+    "DeletedKey",
+    "DeletionRecord",
+    "Draft",
+    "VersionList",
+    "VersionRecord",
+    "list_name",
+    "record_versions",
+    "row_bytes",
+    "slot_name",
+    "stem",
+    "stem_of",
+    "version_rows",
+)
+
+T = TypeVar("T")
+
+DELETIONS: Final = RESERVED_PREFIX + "d"
+VERSIONS: Final = RESERVED_PREFIX + "k"
+PAGES: Final = RESERVED_PREFIX + "p"
+
+MAX_NAME_BYTES: Final = 192
+_STEM_BYTES: Final = 128
+_ROW_BYTES: Final = 128
+"""About what a store needs for a row, besides its name and value."""
+_MEDIA_TYPE: Final = "application/octet-stream"
+
+
+class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A write or delete of a key. Times are in Unix milliseconds.
+
+    Attributes:
+        author: None: no node has recorded this write when it was made.
+        media_type: None: a delete.
+        expires_at_ms: When the key expires.
+        kept_until_ms: When this record expires.
+        slot: The number of the row that has the value, if there is one.
+    """
+
+    version: Version
+    at_ms: int
+    author: str | None
+    size_bytes: int = 0
+    media_type: str | None = None
+    expires_at_ms: int | None = None
+    kept_until_ms: int = 0
+    slot: int | None = None
+
+
+class VersionList(msgspec.Struct, frozen=True, array_like=True):
+    """The versions of a key in the order of their commits. The row of a value may have been removed since."""
+
+    key: str
+    records: list[VersionRecord]
+
+
+class DeletionRecord(msgspec.Struct, array_like=True):
+    """A deletion by prefix. Its id is a timestamp, which is also its fence if it `is_fenced`.
+
+    One without `keeps_values` only tells workers that the writes below its fence are deleted for good.
+    """
+
+    prefix: str
+    author: str
+    expires_at_ms: int
+    is_fenced: bool
+    keeps_values: bool = True
+    keys: int = 0
+    restored: int = 0
+    size_bytes: int = 0
+    is_complete: bool = False
+
+
+class DeletedKey(msgspec.Struct, array_like=True, gc=False):
+    """A key in a page of a deletion. `tombstone` is the version that the deletion has given it."""
+
+    key: str
+    tombstone: Version
+    size_bytes: int
+    media_type: str
+    expires_at_ms: int | None
+    is_restored: bool = False
+
+
+def stem(key: str) -> str:
+    """Return the beginning of a key that the names of its rows have."""
+    return key.encode()[:_STEM_BYTES].decode(errors="ignore")
+
+
+def list_name(key: str) -> str:
+    """Return the name of the row that lists the versions of a key."""
+    return f"{VERSIONS}{stem(key)}{blake2b(key.encode(), digest_size=16).hexdigest()}."
+
+
+def stem_of(name: str) -> str:
+    """Return the stem in a `list_name`."""
+    return name[len(VERSIONS) : -33]
+
+
+def slot_name(name: str, slot: int) -> str:
+    """Return the name of a value's row, given the name of its list."""
+    return f"{name}{slot:02d}"
+
+
+def version_rows(key: str, slots: int) -> list[str]:
+    """Return the names of a key's list and of its first slots."""
+    name = list_name(key)
+    return [name, *(slot_name(name, slot) for slot in range(slots))]
+
+
+def row_bytes(name: str, value_bytes: int) -> int:
+    """Return what a row counts towards `history.max_bytes`."""
+    return len(name.encode()) + value_bytes + _ROW_BYTES
+
+
+class Draft:
+    """A snapshot, and what to commit.
+
+    Attributes:
+        now_ms: The time of the snapshot.
+        writes: The writes of keys. The cache learns of them.
+        rows: The writes that the cache need not see.
+        results: The results to save, by digest.
+        written_bytes: The size of the new rows.
+    """
+
+    def __init__(self, snapshot: Snapshot, clock: HybridClock) -> None:
+        self.snapshot = snapshot
+        self.now_ms = clock.now_ms()
+        self.writes: list[Mutation] = []
+        self.rows: dict[str, Mutation] = {}
+        self.results: dict[bytes, SavedResult] = {}
+        self.written_bytes = 0
+        self._clock = clock
+
+    def stamp(self, above: Version = ZERO) -> Version:
+        """Return a new timestamp. May raise `ClockSkewError`."""
+        self._clock.observe(above)
+        return self._clock.stamp(self.now_ms)
+
+    def has(self, name: str) -> bool:
+        """Return True if a row or key exists in the snapshot."""
+        return name in self.snapshot.entries and self.snapshot.entries[name].is_live(self.now_ms)
+
+    def value(self, name: str) -> bytes | None:
+        """Return the value of a row or key, or None if it does not exist. May raise `UnreadableValueError`."""
+        if not self.has(name):
+            return None
+        if error := find_unreadable(name.replace(RESERVED_PREFIX, "history:"), self.snapshot.entries[name]):
+            raise error
+        return self.snapshot.entries[name].value
+
+    def read(self, name: str, type_: type[T]) -> T | None:
+        """Return the content of a row as `value` does, but decoded."""
+        value = self.value(name)
+        return None if value is None else msgpack_decoder(type_).decode(value)
+
+    def put(self, name: str, content: Any, expires_at_ms: int, deletion_id: Version | None = None) -> int:
+        """Write a row with bytes, or with what `read` returns. Return its size."""
+        value = content if isinstance(content, bytes) else msgspec.msgpack.encode(content)
+        version = self.stamp() if deletion_id is None else successor(deletion_id, self.stamp())
+        self.rows[name] = Mutation(name, Entry(version, value, _MEDIA_TYPE, expires_at_ms))
+        self.written_bytes += (size_bytes := row_bytes(name, len(value)))
+        return size_bytes
+
+    def remove(self, name: str) -> bool:
+        """Delete a row. Return False if it did not exist."""
+        entry = self.snapshot.entries.get(name)
+        if entry is None or entry.value is None:
+            return False
+        self.rows[name] = Mutation(name, Entry(self.stamp()))
+        return True
+
+
+def record_versions(
+    draft: Draft, writes: Iterable[tuple[Mutation, str]], settings: HistorySettings, value_keys: Collection[str]
+) -> None:
+    """Add writes, in their order and each with its author, to the versions of their keys.
+
+    The snapshot has the `version_rows` of these keys. If it also has their values, the history gets the entries that
+    the writes replace, unless it has them already.
+    """
+    by_key: dict[str, list[tuple[Entry, str | None, int]]] = {}
+    for write, author in writes:
+        by_key.setdefault(write.key, []).append((write.entry, author, draft.now_ms))
+    kept_until_ms = draft.now_ms + int(1000 * settings.retention_s)
+    for key, added in by_key.items():
+        name = list_name(key)
+        records = found.records if (found := draft.read(name, VersionList)) else []
+        replaced = draft.snapshot.entries.get(key)
+        last = records[-1] if records and replaced and records[-1].version == replaced.version else None
+        if replaced is None or not replaced.is_live(draft.now_ms):
+            if replaced is not None and records and last is None:
+                added.insert(0, (Entry(replaced.version), None, version_ms(replaced.version)))
+        elif key in value_keys and not find_unreadable(key, replaced):
+            if last is None:
+                added.insert(0, (replaced, None, version_ms(replaced.version)))
+            elif not draft.has(slot_name(name, last.slot or 0)):  # its copy has made room for others
+                added.insert(0, (replaced, last.author, records.pop().at_ms))
+        _write_list(draft, VersionList(key, records), added, settings.versions, kept_until_ms)
+
+
+def _write_list(
+    draft: Draft, old: VersionList, added: Sequence[tuple[Entry, str | None, int]], count: int, kept_until_ms: int
+) -> None:
+    """Append entries with their authors and times to a list, and keep the last `count`."""
+    name, added = list_name(old.key), added[-count:]
+    records = old.records[max(0, len(old.records) + len(added) - count) :]
+    records = [record for record in records if record.kept_until_ms > draft.now_ms]
+    free = sorted(set(range(count)).difference(record.slot for record in records), reverse=True)
+    for entry, author, at_ms in added:
+        if entry.value is None:
+            records.append(VersionRecord(entry.version, at_ms, author, kept_until_ms=kept_until_ms))
+            continue
+        draft.put(slot_name(name, slot := free.pop()), entry.value, kept_until_ms)
+        details = len(entry.value), entry.media_type, entry.expires_at_ms, kept_until_ms, slot
+        records.append(VersionRecord(entry.version, at_ms, author, *details))
+    for slot in free:
+        draft.remove(slot_name(name, slot))
+    draft.put(name, VersionList(old.key, records), kept_until_ms)

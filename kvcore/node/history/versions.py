@@ -1,0 +1,112 @@
+"""Reads the versions of a key, and records imports. `TransactionPath` records all other writes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from kvcore.backends import KeyRange
+from kvcore.config.settings import MAX_VERSIONS, LimitSettings
+from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError, copy_error
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.rows import Draft, VersionList, VersionRecord, list_name, slot_name, version_rows
+from kvcore.node.memory import RESERVATION, acquire_room
+from kvcore.validation.entries import EntryValidator
+
+__all__ = ("Versions",)
+
+
+class Versions:
+    """The versions of keys.
+
+    The methods that read raise `RequestError` for an invalid key, `UnsupportedError` if the store cannot list keys, and
+    `UnavailableError` if it does not respond.
+    """
+
+    def __init__(self, store: HistoryStore, validator: EntryValidator, limits: LimitSettings) -> None:
+        self._store = store
+        self._validator = validator
+        self._max_bytes = max(limits.page_bytes, limits.max_value_bytes)
+
+    def are_kept(self, key: str) -> bool:
+        """Return True if this node records the writes of a key."""
+        return bool(self._store.with_history([key]))
+
+    async def list(self, key: str) -> Sequence[VersionRecord]:
+        """Return the versions of a key, newest first. Its stored value is always one of them."""
+        self._validator.check_key(key)
+        page = await self._store.scan(KeyRange(key, key + "\x01"), 1)
+        draft = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
+        records = _find_records(draft, key)
+        current = draft.snapshot.entries.get(key)
+        if current is not None and not (records and records[0].version == current.version):
+            stored = draft.read(list_name(key), VersionList)
+            last = stored.records[-1] if stored and stored.records[-1].version == current.version else None
+            record = VersionRecord(current.version, version_ms(current.version), last.author if last else None)
+            if current.is_live(draft.now_ms):
+                size_bytes = page.items[0].size_bytes if page.items else 0  # a snapshot has no sizes
+                details = size_bytes, current.media_type, current.expires_at_ms
+                records.insert(0, VersionRecord(record.version, record.at_ms, record.author, *details))
+            elif records:
+                records.insert(0, record)
+        return records[: self._store.settings.versions]
+
+    async def read(self, key: str, version: str) -> Entry:
+        """Return a version of a key. Raise `NotInHistoryError` if `list` does not have it."""
+        record = next((record for record in await self.list(key) if record.version == version), None)
+        if record is not None and record.media_type is None:
+            return Entry(record.version)
+        if record is not None:
+            if RESERVATION.get() is not None:
+                await acquire_room(record.size_bytes)
+            if record.slot is None:
+                draft = await self._store.read([key])
+                entry = draft.snapshot.entries.get(key)
+                value = draft.value(key) if entry and entry.version == version else None
+                if value is None:  # the write that has replaced it may have recorded it
+                    return await self.read(key, version)
+            else:
+                draft = await self._store.read([list_name(key), name := slot_name(list_name(key), record.slot)])
+                stored = draft.read(list_name(key), VersionList)
+                value = draft.value(name) if stored and record in stored.records else None
+            if value is not None:
+                return Entry(record.version, value, record.media_type or "", record.expires_at_ms)
+        raise NotInHistoryError("the history of the key does not have this version")
+
+    async def restore(self, mutations: Sequence[Mutation], author: str) -> Sequence[ApplyResult | KvcoreError]:
+        """Apply imported entries of different keys as `Store.apply` does, and record them."""
+        results: list[ApplyResult | KvcoreError] = []
+        for start in range(0, len(mutations), self._store.page_keys):
+            page = mutations[start : start + self._store.page_keys]
+            keys = [mutation.key for mutation in page]
+            commit = partial(self._store.commit, partial(_apply, page), keys=keys, author=author)
+            try:
+                try:
+                    results += await commit(values=keys, max_bytes=self._max_bytes)
+                except ResponseTooLargeError:  # it needs the old values only if they were never recorded
+                    results += await commit()
+            except KvcoreError as error:
+                results += [copy_error(error) for _ in page]
+        return results
+
+
+def _find_records(draft: Draft, key: str) -> list[VersionRecord]:
+    """Return the records of a key from the newest on, up to the first that is gone. So there is no gap."""
+    name, records = list_name(key), []
+    for record in reversed(stored.records if (stored := draft.read(name, VersionList)) else []):
+        has_value = record.slot is None or draft.has(slot_name(name, record.slot))
+        if not has_value or record.kept_until_ms <= draft.now_ms:
+            break
+        records.append(record)
+    return records
+
+
+def _apply(mutations: Sequence[Mutation], draft: Draft) -> list[ApplyResult]:
+    results = []
+    for mutation in mutations:
+        current = draft.snapshot.entries.get(mutation.key)
+        results.append(evaluate_mutation(mutation, current, draft.now_ms))
+        if results[-1].status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
+            draft.writes.append(mutation)
+    return results
