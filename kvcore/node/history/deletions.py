@@ -24,6 +24,7 @@ import msgspec
 from kvcore.backends import KeyMetadata, KeyRange, SavedResult, ScanPage
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
 from kvcore.errors import (
+    ClockSkewError,
     DiskFullError,
     HistoryFullError,
     NotInHistoryError,
@@ -172,7 +173,8 @@ class Deletions:
         try:
             if fenced and self._store.is_supported:
                 await self._keep_fenced(fenced)
-        except (RequestError, DiskFullError, UnreadableValueError) as error:  # the queue must not wait for a remedy
+        # The queue must not wait until somebody repairs one of these.
+        except (RequestError, ClockSkewError, DiskFullError, UnreadableValueError) as error:
             logger.warning("an undo may miss up to %d writes that were queued: %s", len(fenced), error)
 
     async def _keep_fenced(self, fenced: Sequence[tuple[Mutation, ApplyResult]]) -> None:

@@ -370,7 +370,9 @@ class Evaluation:
         return None
 
     def _find_deferral(self, pending: PendingTransaction) -> Deferral | None:
-        cached = {key: self._cached[key] for key in pending.read_keys if self._is_unstored(key, self._cached.get(key))}
+        # A node without the prefix may have queued a write of a key with a history, which the history must get first.
+        keys = pending.read_keys.union(pending.history_keys) if pending.history_keys else pending.read_keys
+        cached = {key: self._cached[key] for key in keys if self._is_unstored(key, self._cached.get(key))}
         expected: dict[str, Version] = {}
         for operation in pending.operations if self._has_queue else ():
             version = None if isinstance(operation, Get) or not operation.condition else operation.condition.version

@@ -2,7 +2,8 @@
 
 Writers share two keys and move on to new ones after a few writes, because further writes would hide a lost write or a
 stale entry. Readers keep reading the keys that were left behind. The workloads of `tests.consistency.workloads` and
-`tests.consistency.history` run beside them. During a fault, the real client also writes through NGINX, with its retries.
+`tests.consistency.history` run beside them. During a fault, the real client also writes through NGINX, with its
+retries.
 """
 
 from __future__ import annotations

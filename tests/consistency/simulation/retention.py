@@ -25,8 +25,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvcore.backends import Kind
-from kvcore.errors import ClockSkewError, ConditionFailedError, KvcoreError, UnavailableError
-from kvcore.model import BELOW_HORIZON, ZERO, Ack, ApplyResult, Entry, Mutation, Version, version_ms
+from kvcore.errors import ClockSkewError, ConditionFailedError, KvcoreError, NotInHistoryError, UnavailableError
+from kvcore.model import BELOW_HORIZON, RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version, version_ms
 from kvcore.node.service import ABSENT, Condition, KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
 from tests.consistency.simulation.network import run_sync
 from tests.consistency.simulation.simulation import (
@@ -67,7 +67,9 @@ class _ObservedCluster(SimulatedCluster):
         self.offsets_ms = {fault: rng.choice(offsets) * (fault in run.faults) for fault, offsets in _OFFSETS_MS.items()}
         super().__init__(rng, run, group)
         changes = rng.choice(("3", "1000"))
-        self.settings = resolve_settings(("store.retention_s", str(_RETENTION_S)), ("store.retention_changes", changes))
+        self.settings = resolve_settings(
+            ("store.retention_s", str(_RETENTION_S)), ("store.retention_changes", changes), ("history.undo_s", "2")
+        )
         self.tuning = replace(
             self.tuning,
             purge_interval_s=0.25,
@@ -138,7 +140,7 @@ class _ObservedCluster(SimulatedCluster):
         self.refused.setdefault(write.version, is_refused)
 
     def _check_rows(self, restored_keys: set[str]) -> None:
-        rows, before = dict(self.store._entries), self._rows
+        rows, before = {key: entry for key, entry in self.store._entries.items() if key < RESERVED_PREFIX}, self._rows
         self._rows = rows
         self.run.counts["purged tombstones"] += len(before.keys() - rows.keys())
         for key, old in before.items():
@@ -147,7 +149,9 @@ class _ObservedCluster(SimulatedCluster):
         for key, entry in rows.items():
             if key in before and before[key].version == entry.version:
                 continue
-            fences = [fence for prefix, fence in self._fences if key.startswith(prefix) and key not in before]
+            # A worker leaves a tombstone below a fence when it keeps a queued write for an undo.
+            is_created = key not in before and entry.value is not None
+            fences = [fence for prefix, fence in self._fences if key.startswith(prefix) and is_created]
             if key in restored_keys:
                 self.highest[key] = entry.version
                 self.replaced_at.pop((key, entry.version), None)
@@ -257,8 +261,8 @@ class _Users:
 
     async def _delete_prefix(self, prefix: str) -> None:
         try:
-            await (await self.service()).delete_prefix(prefix, after=None, limit=100, ack="stored")
-        except UnavailableError:
+            await (await self.service()).delete_prefix(prefix, limit=100, ack="stored", undo=self.rng.random() < 0.5)
+        except (UnavailableError, NotInHistoryError):  # for a clock that is ahead, the deletion has expired
             self.counts["failed deletions by prefix"] += 1
 
     async def import_purged_key(self) -> None:

@@ -8,11 +8,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+import msgspec
 import pytest
 
 from kvcore.backends import Channel, Message
 from kvcore.backends.slots import Lease
-from kvcore.config.settings import LimitSettings, StoreSettings
+from kvcore.config.settings import HistorySettings, LimitSettings, StoreSettings
 from kvcore.errors import (
     ConditionFailedError,
     InvalidKeyError,
@@ -446,6 +447,18 @@ async def test_deleting_by_prefix_covers_queued_writes(evicted: bool, undo: bool
         await cluster.wait_until_drained()
     values = {key: entry.value for key, entry in cluster.store.entries.items() if entry.value and key < RESERVED_PREFIX}
     assert values == {"a/created": b"after", "a/written": b"after", "b": b"before"}
+
+
+async def test_a_history_begins_with_the_write_that_a_node_without_it_has_queued() -> None:
+    """As while nodes restart with a new prefix."""
+    cluster = FakeCluster()
+    await cluster.service.put("key", b"queued")
+    cluster.settings = msgspec.structs.replace(cluster.settings, history=HistorySettings(prefixes=("k",)))
+    node = cluster.node()
+    await node.put("key", b"new")
+    versions = node.batch.versions
+    values = [(await versions.read("key", record.version)).value for record in await versions.list("key")]
+    assert values == [b"new", b"queued"]
 
 
 @pytest.mark.parametrize(("ack", "evicted"), [("accepted", False), ("stored", False), ("stored", True)])
