@@ -52,7 +52,7 @@ CLI_INTRO: Final = """\
 | 0 | success |
 | 1 | failure; the message on stderr says why |
 | 2 | wrong usage, such as an unknown option |
-| 3 | the key does not exist |
+| 3 | the key does not exist, or the version or deletion is not kept |
 | 4 | a condition is not met, and nothing was written |
 | 130 | Ctrl-C |
 

@@ -14,14 +14,29 @@ import typer
 from typer.core import TyperGroup
 
 from kvcore import __version__
-from kvcore.cli import _admin, _batch, _config, _doctor, _keys, _lock, _node, _patches, _token, _top, _transfer, _watch
+from kvcore.cli import (
+    _admin,
+    _batch,
+    _config,
+    _doctor,
+    _history,
+    _keys,
+    _lock,
+    _node,
+    _patches,
+    _prefixes,
+    _token,
+    _top,
+    _transfer,
+    _watch,
+)
 from kvcore.cli._arguments import FreeTextCommand
 from kvcore.cli._habits import COMMAND_HINTS, OPTION_HINTS, SYNONYMS, refuse_host_option, translate_command
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli._status import status
 from kvcore.cli._tls import TLS_OPTIONS, add_tls_options
 from kvcore.environment import get_kvcore_variables
-from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, copy_error
+from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, NotInHistoryError, copy_error
 from kvcore.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
@@ -72,7 +87,7 @@ class RootGroup(TyperGroup):
             return super().main(*args, **kwargs)
         except KvcoreError as error:
             print_message(str(error))
-            if isinstance(error, KeyNotFoundError):
+            if isinstance(error, KeyNotFoundError | NotInHistoryError):
                 sys.exit(ExitCode.NOT_FOUND)
             sys.exit(ExitCode.CONDITION_FAILED if isinstance(error, ConditionFailedError) else ExitCode.FAILED)
         except UnicodeEncodeError as error:
@@ -178,7 +193,12 @@ app.command(cls=FreeTextCommand)(_patches.increment)
 app.command(cls=FreeTextCommand)(_patches.merge)
 app.command(cls=FreeTextCommand)(_patches.expire)
 app.command("list", cls=FreeTextCommand)(_keys.list_keys)
+app.command(cls=FreeTextCommand)(_prefixes.du)
 app.command(cls=FreeTextCommand)(_watch.watch)
+app.command()(_history.undo)
+app.command(cls=FreeTextCommand)(_history.history)
+app.command(cls=FreeTextCommand)(_history.revert)
+app.command(cls=FreeTextCommand)(_history.erase_history)
 app.command()(_batch.batch)
 app.command()(_lock.lock)
 app.command()(_transfer.export)

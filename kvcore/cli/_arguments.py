@@ -6,13 +6,14 @@ import re
 import shlex
 import sys
 from collections import deque
+from collections.abc import Callable
 from typing import Annotated, Any, Final
 
 import typer
 from typer.core import TyperCommand
 
 from kvcore.cli._habits import OPTION_HINTS, refuse_host_option, translate_set_options
-from kvcore.cli._output import format_key, is_escaped_key, parse_key
+from kvcore.cli._output import escape_controls, format_key, is_escaped_key, parse_key
 from kvcore.errors import copy_error
 from kvcore.secret import redact
 
@@ -35,8 +36,8 @@ def parse_duration(text: str) -> int | None:
     return int(match[1]) * _UNITS_S[match[2]] if match else None
 
 
-def confirm(question: str, *, yes: bool) -> None:
-    """Ask a question before something is deleted, unless --yes was given.
+def confirm(question: str | Callable[[], str], *, yes: bool) -> None:
+    """Ask a question before something is deleted, unless --yes was given. A function builds it only if needed.
 
     Raises:
         typer.Abort: the user declines.
@@ -46,7 +47,7 @@ def confirm(question: str, *, yes: bool) -> None:
         return
     if not _has_terminal():
         raise typer.BadParameter("there is no terminal to ask for confirmation: add --yes", param_hint="--yes")
-    typer.confirm(redact(question), abort=True, err=True)
+    typer.confirm(redact(escape_controls(question if isinstance(question, str) else question())), abort=True, err=True)
 
 
 def _has_terminal() -> bool:

@@ -81,6 +81,7 @@ OPTION_HINTS: Final = _by_word(
         "-r -R -rf --recurse --recursive": "Use --prefix TEXT for all keys that begin with TEXT.",
         "-f --force": "Use --yes to delete a prefix without confirmation.",
         "--lease --ex": "Use --ttl SECONDS.",
+        "--rev --revision": "`kvctl history KEY` lists the versions, and `kvctl get KEY --version VERSION` prints one.",
         "--nx": "Use --if-none-match.",
     }
 )

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
 
 import typer
 
-from kvcore.cli._arguments import Yes, confirm, parse_duration
+from kvcore.cli._arguments import Yes, parse_duration
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
 from kvcore.cli._habits import hint_at_pattern, hint_at_prefix
 from kvcore.cli._output import (
@@ -26,15 +26,15 @@ from kvcore.cli._output import (
     format_table,
     format_text,
     print_message,
-    progress_bar,
     save_value,
     show,
     value_to_dict,
     write_value,
 )
+from kvcore.cli._prefixes import delete_prefix
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
-from kvcore.errors import ConditionFailedError, KvcoreError
+from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
 from kvcore.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
@@ -47,7 +47,9 @@ __all__ = (
     "IfNoneMatch",
     "Key",
     "NoCache",
+    "check_version",
     "delete",
+    "describe_write",
     "get",
     "list_keys",
     "parse_ttl",
@@ -61,7 +63,7 @@ _PAGE_SIZE: Final = 1000
 _CHECK_TIMEOUT_S: Final = 2.0
 
 
-def _check_version(text: str | None) -> str | None:
+def check_version(text: str | None) -> str | None:
     """Reject a string that is not a version."""
     from kvcore.model import is_version
 
@@ -71,7 +73,7 @@ def _check_version(text: str | None) -> str | None:
 
 
 def _check_version_or_wildcard(text: str | None) -> str | None:
-    return text if text == "*" else _check_version(text)
+    return text if text == "*" else check_version(text)
 
 
 def parse_ttl(text: str | int) -> int:
@@ -122,9 +124,15 @@ def get(
         str | None, typer.Option(metavar="TEXT", help="Print all keys that begin with this text.")
     ] = None,
     output: ValueFile = None,
+    version: Annotated[
+        str | None,
+        typer.Option(
+            "--version", metavar="VERSION", callback=check_version, help="Print this version from `kvctl history`."
+        ),
+    ] = None,
     min_version: Annotated[
         str | None,
-        typer.Option(metavar="VERSION", callback=_check_version, help="Wait for this version or a newer one."),
+        typer.Option(metavar="VERSION", callback=check_version, help="Wait for this version or a newer one."),
     ] = None,
     wait: Annotated[
         float, typer.Option(metavar="SECONDS", min=0, max=10, help="How long to wait for --min-version.")
@@ -132,7 +140,7 @@ def get(
     if_none_match: Annotated[
         str | None,
         typer.Option(
-            metavar="VERSION", callback=_check_version, help="Exit with code 4 if the key still has this version."
+            metavar="VERSION", callback=check_version, help="Exit with code 4 if the key still has this version."
         ),
     ] = None,
     head: Annotated[bool, typer.Option("--head", help="Print only the version, size, media type and expiry.")] = False,
@@ -158,7 +166,12 @@ def get(
     keys = _check_keys_or_prefix(keys, prefix)
     if len(keys) != 1:
         _refuse_options(
-            "it needs exactly one KEY", output=output, min_version=min_version, if_none_match=if_none_match, head=head
+            "it needs exactly one KEY",
+            output=output,
+            version=version,
+            min_version=min_version,
+            if_none_match=if_none_match,
+            head=head,
         )
         with open_client(url, token_file) as client:
             if prefix is None:
@@ -167,6 +180,10 @@ def get(
                 _get_prefix(client, prefix, as_json=as_json)
         return
     (key,) = keys
+    if version is not None:
+        _refuse_options(
+            "it cannot be used with --version", min_version=min_version, if_none_match=if_none_match, head=head
+        )
     if head and (output or if_none_match):
         raise typer.BadParameter("it cannot be combined with --output or --if-none-match", param_hint="--head")
     with open_client(url, token_file) as client:
@@ -174,17 +191,16 @@ def get(
             entry = _exit_if_missing(key, client.head(key, min_version=min_version, wait_s=wait, from_store=no_cache))
             show(entry, _format_metadata(entry), as_json=as_json)
             return
-        result = client.get(key, min_version=min_version, wait_s=wait, from_store=no_cache, if_none_match=if_none_match)
+        if version is None:
+            result = client.get(
+                key, min_version=min_version, wait_s=wait, from_store=no_cache, if_none_match=if_none_match
+            )
+        elif (result := client.get_version(key, version)) is None:
+            raise KeyNotFoundError(f"version {version} of the key {key!r} is a delete")
     if isinstance(result, str):
         print_message(f"the key {key!r} still has version {result}")
         raise typer.Exit(ExitCode.CONDITION_FAILED)
-    value = _exit_if_missing(key, result)
-    if output:
-        save_value(output, value.data)
-    elif as_json or value.is_json:
-        show({"key": key, **value_to_dict(value)}, _format_value(value), as_json=as_json)
-    else:
-        write_value(value.data)
+    _show_value(key, _exit_if_missing(key, result), output, as_json=as_json)
 
 
 def put(
@@ -252,7 +268,7 @@ def put(
             if_absent=if_none_match,
             idempotency_key=effective_key or False,
         )
-    show(*_describe_write(result, "stored"), as_json=as_json)
+    show(*describe_write(result, "stored"), as_json=as_json)
 
 
 def delete(
@@ -261,6 +277,9 @@ def delete(
         str | None,
         typer.Option(metavar="TEXT", help="Delete all keys that begin with this text; '' is every key."),
     ] = None,
+    no_undo: Annotated[
+        bool, typer.Option("--no-undo", help="With --prefix: keep nothing, so that `kvctl undo` cannot restore it.")
+    ] = False,
     yes: Yes = False,
     ack: Ack = None,
     if_match: IfMatch = None,
@@ -275,6 +294,8 @@ def delete(
     is 4.
     Several keys are not a range or a transaction: if one fails, the others are deleted and the exit code is 1.
 
+    --prefix shows how many keys match and asks first. Then it prints the command that undoes the deletion.
+
     \b
     kvctl delete greeting limits
     kvctl delete leader --if-match 0198f3a7c2d10000a1b2c3d4
@@ -283,18 +304,16 @@ def delete(
     keys = _check_keys_or_prefix(keys, prefix)
     if len(keys) != 1:
         _refuse_options("it needs exactly one KEY", if_match=if_match, idempotency_key=idempotency_key)
+    if keys:
+        _refuse_options("it needs --prefix", no_undo=no_undo)
     absent = _find_absent_keys(url, token_file, keys) if keys and if_match is None else set()
     if len(keys) > 1:
         with open_client(url, token_file) as client:
             _delete_several(client, keys, absent, ack, as_json=as_json)
         return
     if prefix is not None:
-        confirm(f"Delete {f'all keys that begin with {prefix!r}' if prefix else 'ALL keys'} at {url}?", yes=yes)
-        with open_client(url, token_file) as client, progress_bar("keys deleted") as update_progress:
-            deleted = client.delete_prefix(prefix, ack=ack, progress=update_progress)
-        show({"deleted": deleted}, f"deleted {deleted}", as_json=as_json)
-        if not deleted:
-            hint_at_pattern(prefix)
+        with open_client(url, token_file) as client:
+            delete_prefix(client, url, prefix, undo=not no_undo, ack=ack, yes=yes, as_json=as_json)
         return
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=if_match is not None)
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
@@ -386,6 +405,15 @@ def _refuse_options(reason: str, **options: object) -> None:
     for name, value in options.items():
         if value is not None and value is not False:
             raise typer.BadParameter(reason, param_hint=f"--{name.replace('_', '-')}")
+
+
+def _show_value(key: str, value: Value, output: Path | None, *, as_json: bool) -> None:
+    if output:
+        save_value(output, value.data)
+    elif as_json or value.is_json:
+        show({"key": key, **value_to_dict(value)}, _format_value(value), as_json=as_json)
+    else:
+        write_value(value.data)
 
 
 def _get_several(client: Client, keys: list[str], *, from_store: bool, as_json: bool) -> None:
@@ -490,11 +518,11 @@ def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
 
 
 def _describe_delete(result: Written, absent: set[str]) -> tuple[dict[str, object], str]:
-    members, text = _describe_write(result, "deleted")
+    members, text = describe_write(result, "deleted")
     return (members | {"existed": False}, f"absent {result.version}") if result.key in absent else (members, text)
 
 
-def _describe_write(result: Written, stored_label: str) -> tuple[dict[str, object], str]:
+def describe_write(result: Written, stored_label: str) -> tuple[dict[str, object], str]:
     """Return the result of a write as members and as text. `stored_label` is its word if it is not only queued."""
     detail = "stored" if result.stored else "queued"
     members: dict[str, object] = {"key": result.key, "version": result.version, "detail": detail}

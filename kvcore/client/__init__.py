@@ -38,8 +38,9 @@ from kvcore.wire.changes import Change, ChangePage
 from kvcore.wire.cluster import Cluster, ClusterMetrics, ClusterProcess, ClusterServer, ClusterTier, ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, NodeCacheStats
 from kvcore.wire.health import ComponentHealth as Tier
+from kvcore.wire.history import Deletion, KeptVersion, KeyHistory, SkippedKey, UndoCounts
+from kvcore.wire.keys import DeletedCount, ListedKey
 from kvcore.wire.keys import KeyPage as Page
-from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
 __all__ = (
@@ -63,11 +64,15 @@ __all__ = (
     "ClusterTier",
     "DeadLetter",
     "Delete",
+    "DeletedCount",
+    "Deletion",
     "EntryToRestore",
     "Expire",
     "Get",
     "Health",
     "Increment",
+    "KeptVersion",
+    "KeyHistory",
     "Limits",
     "ListedKey",
     "Lock",
@@ -85,8 +90,10 @@ __all__ = (
     "Result",
     "Retries",
     "Setting",
+    "SkippedKey",
     "Tier",
     "TlsContext",
+    "UndoCounts",
     "Value",
     "Written",
 )

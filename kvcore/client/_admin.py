@@ -10,7 +10,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.client._arguments import build_embedded_value, to_int, to_str
+from kvcore.client._arguments import build_embedded_value, build_query, to_int, to_str
 from kvcore.client._responses import (
     ReceivedResponse,
     has_problem,
@@ -26,6 +26,7 @@ from kvcore.model import JSON
 from kvcore.wire import admin as wire
 from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, Setting
 from kvcore.wire.cluster import Cluster
+from kvcore.wire.history import ErasedPage
 from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem, build_error
 
@@ -156,6 +157,32 @@ class AdminOperations:
             if not result.more:
                 return removed
 
+    def erase_history(
+        self, *, key: str | None = None, prefix: str | None = None, progress: Callable[[int], object] | None = None
+    ) -> Steps[int]:
+        """Erase the earlier versions of a key or a prefix, and their values in deletions. Return how many values.
+
+        The current values stay. The client calls `progress` with the number so far after each request.
+
+        Raises:
+            RequestError: both `key` and `prefix` are given, or neither.
+        """
+        erased, cursor = 0, None
+        while True:
+            call = Call(
+                method="DELETE",
+                target=f"/admin/history{build_query(key=key, prefix=prefix, cursor=cursor)}",
+                is_write=True,
+                wait_s=_SLOW_OPERATION_TIMEOUT_S,
+                parse=json_parser(ErasedPage),
+            )
+            page = yield from self._retrier.run_part(call, may_have_applied=erased > 0)
+            erased += page.data.erased
+            if progress:
+                progress(erased)
+            if (cursor := page.cursor) is None:
+                return erased
+
     def restore(self, entries: Iterable[EntryToRestore]) -> Steps[Sequence[RestoreOutcome | KvcoreError]]:
         """Write keys with the versions and expiry that they had, in one request. Return the results in order.
 
@@ -230,6 +257,7 @@ class Admin:
     replay = sync_method(AdminOperations.replay)
     discard = sync_method(AdminOperations.discard)
     purge = sync_method(AdminOperations.purge)
+    erase_history = sync_method(AdminOperations.erase_history)
     restore = sync_method(AdminOperations.restore)
     post = sync_method(AdminOperations.post)
 
@@ -252,6 +280,7 @@ class AsyncAdmin:
     replay = async_method(AdminOperations.replay)
     discard = async_method(AdminOperations.discard)
     purge = async_method(AdminOperations.purge)
+    erase_history = async_method(AdminOperations.erase_history)
     restore = async_method(AdminOperations.restore)
     post = async_method(AdminOperations.post)
 

@@ -272,6 +272,13 @@ class NearCache:
             memory.replace_floor(key, floor, replace(floor, is_stored=True))
         return result
 
+    def track_undo(self, steps: Steps[T]) -> Steps[T]:
+        """Run an undo, and let later reads see it. Its responses name no prefix, so this invalidates all keys."""
+        try:
+            return (yield from steps)
+        finally:
+            self._memory.get().invalidate_prefix("")
+
     # --- the feed -----------------------------------------------------------------------------------------------------
 
     def _ensure_follower(self, memory: NearMemory, feed: PrefixFeed) -> Steps[None]:

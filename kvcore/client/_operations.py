@@ -60,6 +60,7 @@ from kvcore.client._retry import Call, Join, Retrier, RetryState, RetryWindow, S
 from kvcore.client._watch import build_changes_call
 from kvcore.errors import (
     ConditionFailedError,
+    HistoryFullError,
     KvcoreError,
     RequestError,
     UnavailableError,
@@ -68,12 +69,13 @@ from kvcore.errors import (
     unwrap,
 )
 from kvcore.idempotency import generate_idempotency_key, is_short_lived
-from kvcore.model import JSON, Ack
+from kvcore.model import JSON, Ack, is_version
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, Ready
-from kvcore.wire.keys import DeletedPage, KeyPage, ListedKey
-from kvcore.wire.kv import PatchResponse, Value, WriteResponse
+from kvcore.wire.history import Deletion, DeletionPage, KeyHistory, SkippedKey, UndoCounts, UndoPage
+from kvcore.wire.keys import DeletedCount, DeletedPage, KeyPage, ListedKey
+from kvcore.wire.kv import Data, PatchResponse, Value, WriteResponse
 
 __all__ = ("Operations",)
 
@@ -437,30 +439,51 @@ class Operations:
         return steps if self._near_cache is None else self._near_cache.track_page(steps)
 
     def delete_prefix(
-        self, prefix: str, *, ack: Ack | None = None, progress: Callable[[int], object] | None = None
-    ) -> Steps[int]:
-        """Delete all keys that begin with a prefix, and return their number. An empty prefix deletes all keys.
+        self,
+        prefix: str,
+        *,
+        undo: bool = True,
+        ack: Ack | None = None,
+        progress: Callable[[DeletedCount], object] | None = None,
+    ) -> Steps[DeletedCount]:
+        """Delete all keys that begin with a prefix. Return their number, and the `deletion_id` that `undo` takes.
 
-        The client calls `progress` with the number of deleted keys after each request. If this fails, call it again.
+        An empty prefix deletes all keys. With `undo=False` the node keeps nothing, and there is no id. `ack` applies
+        only then. The client calls `progress` with the result so far after each request.
+
+        If this fails, call it again for the remaining keys. That is another deletion. `deletions` lists both.
+
+        Raises:
+            HistoryFullError: the node has no room to keep the values. Pass `undo=False`.
         """
         prefix = to_str("prefix", prefix)
         if self._near_cache is None or not self._near_cache.overlaps(prefix):
-            return self._delete_prefix(prefix, ack, progress)
+            return self._delete_prefix(prefix, undo, ack, progress)
         # The response has no versions, so a fill could not tell if the store has the deletes yet.
-        return self._near_cache.track_prefix(prefix, self._delete_prefix(prefix, "stored", progress))
+        return self._near_cache.track_prefix(prefix, self._delete_prefix(prefix, undo, "stored", progress))
 
-    def _delete_prefix(self, prefix: str, ack: Ack | None, progress: Callable[[int], object] | None) -> Steps[int]:
+    def _delete_prefix(
+        self, prefix: str, undo: bool, ack: Ack | None, progress: Callable[[DeletedCount], object] | None
+    ) -> Steps[DeletedCount]:
+        # Without it, a retry of the first request would start a second deletion, with another id.
+        headers = build_headers({"Idempotency-Key": generate_idempotency_key() if undo else None})
         deleted, cursor = 0, None
         while True:
-            query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack)
-            call = Call(method="DELETE", target=f"/keys{query}", is_write=True, parse=json_parser(DeletedPage))
-            page = yield from self._retrier.run_part(call, may_have_applied=cursor is not None)
+            query = build_query(prefix=prefix, limit=1000, cursor=cursor, ack=ack, undo=None if undo else "false")
+            call = Call(
+                method="DELETE", target=f"/keys{query}", headers=headers, is_write=True, parse=json_parser(DeletedPage)
+            )
+            try:
+                page = yield from self._retrier.run_part(call, may_have_applied=cursor is not None)
+            except HistoryFullError as error:
+                raise error.with_message(str(error).replace("undo=false", "undo=False")) from None
             deleted += page.data.deleted
+            result = DeletedCount(deleted, page.data.deletion_id)
             if progress:
-                progress(deleted)
+                progress(result)
             cursor = page.cursor
             if cursor is None:
-                return deleted
+                return result
 
     def changes(
         self, prefix: str = "", *, after: str = NOW, values: bool = False, wait_s: float = 0, limit: int = MAX_CHANGES
@@ -476,6 +499,119 @@ class Operations:
         call = build_changes_call(prefix, after, values=values, wait_s=wait_s, limit=limit)
         steps = self._retrier.run(call, self._retrier.begin(call, extra_s=call.wait_s))
         return steps if self._near_cache is None else self._near_cache.track_page(steps)
+
+    # --- history and undo ---------------------------------------------------------------------------------------------
+
+    def deletions(self, limit: int = 100) -> Steps[list[Deletion]]:
+        """Return up to `limit` deletions by prefix that can be undone and that the token may read, newest first."""
+        limit, cursor = to_int("limit", limit), None
+        found: list[Deletion] = []
+        while len(found) < limit:
+            call = Call(method="GET", target=f"/deletions{build_query(cursor=cursor)}", parse=json_parser(DeletionPage))
+            page = yield from self._retrier.run(call)
+            found += page.items
+            if (cursor := page.cursor) is None:
+                break
+        return found[:limit]
+
+    def deletion(self, deletion_id: str) -> Steps[Deletion]:
+        """Return a deletion by prefix.
+
+        Raises:
+            NotInHistoryError: the deletion does not exist, has expired, or was erased.
+        """
+        target = f"/deletions/{_check_deletion_id(deletion_id)}"
+        return (yield from self._retrier.run(Call(method="GET", target=target, parse=json_parser(Data[Deletion])))).data
+
+    def undo(
+        self, deletion_id: str, *, dry_run: bool = False, progress: Callable[[int], object] | None = None
+    ) -> Steps[UndoCounts]:
+        """Restore the keys of a deletion by prefix, with their media types and expiry times.
+
+        Keys that were written since, have expired, or are refused by the node are in `skipped_keys`. `dry_run` returns
+        the same result, and writes nothing. The client calls `progress` with the number of handled keys after each
+        request. If this fails, call it again.
+
+        Raises:
+            NotInHistoryError: the deletion does not exist, has expired, or was erased.
+        """
+        steps = self._undo(_check_deletion_id(deletion_id), bool(dry_run), progress)
+        return steps if self._near_cache is None else self._near_cache.track_undo(steps)
+
+    def _undo(self, deletion_id: str, dry_run: bool, progress: Callable[[int], object] | None) -> Steps[UndoCounts]:
+        cursor = None
+        restored = already_restored = skipped = 0
+        skipped_keys: list[SkippedKey] = []
+        while True:
+            call = Call(
+                method="POST",
+                target="/undo",
+                headers={"Content-Type": JSON},
+                body=encode_json(deletion_id, {"id": deletion_id, "cursor": cursor, "dry_run": dry_run}),
+                is_write=not dry_run,
+                parse=json_parser(UndoPage),
+            )
+            page = yield from self._retrier.run_part(call, may_have_applied=restored > 0 and not dry_run)
+            restored += page.data.restored
+            already_restored += page.data.already_restored
+            skipped += page.data.skipped
+            skipped_keys += page.data.skipped_keys
+            if progress:
+                progress(restored + already_restored + skipped)
+            if (cursor := page.cursor) is None:
+                return UndoCounts(
+                    restored=restored, already_restored=already_restored, skipped=skipped, skipped_keys=skipped_keys
+                )
+
+    def history(self, key: str) -> Steps[KeyHistory]:
+        """Return the versions of a key with their times and authors, newest first. Deletes are versions too.
+
+        Only keys under the node's setting `history.prefixes` keep earlier versions. `enabled` is True for them.
+        """
+        key = to_key(key)
+        call = Call(method="GET", target=f"/history{build_query(key=key)}", parse=json_parser(KeyHistory))
+        return self._track([Get(key)], self._retrier.run(call))
+
+    def get_version(self, key: str, version: str) -> Steps[Value | None]:
+        """Return the value that a key had in a version, or None if that version is a delete.
+
+        Raises:
+            NotInHistoryError: the key never had this version, or it is no longer kept.
+        """
+        target = f"/history/value{build_query(key=to_key(key), version=to_str('version', version))}"
+        return self._retrier.run(Call(method="GET", target=target, parse=_parse_value))
+
+    def revert(
+        self,
+        key: str,
+        version: str,
+        *,
+        if_match: str | None = None,
+        if_absent: bool = False,
+        idempotency_key: str | bool = True,
+    ) -> Steps[Written]:
+        """Write a version of a key again, as a new version. A value that had a TTL gets the same TTL, from now.
+
+        Reverting to a delete deletes the key. The other parameters are those of `put`.
+
+        Raises:
+            NotInHistoryError: the key never had this version, or it is no longer kept.
+            ConditionFailedError: the key has another version than `if_match`.
+        """
+        key, is_conditional = to_key(key), if_absent or if_match is not None
+        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_conditional)
+        headers = {"Content-Type": JSON, **_build_conditions(if_match, effective_key, if_absent=if_absent)}
+        call = Call(
+            method="POST",
+            target="/history/revert",
+            headers=build_headers(headers),
+            body=encode_json(key, {"key": key, "version": to_str("version", version)}),
+            is_write=True,
+            idempotent=not is_conditional or effective_key is not None,
+            window=_build_window(effective_key),
+            parse=_parse_written,
+        )
+        return self._track([Put(key, None)], self._run_on_key(key, call))
 
     # --- the node -----------------------------------------------------------------------------------------------------
 
@@ -674,6 +810,13 @@ def _parse_patched_value(response: ReceivedResponse) -> Value:
     if value is None or not data.media_type:
         raise unexpected_response_error(response)
     return value
+
+
+def _check_deletion_id(deletion_id: str) -> str:
+    deletion_id = to_str("deletion_id", deletion_id)
+    if not is_version(deletion_id):  # and could be another path
+        raise RequestError(f"{deletion_id!r} is not the id of a deletion, which has 24 hex digits")
+    return deletion_id
 
 
 def _to_keys(keys: Iterable[str]) -> Iterable[str]:

@@ -196,7 +196,7 @@ class KvcoreCache(BaseCache):
 
     def clear(self) -> None:
         """Delete the keys that have the `KEY_PREFIX` of this cache, in all versions."""
-        self._client.delete_prefix(self._prefix)
+        self._client.delete_prefix(self._prefix, undo=False)
 
     # BaseCache runs most methods in a thread. But it builds these four from single reads and writes, which is slow, and
     # not atomic for `aincr`.

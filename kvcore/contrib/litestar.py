@@ -109,7 +109,7 @@ class KvcoreStore(NamespacedStore):
 
     async def delete_all(self) -> None:
         """Delete the keys of this namespace and its children."""
-        await self._get_client().delete_prefix(f"{self.namespace}/")
+        await self._get_client().delete_prefix(f"{self.namespace}/", undo=False)
 
     async def exists(self, key: str) -> bool:
         """Return True if a key exists."""

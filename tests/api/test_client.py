@@ -106,7 +106,7 @@ def test_a_large_batch_is_done_in_order(node: Endpoint, key: str) -> None:
         assert isinstance(failed, ConditionFailedError)
         assert isinstance(invalid, InvalidKeyError)
         assert [item.key for item in client.keys(f"{key}/")] == names[1:]
-        assert client.delete_prefix(f"{key}/", ack="stored") == 2499
+        assert client.delete_prefix(f"{key}/", ack="stored").deleted == 2499
 
 
 def test_a_session_reads_its_own_writes(queue_node: PoisonNode, key: str) -> None:

@@ -465,7 +465,7 @@ def test_any_string_and_any_number_works_in_every_argument(
         client.delete(name, ack=stored)
         with client.lock(name, ttl_s=ttl_s, timeout_s=number(1)):
             pass
-        assert client.delete_prefix(name, ack=stored) == 0
+        assert client.delete_prefix(name, ack=stored).deleted == 0
 
 
 def test_a_value_can_have_any_mapping_and_bool(embedded: NodeProcess, key: str) -> None:

@@ -137,6 +137,7 @@ def test_clear_deletes_only_its_own_keys(node: Endpoint, kvcore: Client, key: st
         other.clear()
         assert other.get("b/key") is None
     assert kvcore.get(key) is not None
+    assert [deletion for deletion in kvcore.deletions() if deletion.prefix.startswith("django/")] == []
 
 
 def test_any_key_works_with_a_warning(cache: KvcoreCache) -> None:

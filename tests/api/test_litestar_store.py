@@ -97,7 +97,7 @@ async def test_a_key_expires(store: KvcoreStore) -> None:
     assert await store.get("key", renew_for=600) is None
 
 
-async def test_namespaces_are_isolated(store: KvcoreStore) -> None:
+async def test_namespaces_are_isolated(store: KvcoreStore, node: Endpoint) -> None:
     """No key reaches into another namespace. `delete_all` covers children, but not parents and siblings."""
     child = store.with_namespace("a")
     stores = [child, child.with_namespace("b"), store, *map(store.with_namespace, ("ab", "a/b", "a_b", "*", ""))]
@@ -105,6 +105,8 @@ async def test_namespaces_are_isolated(store: KvcoreStore) -> None:
     pairs = [(one, key) for one in stores for key in keys]
     await asyncio.gather(*(one.set(key, str(index)) for index, (one, key) in enumerate(pairs)))
     await child.delete_all()
+    async with AsyncClient(node.url) as client:
+        assert f"{child.namespace}/" not in [deletion.prefix for deletion in await client.deletions()]
     values = await asyncio.gather(*(one.get(key) for one, key in pairs))
     assert values == [None if one in stores[:2] else b"%d" % index for index, (one, _) in enumerate(pairs)]
     with pytest.raises(ValueError, match="namespace"):

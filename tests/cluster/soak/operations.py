@@ -249,7 +249,7 @@ class Operations:
     async def delete_prefix(self, client: AsyncClient) -> None:
         prefix = f"folder/{next(self._numbers)}/"
         await client.put_many({f"{prefix}{number}": number for number in range(10)})
-        await client.delete_prefix(prefix)
+        await client.delete_prefix(prefix, undo=False)  # what it keeps for a day would look like a leak
 
     def _new_key(self) -> str:
         return f"new/{next(self._numbers)}"

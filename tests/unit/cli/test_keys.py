@@ -158,6 +158,7 @@ def test_put_stores_text_json_or_bytes(node: FakeNode, arguments: list[str], std
         (["delete"], None),
         (["delete", "k", "--prefix", "k"], None),
         (["delete", "--prefix", "k"], None),
+        (["delete", "k", "--no-undo"], None),
         (["delete", "--prefix", "k", "--yes", "--if-match", "*"], None),
         (["list", "--values"], None),
         (["merge", "k", '"text"'], None),
@@ -246,10 +247,13 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     result = kvctl("delete", "--prefix", "a/", "--yes")
     assert (result.stdout, result.stderr) == ("deleted 3\n", "")
     monkeypatch.setattr(_arguments, "_has_terminal", lambda: True)
+    node.respond_with(page("a/1"))
     refused = kvctl("delete", "--prefix", "a/", stdin=b"n\n")
-    assert (refused.exit_code, len(node.requests)) == (1, 2)
+    assert (refused.exit_code, [request.method for request in node.requests[2:]]) == (1, ["GET"])
     assert "'a/'" in refused.stderr
-    assert kvctl("delete", "--prefix", "", "--json", stdin=b"y\n").stdout.endswith('{"deleted":1}\n')
+    node.respond_with(problem(403, "forbidden"), data_response({"deleted": 1}, cursor=None))  # it may only write
+    result = kvctl("delete", "--prefix", "", "--json", stdin=b"y\n")
+    assert result.stdout.endswith('{"deleted":1,"deletion_id":null}\n')
 
 
 def page(*keys: str, cursor: str | None = None) -> httpx.Response:

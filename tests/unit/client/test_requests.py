@@ -222,10 +222,11 @@ def test_a_prefix_is_deleted_page_by_page(node: FakeNode, client: Any) -> None:
         data_response({"deleted": 0}, cursor="c2"),
         data_response({"deleted": 1}, cursor=None),
     )
-    totals: list[int] = []
-    assert client.delete_prefix("p/", ack="stored", progress=totals.append) == 3
-    assert totals == [2, 2, 3]
-    assert dict(node.last_request.url.params) == {"prefix": "p/", "limit": "1000", "cursor": "c2", "ack": "stored"}
+    totals: list[Any] = []
+    assert client.delete_prefix("p/", undo=False, ack="stored", progress=totals.append).deleted == 3
+    assert [total.deleted for total in totals] == [2, 2, 3]
+    query = {"prefix": "p/", "limit": "1000", "cursor": "c2", "ack": "stored", "undo": "false"}
+    assert dict(node.last_request.url.params) == query
 
 
 def test_a_node_that_is_stopping_is_not_ready(node: FakeNode, client: Any) -> None:

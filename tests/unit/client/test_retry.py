@@ -56,7 +56,7 @@ def test_reads_and_unconditional_writes_are_retried(node: FakeNode, client: Any,
     node.respond_with(failure, write_response())
     assert client.delete("k").version == VERSION
     node.respond_with(failure, data_response({"deleted": 1}, cursor=None))
-    assert client.delete_prefix("k") == 1
+    assert client.delete_prefix("k").deleted == 1
     assert len(node.requests) == 8
 
 

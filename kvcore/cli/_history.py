@@ -1,0 +1,219 @@
+"""The commands for what the node keeps: `undo`, `history`, `revert` and `erase-history`."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvcore.cli._arguments import Yes, confirm
+from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._keys import (
+    IdempotencyKey,
+    IfMatch,
+    IfNoneMatch,
+    Key,
+    check_version,
+    describe_write,
+    resolve_idempotency_key,
+)
+from kvcore.cli._output import (
+    AsJson,
+    ExitCode,
+    escape_line,
+    format_key,
+    format_table,
+    print_message,
+    progress_bar,
+    show,
+)
+from kvcore.cli._prefixes import build_prefix_warning
+from kvcore.environment import LOCAL_URL
+from kvcore.errors import NotInHistoryError
+
+if TYPE_CHECKING:
+    from kvcore.client import Client, Deletion, KeptVersion, UndoCounts
+
+__all__ = ("erase_history", "history", "revert", "undo")
+
+_REASONS: Final = {"changed": "written or deleted since", "expired": "expired"}
+
+
+def undo(
+    deletion_id: Annotated[str | None, typer.Argument(metavar="[ID]", show_default=False)] = None,
+    last: Annotated[
+        bool, typer.Option("--last", help="Undo the newest deletion in the list. It can be somebody else's.")
+    ] = False,
+    dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would happen.")] = False,
+    yes: Yes = False,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """List the recent deletions by prefix, or undo one.
+
+    The keys come back with their media types and expiry times. Keys that were written since, or have expired, are
+    skipped and printed. If the command is interrupted, run it again.
+
+    The exit code is 3 if the deletion is no longer kept, and 1 if the node refuses to write a key.
+
+    \b
+    kvctl undo
+    kvctl undo --last --dry-run
+    kvctl undo 0198f3a7c2d10000a1b2c3d4 --yes
+    """
+    if deletion_id is not None and last:
+        raise typer.BadParameter("give either ID or --last", param_hint="ID")
+    if deletion_id is None and not last and (dry_run or yes):
+        raise typer.BadParameter("say which deletion to undo: give ID or --last", param_hint="ID")
+    with open_client(url, token_file, unknown_outcome_hint="run the command again to restore the rest") as client:
+        if deletion_id is None and not last:
+            deletions = client.deletions()
+            show(deletions, _format_deletions(deletions), as_json=as_json)
+            return
+        deletion = _find_last(client) if deletion_id is None else client.deletion(deletion_id)
+        print_message(_describe_deletion(deletion))
+        confirm(f"Restore these keys at {url}?", yes=yes or dry_run)
+        try:
+            with progress_bar(f"of {deletion.keys:,} keys", deletion.keys) as update_progress:
+                counts = client.undo(deletion.id, dry_run=dry_run, progress=lambda done: update_progress(done, done))
+        except KeyboardInterrupt:
+            if not dry_run:
+                print_message(f"interrupted: undo {deletion.id} again to restore the rest")
+            raise
+    show(counts, _format_counts(counts, dry_run=dry_run), as_json=as_json)
+    if any(skipped.reason == "refused" for skipped in counts.skipped_keys):
+        raise typer.Exit(ExitCode.FAILED)
+
+
+def history(key: Key, url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson = False) -> None:
+    """List the versions of a key with their times and authors, newest first.
+
+    Only keys under the setting history.prefixes keep earlier versions. If the key has no version, the exit code is 3.
+
+    \b
+    kvctl history config/limits
+    kvctl get config/limits --version 0198f3a7c2d10000a1b2c3d4
+    """
+    with open_client(url, token_file) as client:
+        result = client.history(key)
+    if result.versions or as_json:
+        rows = [("VERSION", "TIME", "AUTHOR", "BYTES", "MEDIA TYPE", ""), *map(_format_version, result.versions)]
+        show(result.versions, format_table(rows), as_json=as_json)
+    if not result.enabled:
+        print_message(f"the key {key!r} keeps no versions: add its prefix to the node's setting history.prefixes")
+    elif not result.versions:
+        print_message(f"the key {key!r} has no versions")
+    if not result.versions:
+        raise typer.Exit(ExitCode.NOT_FOUND)
+
+
+def revert(
+    key: Key,
+    version: Annotated[str, typer.Argument(metavar="VERSION", show_default=False, callback=check_version)],
+    if_match: IfMatch = None,
+    if_none_match: IfNoneMatch = False,
+    idempotency_key: IdempotencyKey = None,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Write an earlier version of a key again, and print the new version.
+
+    A version that had a time to live gets it again, from now. Reverting to a delete deletes the key. If the version is
+    no longer kept, the exit code is 3.
+
+    \b
+    kvctl revert config/limits 0198f3a7c2d10000a1b2c3d4
+    """
+    if if_match is not None and if_none_match:
+        raise typer.BadParameter("it cannot be used with --if-none-match", param_hint="--if-match")
+    effective_key, unknown_outcome_hint = resolve_idempotency_key(
+        idempotency_key, is_needed=if_match is not None or if_none_match
+    )
+    with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
+        result = client.revert(
+            key, version, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
+        )
+    show(*describe_write(result, "stored"), as_json=as_json)
+
+
+def erase_history(
+    key: Annotated[str | None, typer.Argument(metavar="KEY", show_default=False)] = None,
+    prefix: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Erase for all keys that begin with this text; '' is every key.")
+    ] = None,
+    yes: Yes = False,
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Erase the earlier versions of keys, and their values in deletions.
+
+    It needs the scope admin. The current value stays. So if a secret has leaked, overwrite or delete the key first.
+
+    \b
+    kvctl erase-history config/password
+    kvctl erase-history --prefix secrets/ --yes
+    """
+    if (key is None) == (prefix is None):
+        raise typer.BadParameter("give either KEY or --prefix", param_hint="KEY")
+    keys = repr(key) if prefix is None else f"all keys that begin with {prefix!r}" if prefix else "ALL keys"
+    with open_client(url, token_file) as client:
+        if prefix is not None and (warning := build_prefix_warning(client, prefix)):
+            print_message(warning)
+        confirm(f"Erase the history of {keys} at {url}? You cannot undo this.", yes=yes)
+        with progress_bar("values erased") as update_progress:
+            erased = client.admin.erase_history(key=key, prefix=prefix, progress=update_progress)
+    show({"erased": erased}, f"erased {erased}", as_json=as_json)
+
+
+def _find_last(client: Client) -> Deletion:
+    for deletion in client.deletions(limit=1):
+        return deletion
+    raise NotInHistoryError("there is no deletion by prefix to undo")
+
+
+def _describe_deletion(deletion: Deletion) -> str:
+    keys = f"{deletion.keys:,} {'key' if deletion.keys == 1 else 'keys'} with the prefix {deletion.prefix!r}"
+    text = f"{escape_line(deletion.author)} deleted {keys} at {_format_time(deletion.time)}"
+    return f"{text} ({state})" if (state := _format_state(deletion)) else text
+
+
+def _format_deletions(deletions: list[Deletion]) -> str:
+    rows = [
+        (item.id, _format_time(item.time), item.author, f"{item.keys:,}", repr(item.prefix), _format_state(item))
+        for item in deletions
+    ]
+    return format_table([("ID", "TIME", "AUTHOR", "KEYS", "PREFIX", ""), *rows]) if rows else "no deletions to undo"
+
+
+def _format_state(deletion: Deletion) -> str:
+    states = (
+        "" if deletion.complete else "not finished",
+        f"{deletion.restored:,} restored" if deletion.restored else "",
+    )
+    return ", ".join(filter(None, states))
+
+
+def _format_counts(counts: UndoCounts, *, dry_run: bool) -> str:
+    restored, skipped = ("would restore", "would skip") if dry_run else ("restored", "skipped")
+    lines = [
+        f"{skipped} {format_key(item.key)}: {_REASONS.get(item.reason) or escape_line(item.detail)}"
+        for item in counts.skipped_keys
+    ]
+    earlier = f", already restored {counts.already_restored}" if counts.already_restored else ""
+    return "\n".join([*lines, f"{restored} {counts.restored}, {skipped} {counts.skipped}{earlier}"])
+
+
+def _format_version(item: KeptVersion) -> tuple[str, ...]:
+    start = (item.version, _format_time(item.time), item.author or "(unknown)")
+    if item.deleted:
+        return (*start, "", "", "deleted")
+    expiry = f"until {_format_time(item.expires_at)}" if item.expires_at else ""
+    return (*start, f"{item.size_bytes:,}", item.media_type or "", expiry)
+
+
+def _format_time(time: datetime) -> str:
+    return time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,176 @@
+"""What is under a prefix, and deleting it: `du` and `delete --prefix`."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import time
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Annotated, Final
+
+import typer
+
+from kvcore.cli._arguments import confirm
+from kvcore.cli._connection import TokenFile, Url, open_client
+from kvcore.cli._habits import hint_at_pattern
+from kvcore.cli._output import AsJson, format_key, format_table, print_message, progress_bar, show
+from kvcore.environment import LOCAL_URL
+from kvcore.errors import (
+    ForbiddenError,
+    HistoryFullError,
+    NotInHistoryError,
+    RequestError,
+    UnavailableError,
+)
+
+if TYPE_CHECKING:
+    from kvcore.client import Ack, Client, DeletedCount
+
+__all__ = ("build_prefix_warning", "delete_prefix", "du")
+
+_DELIMITER: Final = re.compile("[/:]")
+"""A folder ends with one of these, as in the console."""
+_NO_DELIMITER: Final = (("\x01", "/"), ("0", ":"), (";", None))
+"""The ranges of all other characters."""
+_COUNT_S: Final = 3.0
+_EXAMPLES: Final = 5
+
+
+def du(
+    prefix: Annotated[
+        str, typer.Argument(metavar="[PREFIX]", show_default=False, help="What the keys begin with.")
+    ] = "",
+    url: Url = LOCAL_URL,
+    token_file: TokenFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Show the number of keys and the bytes of their values by folder, largest first.
+
+    A folder ends at the first / or : after PREFIX. The command lists all keys, so it misses writes that are still in
+    the queue. It does not count the history.
+
+    \b
+    kvctl du
+    kvctl du shop/
+    """
+    counts: Counter[str] = Counter()
+    sizes: Counter[str] = Counter()
+    with open_client(url, token_file) as client, progress_bar("keys counted") as update_progress:
+        for number, item in enumerate(client.keys(prefix)):
+            folder = _get_folder(item.key, prefix)
+            counts[folder] += 1
+            sizes[folder] += item.size_bytes
+            if number % 1000 == 0:
+                update_progress(number)
+    folders = [(folder, size) for folder, size in sizes.most_common() if folder]
+    lines = [(size, counts[folder], format_key(folder)) for folder, size in folders]
+    if counts[""]:
+        lines.append((sizes[""], counts[""], "(in no folder)"))
+    lines.append((sizes.total(), counts.total(), "(total)"))
+    size_width, count_width = len(f"{sizes.total():,}"), len(f"{counts.total():,}")
+    rows = [(f"{size:>{max(size_width, 5)},}", f"{count:>{max(count_width, 4)},}", name) for size, count, name in lines]
+    result = {
+        "keys": counts.total(),
+        "size": sizes.total(),
+        "folders": [{"prefix": folder, "keys": counts[folder], "size": size} for folder, size in folders],
+    }
+    header = ("BYTES".rjust(size_width), "KEYS".rjust(count_width), "FOLDER")
+    show(result, format_table([header, *rows]), as_json=as_json)
+    if not counts:
+        hint_at_pattern(prefix)
+
+
+def _get_folder(key: str, prefix: str) -> str:
+    """Return the folder directly below a prefix that a key is in, or ""."""
+    match = _DELIMITER.search(key, len(prefix))
+    return key[: match.end()] if match else ""
+
+
+def delete_prefix(
+    client: Client, url: str, prefix: str, *, undo: bool, ack: Ack | None, yes: bool, as_json: bool
+) -> None:
+    """Ask for confirmation, delete the keys with a prefix, and say how to undo that."""
+    confirm(lambda: _build_question(client, url, prefix, undo=undo), yes=yes)
+    if yes and (warning := build_prefix_warning(client, prefix)):
+        print_message(warning)
+    url_option = "" if url == LOCAL_URL else f" --url {shlex.quote(url)}"
+    is_announced = False
+
+    def announce(so_far: DeletedCount) -> None:
+        """Print the id as soon as it is known, because a process that is killed prints nothing later."""
+        nonlocal is_announced
+        if so_far.deleted and so_far.deletion_id and not is_announced:
+            print_message(f"to undo this deletion: kvctl undo {so_far.deletion_id}{url_option}")
+            is_announced = True
+
+    def report(so_far: DeletedCount) -> None:
+        announce(so_far)
+        update_progress(so_far.deleted)
+
+    try:
+        with progress_bar("keys deleted") as update_progress:
+            result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
+    except HistoryFullError as error:
+        raise error.with_message(str(error).replace("send it with undo=False", "add --no-undo")) from None
+    except (KeyboardInterrupt, UnavailableError) as error:
+        if undo and not is_announced and getattr(error, "outcome", "unknown") == "unknown":
+            print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")
+        raise
+    result = _recount(client, result)
+    announce(result)
+    show(result, f"deleted {result.deleted}", as_json=as_json)
+    if not result.deleted:
+        hint_at_pattern(prefix)
+
+
+def _recount(client: Client, result: DeletedCount) -> DeletedCount:
+    """Ask the node if the count is 0, because the only response with a count may have been lost."""
+    from msgspec.structs import replace
+
+    if result.deletion_id and not result.deleted:
+        with suppress(NotInHistoryError):
+            return replace(result, deleted=client.deletion(result.deletion_id).keys)
+    return result
+
+
+def _build_question(client: Client, url: str, prefix: str, *, undo: bool) -> str:
+    try:
+        lines = _describe_keys(client, prefix)
+    except (ForbiddenError, RequestError) as error:  # a token may write what it cannot read
+        lines = [f"Cannot count the keys: {error}"]
+    if warning := build_prefix_warning(client, prefix):
+        lines.append(warning)
+    if not undo:
+        lines.append("You cannot undo this.")
+    return "\n".join([*lines, f"Delete {f'all keys that begin with {prefix!r}' if prefix else 'ALL keys'} at {url}?"])
+
+
+def _describe_keys(client: Client, prefix: str) -> list[str]:
+    """Return lines with the number of keys, as far as they are counted in a few seconds, and with the first ones."""
+    deadline = time.monotonic() + _COUNT_S
+    count, cursor = 0, None
+    examples: list[str] = []
+    while True:
+        page = client.page(prefix, cursor=cursor)
+        count, cursor = count + len(page.items), page.cursor
+        examples += [f"  {item.key[:200]!r}" for item in page.items[: _EXAMPLES - len(examples)]]
+        if cursor is None or time.monotonic() > deadline:
+            break
+    amount = f"{'At least ' if cursor else ''}{count:,} {'key matches' if count == 1 else 'keys match'}"
+    return [f"{amount}{':' if examples else '.'}", *examples, *(["  ..."] if count > len(examples) else [])]
+
+
+def build_prefix_warning(client: Client, prefix: str) -> str | None:
+    """Return a warning if the prefix ends inside a name, as `shop` does in `shopping/`."""
+    if not prefix or _DELIMITER.match(prefix[-1]):
+        return None
+    names: list[str] = []
+    with suppress(ForbiddenError, RequestError):  # the deletion reports its own errors
+        for start, end in _NO_DELIMITER:
+            page = client.page(prefix, start=prefix + start, end=end and prefix + end, delimiter="/", limit=_EXAMPLES)
+            names += [*page.prefixes, *(_get_folder(item.key, prefix) or item.key for item in page.items)]
+    if not names:
+        return None
+    examples = ", ".join(repr(name[:200]) for name in sorted(set(names))[:_EXAMPLES])
+    return f"warning: {prefix!r} ends inside a name, so it also matches names such as {examples}"

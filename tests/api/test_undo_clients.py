@@ -1,0 +1,205 @@
+"""History and undo with both Python clients and with kvctl, on a real node."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+from typer.testing import Result
+
+from deploy.servers.nodes import NodeProcess, running_node
+from deploy.servers.process import wait_until
+from kvcore.cli import _arguments
+from kvcore.client import AsyncClient, Client
+from kvcore.client._urllib3 import Urllib3Transport
+from kvcore.errors import ConditionFailedError, NotInHistoryError, UnavailableError
+from tests.support import fake_node
+
+Kvctl = Callable[..., Result]
+SETTINGS = {"history.prefixes": '["config/"]', "history.max_bytes": "2000000"}
+
+
+@pytest.fixture(scope="module")
+def history_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    """Provide a node on SQLite whose keys in config/ have a history."""
+    with running_node(SETTINGS | {"store.sqlite.path": str(tmp_path_factory.mktemp("history") / "kv.db")}) as node:
+        yield node
+
+
+@pytest.fixture
+def client(history_node: NodeProcess) -> Iterator[Client]:
+    """Provide a client of that node."""
+    with Client(history_node.url) as client:
+        yield client
+
+
+@pytest.fixture
+def kvctl(history_node: NodeProcess, monkeypatch: pytest.MonkeyPatch) -> Kvctl:
+    """Provide kvctl for that node, as if it had a terminal."""
+    monkeypatch.setenv("KVCORE_URL", history_node.url)
+    monkeypatch.setattr(_arguments, "_has_terminal", lambda: True)
+    return fake_node.kvctl
+
+
+def read(client: Client, prefix: str) -> dict[str, Any]:
+    """Return the JSON values of the keys with a prefix."""
+    return {item.key.removeprefix(prefix): item.value.json() for item in client.keys(prefix, values=True) if item.value}
+
+
+def fail_once(monkeypatch: pytest.MonkeyPatch, target: str, error: BaseException, *, skip: int = 0) -> None:
+    """Raise an error instead of a response to a write, after `skip` such responses."""
+    send, outcomes = Urllib3Transport.send, iter([*[None] * skip, error])
+
+    def send_and_fail(self: Urllib3Transport, call: Any, *arguments: Any) -> Any:
+        response = send(self, call, *arguments)
+        if call.is_write and call.target.startswith(target) and (failure := next(outcomes, None)):
+            raise failure
+        return response
+
+    monkeypatch.setattr(Urllib3Transport, "send", send_and_fail)
+
+
+async def test_the_async_client_undoes_and_reverts(history_node: NodeProcess, key: str) -> None:
+    """It has the methods of the other client."""
+    key = f"config/{key}"
+    async with AsyncClient(history_node.url) as client:
+        first = await client.put(key, b"\xff", media_type="image/png")
+        await client.put(key, 2)
+        deleted = await client.delete_prefix(key)
+        assert deleted.deletion_id
+        assert await client.deletions(limit=1) == [await client.deletion(deleted.deletion_id)]
+        assert (await client.undo(deleted.deletion_id)).restored == 1
+        versions = (await client.history(key)).versions
+        assert [item.deleted for item in versions] == [False, True, False, False]
+        assert await client.get_version(key, versions[1].version) is None
+        with pytest.raises(ConditionFailedError):
+            await client.revert(key, first.version, if_absent=True)
+        written = await client.revert(key, first.version, if_match=versions[0].version)
+        value = await client.get(key)
+        assert value
+        assert (value.data, value.media_type, value.version) == (b"\xff", "image/png", written.version)
+        assert await client.admin.erase_history(key=key) > 0
+        with pytest.raises(NotInHistoryError):
+            await client.get_version(key, first.version)
+
+
+def test_a_near_cache_sees_what_its_client_restores(
+    history_node: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The feed reports nothing here, so only the client's own calls can drop an entry."""
+    monkeypatch.setattr("kvcore.client._near_memory.NearMemory._apply_change", lambda *_: None)
+    key = f"config/{key}"
+    with Client(history_node.url, cache_prefixes=["config/"]) as client:
+
+        def get() -> object:
+            value = client.get(key)
+            return value and value.json()
+
+        first = client.put(key, 1)
+        client.put(key, 2)
+        deletion_id = client.delete_prefix(key).deletion_id
+        wait_until(
+            lambda: get() is None and client.near_cache_stats().hits > 0, timeout_s=10, what="the miss is cached"
+        )
+        client.undo(deletion_id or "")
+        assert get() == 2
+        client.revert(key, first.version)
+        assert get() == 1
+
+
+def test_a_deletion_is_confirmed_and_undone(kvctl: Kvctl, client: Client) -> None:
+    """The question has the count, keys and a warning. The undo skips a later write, and can be repeated."""
+    values = {"/a": 1, "/b\x1b[2J": 2, "/c": 3, "ping/list": 4}
+    client.put_many({f"shop{name}": value for name, value in values.items()})
+    refused = kvctl("delete", "--prefix", "shop", stdin=b"n\n")
+    assert (refused.exit_code, read(client, "shop")) == (1, values)
+    assert all(text in refused.stderr for text in ("4 keys", "'shop/a'", "warning", "'shopping/'"))
+    assert "\x1b" not in refused.stderr
+    assert "warning" not in kvctl("delete", "--prefix", "shop/", stdin=b"n\n").stderr
+    assert "warning" not in kvctl("delete", "--prefix", "shopping", stdin=b"n\n").stderr
+
+    deleted = kvctl("delete", "--prefix", "shop", "--yes", "--json")
+    deletion_id = json.loads(deleted.stdout)["deletion_id"]
+    assert (f"kvctl undo {deletion_id}" in deleted.stderr, "'shopping/'" in deleted.stderr) == (True, True)
+    assert kvctl("undo").stdout.splitlines()[1].split()[::2] == [deletion_id, "anybody", "'shop'"]
+    client.put("shop/c", "new")
+    assert kvctl("undo", "--last", stdin=b"n\n").exit_code == 1
+    assert kvctl("undo", "--last", "--dry-run").stdout.endswith("would restore 3, would skip 1\n")
+    assert read(client, "shop") == {"/c": "new"}
+    assert kvctl("undo", "--last", stdin=b"y\n").stdout.count("skipped shop/c") == 1
+    assert read(client, "shop") == values | {"/c": "new"}
+    again = json.loads(kvctl("undo", deletion_id, "--yes", "--json").stdout)
+    assert (again["restored"], again["already_restored"], again["skipped_keys"][0]["key"]) == (0, 3, "shop/c")
+    assert [kvctl("undo", *words).exit_code for words in (["0" * 24], ["--yes"], [deletion_id, "--last"])] == [3, 2, 2]
+
+
+@pytest.mark.slow
+def test_an_interrupted_deletion_says_how_to_undo_it(
+    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The undo is interrupted too, and then completed."""
+    values = {f"{number:04}": number for number in range(1100)}
+    client.put_many({key + name: value for name, value in values.items()})
+    fail_once(monkeypatch, "/keys", KeyboardInterrupt(), skip=1)
+    result = kvctl("delete", "--prefix", key, "--yes")
+    assert result.exit_code == 130
+    command = [*result.stderr.partition("deletion: kvctl ")[2].split(), "--yes"]
+    fail_once(monkeypatch, "/undo", KeyboardInterrupt())
+    assert kvctl(*command).exit_code == 130
+    assert (kvctl(*command).exit_code, read(client, key)) == (0, values)
+    fail_once(monkeypatch, "/keys", KeyboardInterrupt())
+    assert "`kvctl undo" in kvctl("delete", "--prefix", f"{key}000", "--yes").stderr
+
+
+@pytest.mark.slow
+def test_a_lost_response_starts_no_second_deletion(
+    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The id of the retry restores what the first attempt has deleted."""
+    client.put(key, 1)
+    fail_once(monkeypatch, "/keys", UnavailableError("the connection was lost"))
+    result = json.loads(kvctl("delete", "--prefix", key, "--yes", "--json").stdout)
+    assert (result["deleted"], client.undo(result["deletion_id"]).restored) == (1, 1)
+
+
+def test_a_deletion_that_does_not_fit_names_the_way_out(kvctl: Kvctl, client: Client, key: str) -> None:
+    """Without undo it succeeds, and has no id."""
+    client.put_many({f"{key}/{number}": bytes(60_000) for number in range(40)})
+    result = kvctl("delete", "--prefix", f"{key}/", "--yes")
+    assert (result.exit_code, "--no-undo" in result.stderr, "undo=false" in result.stderr) == (1, True, False)
+    result = kvctl("delete", "--prefix", f"{key}/", "--yes", "--no-undo", "--json")
+    assert (json.loads(result.stdout), result.stderr) == ({"deleted": 40, "deletion_id": None}, "")
+
+
+def test_versions_are_listed_read_reverted_and_erased(kvctl: Kvctl, client: Client, key: str) -> None:
+    """What is not kept has the exit code 3."""
+    assert "history.prefixes" in kvctl("history", key).stderr
+    key = f"config/{key}"
+    first, deleted = client.put(key, "one").version, client.delete(key).version
+    assert [line.split()[0] for line in kvctl("history", key).stdout.splitlines()] == ["VERSION", deleted, first]
+    assert kvctl("get", key, "--version", first).stdout == "one\n"
+    assert kvctl("get", key, "--version", deleted).exit_code == 3
+    assert kvctl("get", key, "--version", first, "--head").exit_code == 2
+    assert kvctl("revert", key, first, "--if-match", first).exit_code == 4
+    version = json.loads(kvctl("revert", key, first, "--json").stdout)["version"]
+    assert (kvctl("get", key).stdout, version > deleted) == ("one\n", True)
+    assert kvctl("erase-history", key, stdin=b"n\n").exit_code == 1
+    assert json.loads(kvctl("erase-history", "--prefix", key, "--yes", "--json").stdout)["erased"] > 0
+    assert [item["version"] for item in json.loads(kvctl("history", key, "--json").stdout)] == [version]
+    assert kvctl("revert", key, first).exit_code == 3
+
+
+def test_du_adds_up_folders(kvctl: Kvctl, client: Client) -> None:
+    """Folders end with / or :, and the largest comes first."""
+    client.put_many({"du/a/1": bytes(1), "du/a/b/2": bytes(2), "du/b:1": bytes(2000), "du/c": bytes(4)})
+    assert kvctl("du", "du/").stdout.splitlines() == [
+        "BYTES  KEYS  FOLDER",
+        "2,000     1  du/b:",
+        "    3     2  du/a/",
+        "    4     1  (in no folder)",
+        "2,007     4  (total)",
+    ]
+    folders = [{"prefix": "du/", "keys": 4, "size": 2007}]
+    assert json.loads(kvctl("du", "du", "--json").stdout) == {"keys": 4, "size": 2007, "folders": folders}
