@@ -67,10 +67,11 @@ def application(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def limited_node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
-    """Provide a node that needs a token, and takes only small batches."""
+    """Provide a node that needs a token, takes only small batches, and keeps the history of config/."""
     file = tmp_path_factory.mktemp("tokens") / "tokens.toml"
-    file.write_text(f'[[tokens]]\nname = "app"\nsha256 = "{hash_token(TOKEN).hex()}"\nscopes = ["read", "write"]\n')
-    settings = {"limits.batch_operations": "7", "limits.page_bytes": str(2 << 20)}
+    scopes = ["read", "write", "admin"]
+    file.write_text(f'[[tokens]]\nname = "app"\nsha256 = "{hash_token(TOKEN).hex()}"\nscopes = {scopes}\n')
+    settings = {"limits.batch_operations": "7", "limits.page_bytes": str(2 << 20), "history.prefixes": '["config/"]'}
     with running_node({"profile": "memory", "auth.file": str(file), **settings}) as node:
         yield node
 

@@ -17,10 +17,15 @@ import {
 } from "./requests.js";
 import {
   describe,
+  type Paged,
   parseDeletedPage,
+  parseDeletionPage,
+  parseErasedPage,
   parseHead,
+  parseHistory,
   parseKeyPage,
   parsePatched,
+  parseUndoPage,
   parseValue,
   parseWritten,
   type Reply,
@@ -36,10 +41,14 @@ import type {
   Check,
   ClientOptions,
   Conditions,
+  DeletedCount,
   DeleteOptions,
+  DeletePrefixOptions,
+  Deletion,
   Expiring,
   FromStore,
   Idempotent,
+  KeyHistory,
   KeyPage,
   ListedKey,
   ListOptions,
@@ -51,6 +60,8 @@ import type {
   PutOptions,
   ReadOptions,
   Result,
+  UndoCounts,
+  UndoOptions,
   WatchOptions,
   Written,
 } from "./types.js";
@@ -222,23 +233,96 @@ export class Client {
     return this.#transport.run({ method: "GET", target, parse: parseKeyPage }, "read", signal);
   }
 
-  /** Delete the keys that begin with a prefix, and return their number. "" deletes all. If this throws, call it again. */
-  async deletePrefix(prefix: string, options: Acknowledged & Abortable = {}): Promise<number> {
-    checkOptions(options, "ack", "signal");
-    checkText("prefix", prefix);
-    let deleted = 0;
-    let cursor: string | undefined;
-    try {
-      do {
-        const target = `/keys${buildQuery({ prefix, limit: MAX_PAGE_KEYS, cursor, ack: options.ack })}`;
-        const page = await this.#write({ method: "DELETE", target, parse: parseDeletedPage }, options, false);
-        deleted += page.deleted;
-        cursor = page.cursor;
-      } while (cursor !== undefined);
-    } catch (error) {
-      throw error instanceof KvcoreError && cursor !== undefined ? withOutcome(error, "unknown") : error;
+  /**
+   * Delete the keys that begin with a prefix; "" deletes all. If this throws, call it again. That is another deletion.
+   * @throws RequestError with the type "/problems/history-full" if the node cannot keep them. Pass `undo: false`.
+   */
+  async deletePrefix(prefix: string, options: DeletePrefixOptions = {}): Promise<DeletedCount> {
+    checkOptions(options, "undo", "ack", "signal");
+    const { undo = true, ack } = options;
+    const query = { prefix: checkText("prefix", prefix), limit: MAX_PAGE_KEYS, undo, ack };
+    const result: DeletedCount = { deleted: 0, deletionId: undefined };
+    // Without an idempotency key, a retry of the first request would start a second deletion, with another id.
+    const send = (cursor?: string) => {
+      const call = { method: "DELETE", target: `/keys${buildQuery({ ...query, cursor })}`, parse: parseDeletedPage };
+      return this.#write(call, options, undo && cursor === undefined);
+    };
+    for await (const page of writePages(send)) {
+      result.deleted += page.deleted;
+      result.deletionId = page.deletionId;
     }
-    return deleted;
+    return result;
+  }
+
+  /** Yield the deletions by prefix that can be undone and that the token may read, newest first. */
+  async *deletions(options: Abortable = {}): AsyncGenerator<Deletion, void> {
+    checkOptions(options, "signal");
+    let cursor: string | undefined;
+    do {
+      const call = { method: "GET", target: `/deletions${buildQuery({ cursor })}`, parse: parseDeletionPage };
+      const page = await this.#transport.run(call, "read", options.signal);
+      yield* untilAborted(page.items, options.signal);
+      cursor = page.cursor;
+    } while (cursor !== undefined);
+  }
+
+  /**
+   * Restore the keys of a deletion by prefix, except those that were written since. If this throws, call it again.
+   * @throws RequestError with the type "/problems/not-in-history" if the deletion is no longer kept.
+   */
+  async undo(deletionId: string, options: UndoOptions = {}): Promise<UndoCounts> {
+    checkOptions(options, "dryRun", "signal");
+    const members = { id: checkText("deletionId", deletionId), dry_run: options.dryRun };
+    const result: UndoCounts = { restored: 0, alreadyRestored: 0, skipped: 0, skippedKeys: [] };
+    const send = (cursor?: string) =>
+      this.#write(buildPost("/undo", { ...members, cursor }, parseUndoPage), options, false);
+    for await (const page of writePages(send)) {
+      result.restored += page.restored;
+      result.alreadyRestored += page.alreadyRestored;
+      result.skipped += page.skipped;
+      result.skippedKeys.push(...page.skippedKeys);
+    }
+    return result;
+  }
+
+  /** Return the versions of a key with their times and authors, newest first. Deletes are versions too. */
+  async history(key: string, options: Abortable = {}): Promise<KeyHistory> {
+    checkOptions(options, "signal");
+    const target = `/history${buildQuery({ key: checkText("key", key) })}`;
+    return this.#transport.run({ method: "GET", target, parse: parseHistory }, "read", options.signal);
+  }
+
+  /**
+   * Return the value that a key had in a version, or undefined if that version is a delete.
+   * @throws RequestError with the type "/problems/not-in-history" if the version is not kept.
+   */
+  async getVersion(key: string, version: string, options: Abortable = {}): Promise<Value | undefined> {
+    checkOptions(options, "signal");
+    const target = `/history/value${buildQuery({ key: checkText("key", key), version: checkText("version", version) })}`;
+    return this.#transport.run({ method: "GET", target, parse: parseValue }, "read", options.signal);
+  }
+
+  /**
+   * Write a version of a key again, as a new version. A value that had a TTL gets the same TTL, from now.
+   * @throws RequestError with the type "/problems/not-in-history" if the version is not kept.
+   */
+  async revert(key: string, version: string, options: Conditions & Idempotent & Abortable = {}): Promise<Written> {
+    checkOptions(options, "ifMatch", "ifAbsent", "idempotencyKey", "signal");
+    const members = { key: checkText("key", key), version: checkText("version", version) };
+    return this.#write(buildPost("/history/revert", members, parseWritten), options, isConditional(options));
+  }
+
+  /** Erase the earlier versions of keys, and their values in deletions. Return their number. It needs the scope admin. */
+  async eraseHistory(keys: { key: string } | { prefix: string }, options: Abortable = {}): Promise<number> {
+    checkOptions(keys, "key", "prefix");
+    checkOptions(options, "signal");
+    let erased = 0;
+    const send = (cursor?: string) => {
+      const target = `/admin/history${buildQuery({ ...keys, cursor })}`;
+      return this.#write({ method: "DELETE", target, parse: parseErasedPage }, options, false);
+    };
+    for await (const page of writePages(send)) erased += page.erased;
+    return erased;
   }
 
   /** Return one page of changes, without waiting. Without `after`, its cursor marks this moment. */
@@ -287,6 +371,24 @@ export class Client {
     const body = stringify({ data: { key: checkText("key", patch.key), ...buildPatch(patch) } });
     const headers = { "Content-Type": JSON_TYPE };
     return this.#write({ method: "PATCH", target: "/kv", headers, body, parse: parsePatched }, options, true);
+  }
+}
+
+function buildPost<T>(target: string, members: object, parse: (reply: Reply) => T): Call<T> {
+  return { method: "POST", target, headers: { "Content-Type": JSON_TYPE }, body: stringify(members), parse };
+}
+
+/** Yield the response to each page of a write. After the first page, an error cannot mean that nothing was changed. */
+async function* writePages<T extends Paged>(send: (cursor?: string) => Promise<T>): AsyncGenerator<T, void> {
+  let cursor: string | undefined;
+  try {
+    do {
+      const page: T = await send(cursor);
+      yield page;
+      cursor = page.cursor;
+    } while (cursor !== undefined);
+  } catch (error) {
+    throw error instanceof KvcoreError && cursor !== undefined ? withOutcome(error, "unknown") : error;
   }
 }
 

@@ -133,7 +133,7 @@ export class KeyvStore {
   /** Delete the keys of this namespace. */
   async clear(): Promise<void> {
     if (this.#isShared) throw new TypeError(SHARED);
-    await this.#client.deletePrefix(this.#getFolder(this.#keyv), STORED);
+    await this.#client.deletePrefix(this.#getFolder(this.#keyv), { ...STORED, undo: false });
   }
 
   get iterator(): () => AsyncGenerator<[string, any], void> {

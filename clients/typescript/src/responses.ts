@@ -2,7 +2,21 @@
 
 import { buildError, KvcoreError, ValueGoneError } from "./errors.js";
 import { parseResponse } from "./json.js";
-import type { Change, ChangePage, Check, KeyPage, ListedKey, Operation, Result, Written } from "./types.js";
+import type {
+  Change,
+  ChangePage,
+  Check,
+  DeletedCount,
+  Deletion,
+  KeptVersion,
+  KeyHistory,
+  KeyPage,
+  ListedKey,
+  Operation,
+  Result,
+  UndoCounts,
+  Written,
+} from "./types.js";
 import { type Bytes, Value } from "./value.js";
 
 /** A response with its whole body. */
@@ -10,6 +24,11 @@ export interface Reply {
   status: number;
   headers: Headers;
   body: Bytes;
+}
+
+/** One of several responses. The last one has no cursor. */
+export interface Paged {
+  cursor: string | undefined;
 }
 
 const encoder = new TextEncoder();
@@ -84,10 +103,48 @@ export function parseKeyPage(reply: Reply): KeyPage {
   return { items: data.map(toListedKey), prefixes, cursor: cursor ?? undefined };
 }
 
-export function parseDeletedPage(reply: Reply): { deleted: number; cursor: string | undefined } {
+export function parseDeletedPage(reply: Reply): DeletedCount & Paged {
   const { data, cursor } = parseJson(reply);
   expect(typeof data.deleted === "number");
-  return { deleted: data.deleted, cursor: cursor ?? undefined };
+  return { deleted: data.deleted, deletionId: data.deletion_id ?? undefined, cursor: cursor ?? undefined };
+}
+
+export function parseDeletionPage(reply: Reply): { items: Deletion[] } & Paged {
+  const { data, cursor } = parseJson(reply);
+  const items = data.map(({ id, prefix, author, time, expires_at, keys, restored, size, complete }: any): Deletion => {
+    const times = { time: new Date(time), expiresAt: new Date(expires_at) };
+    return { id, prefix, author, ...times, keys, restored, sizeBytes: size, complete };
+  });
+  return { items, cursor: cursor ?? undefined };
+}
+
+export function parseUndoPage(reply: Reply): UndoCounts & Paged {
+  const { data, cursor } = parseJson(reply);
+  const { restored, already_restored: alreadyRestored, skipped, skipped_keys: skippedKeys } = data;
+  expect(typeof restored === "number");
+  return { restored, alreadyRestored, skipped, skippedKeys, cursor: cursor ?? undefined };
+}
+
+export function parseErasedPage(reply: Reply): { erased: number } & Paged {
+  const { data, cursor } = parseJson(reply);
+  expect(typeof data.erased === "number");
+  return { erased: data.erased, cursor: cursor ?? undefined };
+}
+
+export function parseHistory(reply: Reply): KeyHistory {
+  const { data, enabled } = parseJson(reply);
+  const versions = data.map(
+    (item: any): KeptVersion => ({
+      version: item.version,
+      time: new Date(item.time),
+      author: item.author ?? undefined,
+      deleted: item.deleted,
+      sizeBytes: item.size,
+      mediaType: item.media_type ?? undefined,
+      expiresAt: parseTime(item.expires_at),
+    }),
+  );
+  return { versions, enabled };
 }
 
 export function parseChangePage(reply: Reply): ChangePage {

@@ -93,6 +93,16 @@ export interface PageOptions extends ListOptions {
   cursor?: string | undefined;
 }
 
+export interface DeletePrefixOptions extends Acknowledged, Abortable {
+  /** Pass false to keep nothing, so that the deletion cannot be undone. `ack` applies only then. */
+  undo?: boolean | undefined;
+}
+
+export interface UndoOptions extends Abortable {
+  /** Return the same result, but write nothing. */
+  dryRun?: boolean | undefined;
+}
+
 export interface ChangesOptions extends Abortable {
   /** A cursor, "now" (the default), or "beginning" to get all existing keys first. */
   after?: string | undefined;
@@ -189,4 +199,55 @@ export interface ChangePage {
   cursor: string;
   /** It is false once you have caught up. */
   more: boolean;
+}
+
+export interface DeletedCount {
+  deleted: number;
+  /** The id for `undo`. It is undefined if the node keeps nothing. */
+  deletionId: string | undefined;
+}
+
+/** A deletion by prefix that can be undone until `expiresAt`. */
+export interface Deletion {
+  id: string;
+  prefix: string;
+  /** The name of the token. */
+  author: string;
+  time: Date;
+  expiresAt: Date;
+  /** How many deleted keys it keeps. */
+  keys: number;
+  /** How many of them an undo has restored. */
+  restored: number;
+  sizeBytes: number;
+  /** It is false if the deletion was interrupted, or is still running. */
+  complete: boolean;
+}
+
+export interface UndoCounts {
+  restored: number;
+  /** Keys that an earlier request has restored. */
+  alreadyRestored: number;
+  skipped: number;
+  /** Empty if the token lacks the scope read. `detail` says why a key was refused. */
+  skippedKeys: { key: string; reason: "changed" | "expired" | "refused"; detail: string }[];
+}
+
+/** A write or a delete of a key. */
+export interface KeptVersion {
+  version: string;
+  time: Date;
+  /** The name of the token. It is undefined if the key had no history at that time. */
+  author: string | undefined;
+  deleted: boolean;
+  sizeBytes: number;
+  mediaType: string | undefined;
+  expiresAt: Date | undefined;
+}
+
+export interface KeyHistory {
+  /** Newest first. If the key exists, the first one is its current value. */
+  versions: KeptVersion[];
+  /** Whether the key is under the node's setting `history.prefixes`. */
+  enabled: boolean;
 }

@@ -190,7 +190,35 @@ test("more keys than fit into a request are written, read, listed and deleted", 
   expect(range.map(({ key }) => key)).toEqual([keys[2], keys[1]]);
   expect((await client.page(prefix, { delimiter: "/" })).prefixes).toEqual([`${prefix}0/`, `${prefix}1/`]);
   await client.deleteMany(keys.slice(0, 100), STORED);
-  expect(await client.deletePrefix(prefix, STORED)).toBe(2000);
+  const { deleted, deletionId } = await client.deletePrefix(prefix);
+  expect(deleted).toBe(2000);
+  expect((await client.deletions().next()).value).toMatchObject({ id: deletionId, prefix, keys: 2000, complete: true });
+  await client.put(keys[100], "later", STORED);
+  const counts = { restored: 1999, skipped: 1, skippedKeys: [{ key: keys[100], reason: "changed" }] };
+  expect(await client.undo(deletionId!, { dryRun: true })).toMatchObject(counts);
+  expect(await client.undo(deletionId!)).toMatchObject(counts);
+  expect(await client.deletePrefix(prefix, { undo: false, ...STORED })).toEqual({ deleted: 2000 });
+});
+
+test("versions are listed, read, reverted and erased", async () => {
+  const own = new Client(process.env.KVCORE_LIMITED_URL!, { token: process.env.KVCORE_TOKEN });
+  const key = `config/${newKey()}`;
+  const first = await own.put(key, 1);
+  const deleted = await own.delete(key);
+  expect(await own.history(key)).toMatchObject({
+    enabled: true,
+    versions: [
+      { version: deleted.version, author: "app", deleted: true },
+      { version: first.version, sizeBytes: 1, time: expect.any(Date) },
+    ],
+  });
+  expect(await own.getVersion(key, deleted.version)).toBeUndefined();
+  expect((await own.getVersion(key, first.version))?.json()).toBe(1);
+  await expect(own.revert(key, first.version, { ifMatch: "*" })).rejects.toThrow(ConditionFailedError);
+  const { version } = await own.revert(key, first.version);
+  expect((await own.get(key))?.version).toBe(version);
+  expect(await own.eraseHistory({ key })).toBeGreaterThan(0);
+  await expect(own.getVersion(key, first.version)).rejects.toMatchObject({ type: "/problems/not-in-history" });
 });
 
 test("thousands of calls with one signal succeed beside a hundred watches", async () => {

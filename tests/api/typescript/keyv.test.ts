@@ -40,6 +40,7 @@ describe.each(Object.entries(VERSIONS))("Keyv %s", (version, create) => {
     await first.clear();
     expect(await collect(others[0].iterator())).toEqual([["b/k", 1]]);
     await others[0].clear();
+    expect((await collect(client.deletions())).filter((deletion) => deletion.prefix.startsWith(prefix))).toEqual([]);
     expect(await Promise.all([first, ...others].map((keyv) => keyv.has("b/k")))).toEqual([
       false,
       false,
