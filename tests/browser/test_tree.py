@@ -98,9 +98,11 @@ def test_keys_and_folders_are_deleted_after_a_confirmation(console: Console, cli
     console.check("c", is_range=True)
     console.check("e/")
     console.press("Delete selected")
-    expect(console.dialog("Delete")).to_contain_text("Delete 1 folder with all keys in it, and 3 keys?")
+    expect(console.dialog("Delete")).to_contain_text(
+        "Delete 1 folder with all keys in it, and 3 keys? That is 1,203 keys."
+    )
     expect(console.dialog("Delete").get_by_role("listitem")).to_have_text(
-        [f"{key}/{n}" for n in ("a", "b", "c", "e/…")]
+        [f"{key}/{n}" for n in ("a", "b", "c", f"e/ (1,200 keys) {key}/e/0 {key}/e/1 {key}/e/10 …")]
     )
     console.press("Cancel")
     assert list_names(client, key)[:4] == ["a", "b", "c", "d"]

@@ -93,6 +93,23 @@ def delete_several(console: Console) -> None:
     console.press("Delete selected")
 
 
+def show_history(console: Console) -> None:
+    """Show the versions of a key."""
+    console.open_key(LONG)
+    console.press("History")
+    expect(console.page.get_by_role("group", name="Lines")).to_contain_text(LONG)
+
+
+def offer_undo(console: Console) -> None:
+    """Delete a folder."""
+    with Client(console.url) as client:
+        client.put("drafts/1", 1, ack="stored")
+    console.check("drafts/")
+    console.press("Delete selected")
+    console.confirm("Delete")
+    expect(console.button("Undo")).to_be_visible()
+
+
 def check_keys(console: Console) -> None:
     """Check some keys in a folder."""
     console.item("orders/").click()
@@ -127,6 +144,8 @@ STATES: Final[dict[str, tuple[str, Callable[[Console], object]]]] = {
     "image": ("keys", show_image),
     "checked": ("keys", check_keys),
     "delete": ("keys", delete_several),
+    "history": ("keys", show_history),
+    "undo": ("keys", offer_undo),
     "token": ("keys", lambda console: console.press("Token")),
     "letter": ("dead-letters", lambda console: console.button("Show").first.click()),
     "discard": ("dead-letters", lambda console: console.button("Discard").first.click()),

@@ -9,10 +9,12 @@ import { button, byId, element, setChildren, setProperties, setText } from "./el
 import { deleteEntry, buildKeyTarget, readEntry, writeEntry } from "./entries.js";
 import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey, parseVersionTime } from "./format.js";
 import { currentHealth } from "./health.js";
+import { openHistory } from "./history.js";
 import { loadImage } from "./image.js";
 import { clearNotices, showError, showResult } from "./notices.js";
 import { confirmAction } from "./confirm.js";
 import { currentToken } from "./token.js";
+import { offerUndo } from "./undo.js";
 import { decode, hexDump } from "./value.js";
 import {
   getEditedValue,
@@ -71,6 +73,7 @@ export function startEditor(callback) {
     void save();
   });
   byId("delete").addEventListener("click", () => void remove());
+  byId("history-open").addEventListener("click", () => void openHistory(currentKey()));
   byId("show-newer").addEventListener("click", () => {
     showRemoteEntry(currentKey(), remoteEntry);
     byId("main").focus({ preventScroll: true }); // the button is gone
@@ -125,7 +128,8 @@ export async function openKey(key) {
 /** @param {string} key */
 function showMissing(key, message = "does not exist") {
   const create = element("a", { href: buildKeysUrl("", { new: key }) }, "Create it");
-  showError("key-alert", `The key ${formatKey(key)} ${message}.`, create);
+  const versions = button("History", () => void openHistory(key), { class: "small" });
+  showError("key-alert", `The key ${formatKey(key)} ${message}.`, element("div", { class: "row" }, create, versions));
 }
 
 /**
@@ -308,9 +312,9 @@ async function removeIf(condition) {
   const key = currentKey();
   isBusy = true;
   try {
-    await deleteEntry(key, condition.isNew ? {} : condition);
+    const entry = await deleteEntry(key, condition.isNew ? {} : condition);
     if (current === previous) show(null);
-    showResult(`Deleted ${formatKey(key)}.`);
+    offerUndo(`Deleted ${formatKey(key)}.`, entry ? [entry] : []);
     onChange(key, null, current === null);
   } catch (error) {
     await showFailure(error, previous, key, "Delete anyway", removeIf);

@@ -1,10 +1,12 @@
 /**
- * Reading, writing and deleting keys.
+ * Reading, writing, deleting and restoring keys.
  *
  * The key is in the query, because browsers and proxies normalize paths.
  */
 
 import { Problem, request, requestJson } from "./api.js";
+
+const JSON_HEADERS = { "Content-Type": "application/json" };
 
 /**
  * @typedef {object} KeyMetadata a key as `GET /keys` lists it
@@ -16,6 +18,23 @@ import { Problem, request, requestJson } from "./api.js";
  */
 /** @typedef {KeyMetadata & {value: Uint8Array}} Entry */
 /** @typedef {{version?: string, isNew?: boolean}} Condition the version that a key must have, or that it must be new */
+/**
+ * @typedef {object} Version a version as `GET /history` lists it
+ * @property {string} version
+ * @property {string} time RFC 3339
+ * @property {string | null} author
+ * @property {boolean} deleted
+ * @property {number} size in bytes
+ * @property {string | null} media_type
+ * @property {string | null} expires_at
+ */
+/**
+ * @typedef {object} UndoPage what one request of an undo has done
+ * @property {number} restored
+ * @property {number} already_restored
+ * @property {number} skipped
+ * @property {{key: string, reason: string, detail: string}[]} skipped_keys
+ */
 
 /**
  * Return the path and query of a request for a key. A shell can take them in single quotes.
@@ -73,31 +92,94 @@ export async function writeEntry({ key, value, media_type: mediaType, expires_at
 }
 
 /**
- * Delete a key.
+ * Delete a key. Return the entry that it had, or null if that is not certain.
  *
  * @param {string} key
  * @param {Condition} condition
+ * @returns {Promise<Entry | null>}
  * @throws {Problem}
  */
 export async function deleteEntry(key, condition) {
+  const { version } = condition;
+  // If the read fails, the deletion only cannot be undone.
+  const entry = version ? await readEntry(key, { isBackground: true }).catch(() => null) : null;
   await write(buildKeyTarget(key, "/kv"), condition, { method: "DELETE" });
+  return entry && entry.version === version ? entry : null;
 }
 
 /**
- * Delete the keys with a prefix, and yield how many each request has deleted.
+ * Delete the keys with a prefix. Yield how many each request has deleted, and the id that undoes all of it.
  *
  * @param {string} prefix
- * @returns {AsyncGenerator<number>}
+ * @param {boolean} canUndo
+ * @returns {AsyncGenerator<{deleted: number, deletion_id: string | null}>}
  * @throws {Problem}
  */
-export async function* deletePrefix(prefix) {
-  const query = new URLSearchParams({ prefix, limit: "1000", ack: "stored" });
+export async function* deletePrefix(prefix, canUndo) {
+  const query = new URLSearchParams({ prefix, limit: "1000", ack: "stored", undo: String(canUndo) });
+  const headers = idempotencyHeader();
   for (;;) {
-    const { data, cursor } = await requestJson(`/keys?${query}`, { method: "DELETE", scope: "write" });
-    yield data.deleted;
+    const { data, cursor } = await requestJson(`/keys?${query}`, { method: "DELETE", headers, scope: "write" });
+    yield data;
     if (cursor === null) return;
     query.set("cursor", cursor);
   }
+}
+
+/**
+ * Restore the keys of a deletion, and yield what each request has done.
+ *
+ * @param {string} id
+ * @returns {AsyncGenerator<UndoPage>}
+ * @throws {Problem}
+ */
+export async function* undoDeletion(id) {
+  let cursor = null;
+  do {
+    const body = JSON.stringify({ id, cursor });
+    const page = await requestJson("/undo", { method: "POST", headers: JSON_HEADERS, body, scope: "write" });
+    yield page.data;
+    cursor = page.cursor;
+  } while (cursor !== null);
+}
+
+/**
+ * Return the versions of a key, newest first, and whether it keeps new ones.
+ *
+ * @param {string} key
+ * @returns {Promise<{data: Version[], enabled: boolean}>}
+ * @throws {Problem}
+ */
+export function readHistory(key) {
+  return requestJson(buildKeyTarget(key, "/history"), { scope: "read" });
+}
+
+/**
+ * Return the value of a version.
+ *
+ * @param {string} key
+ * @param {string} version
+ * @throws {Problem}
+ */
+export async function readVersion(key, version) {
+  const response = await request(`${buildKeyTarget(key, "/history/value")}&version=${version}`, { scope: "read" });
+  const value = await response.arrayBuffer().catch(() => {
+    throw new Problem({ title: "Incomplete response", detail: "The connection was lost." });
+  });
+  return new Uint8Array(value);
+}
+
+/**
+ * Write a version of a key again.
+ *
+ * @param {string} key
+ * @param {string} version
+ * @param {Condition} condition
+ * @throws {Problem}
+ */
+export async function revertEntry(key, version, condition) {
+  const body = JSON.stringify({ key, version });
+  await write("/history/revert", condition, { method: "POST", headers: JSON_HEADERS, body });
 }
 
 /**
@@ -113,8 +195,12 @@ async function write(target, condition, options) {
     request(target + query, { ...options, headers: { ...headers, ...extraHeaders }, scope: "write" });
   // A write without a condition must work while the store is down, even if `queue.default_ack` is `stored`.
   if (condition.version === undefined && !condition.isNew) return send({}, "&ack=accepted");
+  return send(idempotencyHeader());
+}
+
+function idempotencyHeader() {
   // With this prefix, the store keeps the result for 10 minutes, not for a day.
-  return send({ "Idempotency-Key": `kvcore-10m:${crypto.getRandomValues(new Uint32Array(4)).join("-")}` });
+  return { "Idempotency-Key": `kvcore-10m:${crypto.getRandomValues(new Uint32Array(4)).join("-")}` };
 }
 
 /**

@@ -7,6 +7,7 @@ import { requestJson } from "./api.js";
 const DELIMITERS = { delimiter: "/", other_delimiter: ":" };
 const PAGE_SIZE = 100;
 const MAX_REQUESTS = 20;
+const FIRST_KEYS = 3;
 
 /** @typedef {import("./entries.js").KeyMetadata} KeyMetadata */
 
@@ -33,6 +34,28 @@ export async function listFolder(prefix, cursor, isBackground = false) {
     if (cursor === null) break;
   }
   return { items: new Map(items.sort(([a], [b]) => (a < b ? -1 : 1))), cursor };
+}
+
+/**
+ * Count the keys with a prefix until a deadline, and return the first ones too.
+ *
+ * @param {string} prefix
+ * @param {number} deadline in the milliseconds of `performance.now`
+ * @returns {Promise<{count: number, isComplete: boolean, firstKeys: string[]}>}
+ */
+export async function countKeys(prefix, deadline) {
+  const result = { count: 0, isComplete: false, firstKeys: /** @type {string[]} */ ([]) };
+  const query = new URLSearchParams({ prefix, limit: "1000" });
+  while (!result.isComplete && performance.now() < deadline) {
+    // A failure only leaves the count incomplete. The deletion reports its own errors.
+    const page = await requestJson(`/keys?${query}`, { isBackground: true }).catch(() => null);
+    if (page === null) break;
+    for (const { key } of page.data.slice(0, FIRST_KEYS - result.firstKeys.length)) result.firstKeys.push(key);
+    result.count += page.data.length;
+    result.isComplete = page.cursor === null;
+    query.set("cursor", page.cursor);
+  }
+  return result;
 }
 
 /**

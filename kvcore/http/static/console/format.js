@@ -49,6 +49,18 @@ export function formatKey(key) {
     .join("");
 }
 
+/**
+ * Return a line of a value with names for its invisible characters. Its indentation stays as it is.
+ *
+ * @param {string} line
+ */
+export function formatLine(line) {
+  const start = Math.max(line.search(/[^ \t]/), 0);
+  // Text, because an element for each of many thousand characters would freeze the page.
+  const parts = line.slice(start).split(INVISIBLE);
+  return line.slice(0, start) + parts.map((part, index) => (index % 2 === 0 ? part : getCharacterName(part))).join("");
+}
+
 /** @param {string} text */
 function escapeInvisible(text) {
   const parts = text.split(INVISIBLE).map((part, index) => (index % 2 === 0 ? part : renderCharacterName(part)));
@@ -57,8 +69,17 @@ function escapeInvisible(text) {
 
 /** @param {string} character */
 function renderCharacterName(character) {
-  const code = `U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}`;
-  return element("span", { class: "special", title: code }, `‹${CHARACTER_NAMES[character] ?? code}›`);
+  return element("span", { class: "special", title: getCode(character) }, getCharacterName(character));
+}
+
+/** @param {string} character */
+function getCharacterName(character) {
+  return `‹${CHARACTER_NAMES[character] ?? getCode(character)}›`;
+}
+
+/** @param {string} character */
+function getCode(character) {
+  return `U+${character.codePointAt(0)?.toString(16).toUpperCase().padStart(4, "0")}`;
 }
 
 /**

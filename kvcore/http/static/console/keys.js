@@ -7,7 +7,8 @@ import { deleteChecked } from "./deletion.js";
 import { byId, setText } from "./elements.js";
 import { closeEditor, openKey, refreshKey, startEditor, startNewKey } from "./editor.js";
 import { getFolder } from "./folders.js";
-import { clearNotices } from "./notices.js";
+import { startHistory } from "./history.js";
+import { clearNotices, showError } from "./notices.js";
 import { refreshTree, reloadTree, showTree, startTree, updateTree } from "./tree.js";
 import { Watcher } from "./watcher.js";
 
@@ -27,6 +28,7 @@ let selection = {};
 export function startKeys() {
   startTree(() => void deleteChecked());
   startEditor(onChange);
+  startHistory((key) => void showRestored(key));
   byId("search").addEventListener("submit", (/** @type {Event} */ event) => {
     event.preventDefault();
     clearNotices();
@@ -64,6 +66,17 @@ export async function showKeys(parameters) {
 export function leaveKeys() {
   void treeWatcher.watch(null);
   void keyWatcher.watch(null);
+}
+
+/**
+ * Show a key that the user has restored. There may be no live updates.
+ *
+ * @param {string} key
+ */
+async function showRestored(key) {
+  await refreshKey(key, null).catch((error) => showError("key-alert", error));
+  byId("history-open").focus(); // the button that opened the dialog is gone if the key was missing
+  await reloadTree();
 }
 
 function showState() {

@@ -10,7 +10,7 @@ import { updateTimes } from "./format.js";
 import { pollHealth, startHealth } from "./health.js";
 import { leaveKeys, showKeys, startKeys } from "./keys.js";
 import { pollLive, startLive } from "./live.js";
-import { clearNotices } from "./notices.js";
+import { clearNotices, showResult } from "./notices.js";
 import { showSettings, startSettings } from "./settings.js";
 import { startToken } from "./token.js";
 import { reloadTree } from "./tree.js";
@@ -50,6 +50,10 @@ byId("not-started").remove();
 byId("skip").addEventListener("click", (/** @type {Event} */ event) => {
   event.preventDefault(); // the fragment is the address of a view
   byId("main").focus();
+});
+byId("dismiss").addEventListener("click", () => {
+  showResult("");
+  byId("main").focus({ preventScroll: true }); // the button is gone
 });
 startHealth();
 startCluster();

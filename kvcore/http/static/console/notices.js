@@ -8,9 +8,9 @@ import { renderAddresses } from "./format.js";
 
 /** @typedef {import("./elements.js").Child} Child */
 
-/** Remove all messages. */
+/** Remove all messages. A result with "Undo" stays until the next result, so the user can look around first. */
 export function clearNotices() {
-  byId("result").textContent = "";
+  if (byId("undo-buttons").hidden) showResult("");
   document.querySelectorAll("main [role=alert]").forEach((alert) => {
     setChildren(alert);
     /** @type {HTMLElement} */ (alert).hidden = true;
@@ -21,9 +21,12 @@ export function clearNotices() {
  * Show the result of an action.
  *
  * @param {string} text
+ * @param {(() => void) | null} onUndo
  */
-export function showResult(text) {
+export function showResult(text, onUndo = null) {
   byId("result").textContent = text;
+  byId("undo").onclick = onUndo;
+  byId("undo-buttons").hidden = onUndo === null;
 }
 
 /**

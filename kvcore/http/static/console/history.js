@@ -1,0 +1,194 @@
+/**
+ * The dialog with the versions of a key: who wrote each, what it changed, and a button that restores it.
+ */
+
+import { Problem } from "./api.js";
+import { confirmAction } from "./confirm.js";
+import { renderDiff, renderLines } from "./diff.js";
+import { byId, element, setChildren, setProperties, setText } from "./elements.js";
+import { readHistory, readVersion, revertEntry } from "./entries.js";
+import { formatBytes, formatDateTime, formatKey, relativeTime, renderKey } from "./format.js";
+import { indentJson, isJson } from "./json.js";
+import { showError, showResult } from "./notices.js";
+import { decode, isJsonType } from "./value.js";
+
+/** @typedef {import("./entries.js").Version} Version */
+
+const MAX_SHOWN_BYTES = 128 << 10;
+const AUTHOR_CHARACTERS = 60;
+
+/** @type {HTMLDialogElement} */
+const dialog = byId("history");
+
+let key = "";
+/** Newest first. @type {Version[]} */
+let versions = [];
+let isEnabled = false;
+let selected = 0;
+/** Numbers the loads, so that a late response does not replace a newer one. */
+let loadSequence = 0;
+let isBusy = false;
+/** @type {(key: string) => void} */
+let onRestore = () => {};
+
+/**
+ * Connect the dialog.
+ *
+ * @param {typeof onRestore} callback called after a version of a key was restored
+ */
+export function startHistory(callback) {
+  onRestore = callback;
+  byId("history-close").addEventListener("click", () => dialog.close());
+  byId("history-view").addEventListener("change", () => void showVersion(selected));
+  byId("restore").addEventListener("click", () => void restore());
+  addEventListener("hashchange", () => dialog.close());
+}
+
+/**
+ * Open the dialog for a key, which need not exist.
+ *
+ * @param {string} name
+ */
+export async function openHistory(name) {
+  key = name;
+  setChildren(byId("history-key"), ...renderKey(key));
+  byId("history-alert").hidden = byId("history-panes").hidden = true;
+  setText(byId("history-note"), "Loading…");
+  dialog.showModal();
+  await listVersions();
+}
+
+async function listVersions() {
+  loadSequence += 1;
+  const sequence = loadSequence;
+  const result = await readHistory(key).catch((error) => error);
+  if (sequence !== loadSequence) return;
+  setText(byId("history-note"), "");
+  if (result instanceof Error) return showError("history-alert", result);
+  ({ data: versions, enabled: isEnabled } = result);
+  if (!isEnabled)
+    setText(byId("history-note"), "This key keeps no versions. To keep them, add its prefix to the setting history.prefixes.");
+  else if (versions.length === 0) setText(byId("history-note"), "This key has no versions.");
+  byId("history-panes").hidden = versions.length === 0;
+  setChildren(byId("versions"), ...versions.map(renderVersion));
+  if (versions.length === 0) return;
+  const first = byId("versions").querySelector("input");
+  first.checked = true;
+  first.focus();
+  await showVersion(0);
+}
+
+/**
+ * @param {Version} version
+ * @param {number} index
+ */
+function renderVersion({ time, author, deleted, size }, index) {
+  const state = deleted ? "deleted" : index > 0 ? formatBytes(size) : getCurrent() ? "current" : "expired";
+  return element(
+    "label",
+    {},
+    element("input", { type: "radio", name: "version", change: () => void showVersion(index) }),
+    element("strong", {}, ...renderKey(author ?? "unknown author", AUTHOR_CHARACTERS)),
+    element("span", { class: deleted ? "down" : state === "current" ? "up" : "note" }, state),
+    relativeTime(new Date(time)),
+  );
+}
+
+/** Return the version that the key has now, or undefined if it does not exist. */
+function getCurrent() {
+  const [newest] = versions;
+  const isExpired = newest.expires_at !== null && Date.parse(newest.expires_at) <= Date.now();
+  return newest.deleted || isExpired ? undefined : newest;
+}
+
+/** @param {number} index */
+async function showVersion(index) {
+  loadSequence += 1;
+  const sequence = loadSequence;
+  selected = index;
+  const version = versions[index];
+  const view = byId("history-view").value;
+  // The oldest version has nothing to be compared with. null: show the whole value.
+  const other = view === "current" ? getCurrent() : view === "previous" ? (versions[index + 1] ?? null) : null;
+  const types = new Set([other?.media_type, version.media_type].filter(Boolean));
+  setProperties(byId("version-properties"), [
+    ["Time", formatDateTime(new Date(version.time))],
+    ["Version", element("code", {}, version.version)],
+    ...(version.deleted ? [] : [["Media type", [...types].join(" → ")]]),
+    ...(version.expires_at ? [["Expires", formatDateTime(new Date(version.expires_at))]] : []),
+  ]);
+  byId("restore").disabled = version.deleted || version === getCurrent();
+  byId("diff").ariaBusy = "true";
+  const rows = await renderValue(version, other).catch((error) => {
+    if (!(error instanceof Problem)) throw error;
+    return [`Cannot read this version. ${error.title}: ${error.detail}`];
+  });
+  if (sequence !== loadSequence) return;
+  byId("diff").ariaBusy = null;
+  setChildren(byId("diff"), ...rows);
+}
+
+/**
+ * @param {Version} version
+ * @param {Version | null | undefined} other what to compare it with; undefined: a missing key; null: nothing
+ * @returns {Promise<(Element | string)[]>}
+ */
+async function renderValue(version, other) {
+  if (version.deleted && other === null) return ["The key was deleted."];
+  const [before, after] = await Promise.all([readLines(other), readLines(version)]);
+  if (after === null) return [`This value is too large to show, or is not text. It has ${formatBytes(version.size)}.`];
+  if (other === null) return renderLines(after);
+  if (before === null) return ["The other value is too large to compare, or is not text.", ...renderLines(after)];
+  const rows = renderDiff(before, after);
+  return rows.length > 0 ? rows : [version.deleted ? "The key was deleted." : "No line differs."];
+}
+
+/**
+ * Return the lines of a version, or null if it cannot be shown. JSON gets a line for each member.
+ *
+ * @param {Version | null | undefined} version
+ */
+async function readLines(version) {
+  if (!version || version.deleted) return [];
+  if (version.size > MAX_SHOWN_BYTES) return null;
+  const mediaType = version.media_type ?? "";
+  const text = decode(await readVersion(key, version.version), mediaType)?.text;
+  if (text === undefined) return null;
+  return (isJsonType(mediaType) && isJson(text) ? tryIndent(text) : text).split("\n");
+}
+
+/**
+ * Indent JSON, unless it is nested so deeply that it would become huge.
+ *
+ * @param {string} text
+ */
+function tryIndent(text) {
+  try {
+    const indented = indentJson(text);
+    return indented.length <= 16 * MAX_SHOWN_BYTES ? indented : text;
+  } catch {
+    // It is longer than a string can be.
+    return text;
+  }
+}
+
+/** Restore the selected version, unless the key has changed since its versions were listed. */
+async function restore() {
+  const [name, { version, time }, current] = [key, versions[selected], getCurrent()];
+  if (isBusy) return;
+  if (!isEnabled && current && !(await confirmAction("Restore", "The current value will be lost."))) return;
+  isBusy = true;
+  byId("history-alert").hidden = true;
+  try {
+    await revertEntry(name, version, current ? { version: current.version } : { isNew: true });
+    dialog.close();
+    showResult(`Restored ${formatKey(name)} as it was on ${formatDateTime(new Date(time))}.`);
+    onRestore(name);
+  } catch (error) {
+    const isConflict = error instanceof Problem && error.status === 412;
+    const message = isConflict ? "Somebody else changed this key. Nothing was restored." : error;
+    showError(dialog.open ? "history-alert" : "key-alert", message);
+    if (isConflict) await listVersions();
+  }
+  isBusy = false;
+}

@@ -1,0 +1,100 @@
+/**
+ * The button that undoes the last deletion.
+ *
+ * The node keeps the keys of a deleted folder. It does not keep a single key, so the page holds that one's entry.
+ */
+
+import { Problem } from "./api.js";
+import { byId, element } from "./elements.js";
+import { undoDeletion, writeEntry } from "./entries.js";
+import { formatCount, formatKey } from "./format.js";
+import { clearNotices, showError, showResult } from "./notices.js";
+import { focusTree, reloadTree } from "./tree.js";
+
+/** @typedef {import("./entries.js").Entry} Entry */
+/** @typedef {import("./entries.js").UndoPage} UndoPage */
+/** @typedef {string | Entry} Deleted the id of a deletion by prefix, or the entry of a single key */
+
+const MAX_LISTED_KEYS = 10;
+/** @type {Record<string, string>} */
+const REASONS = { changed: "It was written after the deletion.", expired: "It has expired." };
+
+/**
+ * Show the result of a deletion, with "Undo" if something can be restored.
+ *
+ * @param {string} text
+ * @param {Deleted[]} deleted
+ */
+export function offerUndo(text, deleted) {
+  showResult(text, deleted.length > 0 ? () => void undo(deleted) : null);
+}
+
+/** @param {Deleted[]} deleted */
+async function undo(deleted) {
+  const rest = [...deleted];
+  const lines = [];
+  let [restored, skipped] = [0, 0];
+  let failure = null;
+  clearNotices();
+  showResult("Restoring…");
+  try {
+    for (; rest.length > 0; rest.shift()) {
+      for await (const page of typeof rest[0] === "string" ? undoDeletion(rest[0]) : [await writeBack(rest[0])]) {
+        restored += page.restored + page.already_restored;
+        skipped += page.skipped;
+        for (const { key, reason, detail } of page.skipped_keys.slice(0, MAX_LISTED_KEYS - lines.length))
+          lines.push(`${formatKey(key)}: ${REASONS[reason] ?? detail}`);
+        showResult(`Restoring… ${formatCount(restored, "key")} so far.`);
+      }
+    }
+  } catch (error) {
+    if (!(error instanceof Problem)) throw error;
+    failure = error;
+    if (error.type === "/problems/not-in-history") rest.shift(); // a retry would fail too, and block the others
+  }
+  if (skipped > lines.length && lines.length > 0) lines.push(`${(skipped - lines.length).toLocaleString("en")} more.`);
+  const report = [
+    skipped > 0 ? `Skipped ${formatCount(skipped, "key")}.` : null,
+    lines.length > 0 ? element("ul", {}, ...lines.map((line) => element("li", {}, line))) : null,
+  ];
+  // The alert is above the tree, which another view or an open key can hide.
+  if ((failure || skipped > 0) && !byId("browser").checkVisibility()) await showTreeView();
+  const advice = rest.length > 0 ? " Press “Undo” to restore the rest." : "";
+  offerUndo(`Restored ${formatCount(restored, "key")}.${advice}`, rest);
+  if (failure) showError("delete-alert", failure, ...report);
+  else if (skipped > 0) showError("delete-alert", report[0], report[1]);
+  await reloadTree();
+  if (rest.length > 0) byId("undo").focus();
+  else if (document.activeElement === document.body || !document.activeElement?.checkVisibility()) focusTree();
+}
+
+/** Go to the tree, and wait for that, because a new address removes all messages. */
+function showTreeView() {
+  const { hash } = byId("back");
+  if (location.hash === hash) return Promise.resolve();
+  location.hash = hash;
+  return new Promise((resolve) => addEventListener("hashchange", resolve, { once: true }));
+}
+
+/**
+ * Write an entry, unless it has expired or its key exists again.
+ *
+ * @param {Entry} entry
+ * @returns {Promise<UndoPage>}
+ */
+async function writeBack(entry) {
+  const skip = (/** @type {string} */ reason, detail = "") => ({
+    restored: 0,
+    already_restored: 0,
+    skipped: 1,
+    skipped_keys: [{ key: entry.key, reason, detail }],
+  });
+  if (entry.expires_at !== null && Date.parse(entry.expires_at) <= Date.now()) return skip("expired");
+  try {
+    await writeEntry(entry, { isNew: true });
+  } catch (error) {
+    if (!(error instanceof Problem) || ![400, 412, 413, 422].includes(error.status)) throw error;
+    return skip(error.status === 412 ? "changed" : "refused", error.detail);
+  }
+  return { restored: 1, already_restored: 0, skipped: 0, skipped_keys: [] };
+}

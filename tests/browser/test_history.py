@@ -1,0 +1,152 @@
+"""The history of a key, and undoing a deletion."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+from playwright.sync_api import Locator, expect
+
+from deploy.servers.nodes import NodeProcess, running_node
+from kvcore.client import Client
+from tests.browser.console import Console, get_text
+
+pytestmark = pytest.mark.slow
+
+HOSTILE = "<img src=x onerror=alert(1)>\u202e"
+
+
+@pytest.fixture(scope="module")
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeProcess]:
+    """Provide a node on SQLite whose keys in config/ have a history."""
+    settings = {"history.prefixes": '["config/"]', "history.max_bytes": "2000000"}
+    with running_node(settings | {"store.sqlite.path": str(tmp_path_factory.mktemp("history") / "kv.db")}) as node:
+        yield node
+
+
+def open_history(console: Console, key: str) -> Locator:
+    """Open the history of a key, and return the dialog."""
+    console.open_key(key)
+    console.press("History")
+    return console.page.get_by_role("dialog", name="History of")
+
+
+def test_a_version_is_compared_and_restored_with_the_keyboard(console: Console, client: Client, key: str) -> None:
+    """Only the members that differ are marked."""
+    key = f"config/{key}"
+    for first, last in ((1, 1), (2, 3), (2, 4)):
+        client.put(key, {"first": first, **dict.fromkeys("abcdefghij", 0), "last": last})
+    dialog = open_history(console, key)
+    expect(dialog.get_by_role("radio").first).to_be_focused()
+    expect(dialog.get_by_role("insertion")).to_have_text(['"last": 4'])
+    expect(console.button("Restore")).to_be_disabled()
+    keyboard = console.page.keyboard
+    keyboard.press("ArrowDown")
+    expect(dialog.get_by_role("deletion")).to_have_text(['"first": 1,', '"last": 1'])
+    expect(dialog).to_contain_text("4 lines unchanged")
+    for name in ("Tab", "ArrowDown"):
+        keyboard.press(name)
+    expect(dialog.get_by_role("deletion")).to_have_text(['"last": 4'])
+    for name in ("Tab", "Enter"):
+        keyboard.press(name)
+    expect(console.value).to_contain_text('"last": 3')
+    expect(console.button("History")).to_be_focused()
+
+
+def test_a_restore_overwrites_no_unseen_change(console: Console, client: Client, key: str) -> None:
+    """A deleted key has its history too."""
+    key = f"config/{key}"
+    client.put(key, 1)
+    client.delete(key)
+    dialog = open_history(console, key)
+    dialog.get_by_role("radio").last.check()
+    client.put(key, 2)
+    console.press("Restore")
+    expect(dialog.get_by_role("alert")).to_contain_text("Somebody else")
+    expect(dialog.get_by_role("radio")).to_have_count(3)
+    assert get_text(client, key) == "2"
+    dialog.get_by_role("radio").last.check()
+    console.press("Restore")
+    console.expect_value("1")
+
+
+@pytest.mark.parametrize(
+    ("value", "media_type", "text"),
+    [
+        (HOSTILE.encode(), "text/html", "<img src=x onerror=alert(1)>‹U+202E›"),
+        (b"\xff\x00", "image/png", "not text"),
+        (b"\x01" * 60_000, "text/plain", "U+0001"),
+        (b"a\n" * 30_000, "text/plain", "not shown"),
+        (b"[" * 30_000 + b"]" * 30_000, "application/deep+json", "[[[["),
+    ],
+    ids=["markup", "bytes", "controls", "lines", "deep"],
+)
+def test_a_hostile_version_is_only_text(
+    console: Console, client: Client, key: str, value: bytes, media_type: str, text: str
+) -> None:
+    """The dialog shows it, or says why not."""
+    key = f"config/{key}{HOSTILE}&version=#"
+    client.put(key, b"b\n" * 3, media_type="text/plain")
+    client.put(key, value, media_type=media_type)
+    client.delete(key)
+    dialog = open_history(console, key)
+    dialog.get_by_role("radio").nth(1).check()
+    expect(dialog.get_by_role("group", name="Lines")).to_contain_text(text)
+    expect(dialog.locator("img")).to_have_count(0)
+
+
+def test_a_key_without_a_history_names_the_setting(console: Console, client: Client, key: str) -> None:
+    """Escape closes the dialog."""
+    client.put(key, 1)
+    dialog = open_history(console, key)
+    expect(dialog).to_contain_text("history.prefixes")
+    console.page.keyboard.press("Escape")
+    expect(console.button("History")).to_be_focused()
+
+
+def test_folders_and_keys_come_back(console: Console, client: Client, key: str) -> None:
+    """Later writes stay and are reported. The button outlasts a look at another view, and a failed attempt."""
+    client.put_many({f"{key}/{name}": 1 for name in ("a/1", "a/2", "b", "c")}, ttl_s=600)
+    console.open(f"keys?prefix={key}/")
+    for name in ("a/", "b", "c"):
+        console.check(name)
+    console.press("Delete selected")
+    console.confirm("Delete")
+    expect(console.result).to_have_text("Deleted 4 keys.")
+    client.put_many({f"{key}/a/2": 2, f"{key}/c": 2})
+    console.page.get_by_role("link", name="Health").click()
+    console.page.route("**/undo", lambda route: route.abort(), times=1)
+    console.press("Undo")
+    expect(console.alert).to_contain_text("No response")
+    console.press("Undo")
+    expect(console.result).to_have_text("Restored 2 keys.")
+    expect(console.alert.get_by_role("listitem")).to_contain_text(["/a/2: It was written", "/c: It was written"])
+    expect(console.tree.get_by_role("treeitem")).to_have_text(["a/", "b", "c"])
+    values = client.get_many(f"{key}/{name}" for name in ("a/1", "a/2", "b", "c")).values()
+    assert [(value.json(), bool(value.expires_at)) for value in values] == [(1, True), (2, False)] * 2
+
+
+def test_the_open_key_comes_back(console: Console, client: Client, key: str) -> None:
+    """It has its media type."""
+    client.put(key, b"text", media_type="text/x-note")
+    console.read(key, "text")
+    console.delete()
+    console.press("Undo")
+    expect(console.result).to_have_text("Restored 1 key.")
+    value = client.get(key)
+    assert value
+    assert (value.data, value.media_type) == (b"text", "text/x-note")
+
+
+def test_a_folder_that_does_not_fit_is_deleted_only_without_undo(console: Console, client: Client, key: str) -> None:
+    """That needs a second confirmation."""
+    client.put_many({f"{key}/a/{number}": bytes(60_000) for number in range(40)})
+    console.open(f"keys?prefix={key}/")
+    console.check("a/")
+    console.press("Delete selected")
+    console.confirm("Delete")
+    console.press("Delete without undo")
+    expect(console.dialog("Delete")).to_contain_text("That is 40 keys. You cannot undo this.")
+    console.confirm("Delete")
+    expect(console.result).to_have_text("Deleted 40 keys.")
+    expect(console.button("Undo")).to_have_count(0)
