@@ -11,7 +11,7 @@ import pytest
 from tests.cluster.test_faults import redis_master_killed
 from tests.consistency.checker import Write, check
 from tests.consistency.feed.faults import inject, node_paused
-from tests.consistency.servers.faults import MakeFault, partition
+from tests.consistency.servers.faults import MakeFault, cache_cleared_during_backlog, partition
 from tests.consistency.servers.rounds import MAX_STALENESS_S, Round
 from tests.support.links import Direction, LinkedTopology
 from tests.support.topology import Topology
@@ -36,6 +36,7 @@ async def test_without_faults(topology: Topology, seed: int) -> None:
         partition("node-1 cache", "worker-1 cache", "worker-2 cache", direction=Direction.REQUESTS),
         partition("node-1 store", direction=Direction.RESPONSES, ending="dropped"),
         redis_master_killed,
+        cache_cleared_during_backlog,
         node_paused,
     ],
 )

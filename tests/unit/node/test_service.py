@@ -449,6 +449,39 @@ async def test_deleting_by_prefix_covers_queued_writes(evicted: bool, undo: bool
     assert values == {"a/created": b"after", "a/written": b"after", "b": b"before"}
 
 
+@pytest.mark.parametrize("evicted", [False, True])
+async def test_an_undo_restores_queued_writes_and_overwrites_none(evicted: bool) -> None:
+    """If the cache has lost them, a worker adds them to the deletion. It adds none that an earlier one has deleted."""
+    cluster = FakeCluster()
+    service, batch = cluster.service, cluster.service.batch
+
+    async def delete_prefix(*, undo: bool) -> str:
+        if evicted:
+            cluster.cache.slots.clear()
+        return (await batch.delete_prefix("a/", limit=10, undo=undo)).deletion_id or ""
+
+    await service.put("a/gone for good", b"1")
+    await delete_prefix(undo=False)
+    for key in ("a/replaced", "a/deleted", "a/later"):
+        await service.put(key, b"stored", ack="stored")
+    await service.put("a/replaced", b"queued")
+    await service.put("a/new", b"queued")
+    await service.delete("a/deleted")
+    deletion_id = await delete_prefix(undo=True)
+    async with cluster.run_worker():
+        await cluster.wait_until_drained()
+    await service.put("a/later", b"later")
+    if evicted:
+        cluster.cache.slots.clear()
+    after = None
+    while after := (await batch.undo(deletion_id, after=after)).after:
+        pass
+    async with cluster.run_worker():
+        await cluster.wait_until_drained()
+    values = {key: entry.value for key, entry in cluster.store.entries.items() if entry.value and key < RESERVED_PREFIX}
+    assert values == {"a/replaced": b"queued", "a/new": b"queued", "a/later": b"later"}
+
+
 async def test_a_history_begins_with_the_write_that_a_node_without_it_has_queued() -> None:
     """As while nodes restart with a new prefix."""
     cluster = FakeCluster()
