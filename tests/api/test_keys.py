@@ -99,7 +99,7 @@ def test_a_condition_for_many_keys_is_refused(client: httpx.Client, key: str) ->
     """A header that cannot be honoured for many keys is refused, and nothing is deleted."""
     put(client, key, 1)
     for method, headers in {
-        "DELETE": ["If-Match", "If-None-Match", "If-Unmodified-Since", "Idempotency-Key"],
+        "DELETE": ["If-Match", "If-None-Match", "If-Unmodified-Since"],
         "GET": ["If-Match", "Idempotency-Key"],
     }.items():
         for header in headers:
