@@ -65,8 +65,13 @@ def main() -> int:
     parser.add_argument("--near-cache", action="store_true", help="simulate clients with a near cache instead")
     parser.add_argument("--history", action="store_true", help="simulate the versions of keys and undo instead")
     arguments = parser.parse_args()
-    scenario = simulate_retention if arguments.retention else simulate_near_cache if arguments.near_cache else simulate
-    scenario = simulate_history if arguments.history else scenario
+    scenario: Callable[[int], Run] = simulate
+    if arguments.retention:
+        scenario = simulate_retention
+    elif arguments.near_cache:
+        scenario = simulate_near_cache
+    elif arguments.history:
+        scenario = simulate_history
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     return 0 if (_search(scenario, seeds) if arguments.seed is None else _replay(scenario, arguments.seed)) else 1
 
