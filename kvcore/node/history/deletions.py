@@ -204,8 +204,9 @@ class Deletions:
             entries = []
             for write in writes:
                 current = draft.snapshot.entries.get(write.key, Entry(draft.snapshot.horizon))
-                if current.version < write.version and not current.is_live(draft.now_ms):
-                    if write.entry.value is None:  # the key was gone before the deletion, so no undo restores it
+                if current.version < write.version:
+                    # No undo restores a key that was deleted first. And one may have just restored an older value.
+                    if write.entry.value is None or current.is_live(draft.now_ms):
                         draft.writes.append(Mutation(write.key, write.entry))
                     else:
                         entries.append((write.key, write.entry))

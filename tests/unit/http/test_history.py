@@ -274,6 +274,16 @@ class TestUndo:
         assert deletion_id == lost.json()["data"]["deletion_id"]
         assert await api.undo(deletion_id) == (3, 0, {})
 
+    async def test_an_undo_right_after_the_fence_stopped_a_write_does_not_lose_it(self, api: Api) -> None:
+        """The worker needs two commits for such a write, and the undo comes between them."""
+        await api.put("a", value=b"old")
+        queued = [Mutation("a", Entry(api.node.clock.stamp(), b"new"))]
+        deletion_id = await api.delete("a")
+        results = await api.store.apply(queued)
+        await api.undo(deletion_id)
+        await api.service.deletions.keep_fenced(queued, results)
+        assert await api.values() == {"a": b"new"}
+
     async def test_opting_out_keeps_nothing(self, api: Api) -> None:
         """A deletion that finds no key is not listed either."""
         await api.put("a", "b", value=b"secret")
