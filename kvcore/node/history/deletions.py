@@ -100,13 +100,15 @@ class Deletions:
             key_range = key_range.after(page.after)
             await asyncio.sleep(0)  # an embedded store never yields to other requests
 
-    async def begin(self, prefix: str, author: str, idempotency_key: bytes, *, is_fenced: bool) -> Version:
-        """Return the id of a new deletion, or of the one with the same prefix, author and idempotency key.
+    async def begin(
+        self, new_id: Version, prefix: str, author: str, idempotency_key: bytes, *, is_fenced: bool
+    ) -> Version:
+        """Save a new deletion. Return its id, or that of the one with the same prefix, author and idempotency key.
 
         Raises:
             HistoryFullError: the disk is full.
         """
-        new_id, request = self._store.clock.stamp(), msgspec.msgpack.encode((prefix, author, idempotency_key))
+        request = msgspec.msgpack.encode((prefix, author, idempotency_key))
         digests = [blake2b(request, digest_size=16).digest()] if idempotency_key else []
 
         def decide(draft: Draft) -> Version:
@@ -149,7 +151,9 @@ class Deletions:
         def decide(draft: Draft) -> ScanPage:
             record = draft.read(DELETIONS + deletion_id, DeletionRecord)
             if record is None or (record.prefix, record.author, record.keeps_values) != (prefix, author, True):
-                raise NotInHistoryError("this token has no such deletion in progress: start again without the cursor")
+                raise NotInHistoryError(
+                    "this token has no such deletion in progress: start again, with no cursor and a new Idempotency-Key"
+                )
             entries = [(key, draft.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
             count = self._count_fitting(_entry_bytes(key, entry) for key, entry in entries)  # values may have grown
             deleted = listed.first(count)

@@ -111,13 +111,9 @@ class PrefixOperations:
         if may_have_applied:
             require(self._store.backend, Capability.FENCES)
         deletion_id = after.deletion_id if after and undo else None
-        if undo and deletion_id is None and self._deletions.are_kept:
-            await self._deletions.check_size(key_range)
-            deletion_id = await self._deletions.begin(prefix, caller, idempotency_key, is_fenced=may_have_applied)
-        if may_have_applied:
-            await self._fence(prefix, caller, deletion_id)
-        elif after is None:
-            await self._check_keys(prefix, caller)
+        keeps_values = undo and self._deletions.are_kept
+        if after is None or (keeps_values and deletion_id is None):
+            deletion_id = await self._begin(prefix, after, caller, idempotency_key, keeps_values=keeps_values)
         try:
             page = await self._scan_for_deletion(key_range, limit)
             if deletion_id is None:
@@ -146,6 +142,26 @@ class PrefixOperations:
         return await self._deletions.undo(
             deletion_id, after=after, author=caller, is_dry_run=dry_run, catch_up=self._backlog.store_keys, check=check
         )
+
+    async def _begin(
+        self, prefix: str, after: DeletionPosition | None, caller: str, idempotency_key: bytes, *, keeps_values: bool
+    ) -> Version | None:
+        """Prepare the first page of a deletion, or the first that keeps its values. Return the id if it does."""
+        if keeps_values:
+            await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix).after(after and after.key))
+        version, is_fenced = self._clock.stamp(), self._backlog.has_queue and after is None
+        if is_fenced:
+            await self._store_accepted(prefix, version)
+        if after is None:
+            await self._check_keys(prefix, caller)  # before the fence, which drops queued writes
+        # The row comes last. That of a request which fails before its fence would get the next one's queued writes.
+        if keeps_values:
+            version = await self._deletions.begin(version, prefix, caller, idempotency_key, is_fenced=is_fenced)
+        elif is_fenced:
+            await self._deletions.note_opt_out(version, prefix)
+        if is_fenced:
+            await self._fence(prefix, version)
+        return version if keeps_values else None
 
     async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
         """Return a page with no more keys that have a history than one commit takes."""
@@ -198,21 +214,18 @@ class PrefixOperations:
             if (after := page.after) is None:
                 return
 
-    async def _fence(self, prefix: str, caller: str, deletion_id: Version | None) -> None:
-        """Store the accepted writes under a prefix, so that a listing finds them.
-
-        Fence off those that the cache lost. The fence of a deletion that can be undone is its id.
-        """
-        fences = require(self._store.backend, Capability.FENCES)
-        version, started_ms = deletion_id or self._clock.stamp(), self._clock.now_ms()
+    async def _store_accepted(self, prefix: str, version: Version) -> None:
+        """Store the accepted writes under a prefix that are older than a version, so that a listing finds them."""
+        started_ms = self._clock.now_ms()
         with read_only_call():
             async for cached in self._cache.list_accepted(prefix, floor=version):
                 await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
-        await self._check_keys(prefix, caller)  # before the fence, which drops queued writes
-        if deletion_id is None:
-            await self._deletions.note_opt_out(version, prefix)
+
+    async def _fence(self, prefix: str, version: Version) -> None:
+        """Fence off the accepted writes that the cache lost. The fence of a deletion that can be undone is its id."""
+        fences = require(self._store.backend, Capability.FENCES)
         requester = get_requester()
         poll_requesters([requester])  # a late fence would stop the writes that the client has queued since it left
         if requester.is_gone:

@@ -7,6 +7,7 @@ import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -14,8 +15,9 @@ from msgspec.structs import replace
 
 from kvcore.auth.tokens import hash_token
 from kvcore.backends import KeyRange
-from kvcore.errors import DiskFullError, SettingsError
+from kvcore.errors import DiskFullError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
+from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.history.rows import row_bytes
 from kvcore.node.runtime import Node
 from kvcore.node.service import PRESENT, Patch, Write
@@ -283,6 +285,18 @@ class TestUndo:
         await api.undo(deletion_id)
         await api.service.deletions.keep_fenced(queued, results)
         assert await api.values() == {"a": b"new"}
+
+    async def test_a_deletion_that_found_the_cache_down_gets_no_queued_writes(
+        self, api: Api, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """They belong to the next one, which has deleted them."""
+        queued = [Mutation("a", Entry(api.node.clock.stamp(), b"1"))]
+        with monkeypatch.context() as patch:
+            patch.setattr(CacheCoordinator, "list_accepted", Mock(side_effect=UnavailableError("the cache is down")))
+            assert (await api.send("DELETE", "/keys", prefix="a")).status_code == 503
+        deletion_id = await api.delete("a")
+        await api.service.deletions.keep_fenced(queued, await api.store.apply(queued))
+        assert await api.undo(deletion_id) == (1, 0, {})
 
     async def test_opting_out_keeps_nothing(self, api: Api) -> None:
         """A deletion that finds no key is not listed either."""
