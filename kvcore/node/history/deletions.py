@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from hashlib import blake2b
@@ -38,7 +38,7 @@ from kvcore.errors import (
 from kvcore.idempotency import result_ttl_s
 from kvcore.model import FENCED, ZERO, ApplyResult, Entry, Mutation, Version, successor
 from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.rows import DELETIONS, PAGES, DeletedKey, DeletionRecord, Draft
+from kvcore.node.history.rows import DELETIONS, PAGES, DeletedKey, DeletionRecord, Draft, max_added_bytes
 from kvcore.node.memory import RESERVATION, acquire_room
 
 __all__ = ("KEPT_SHARE", "Deletions", "UndoResult")
@@ -94,6 +94,7 @@ class Deletions:
         while loop.time() < deadline_at:
             page = await self._store.scan(key_range, 1000)
             size_bytes += sum(_kept_bytes(item.key, item.media_type, item.size_bytes) for item in page.items)
+            size_bytes += self._versions_bytes({item.key: item.size_bytes for item in page.items})
             self._check_fits(size_bytes)
             if page.after is None:
                 return
@@ -233,6 +234,7 @@ class Deletions:
         if items:
             record.keys += len(items)
             record.size_bytes += _save_page(draft, page, items, [entry.value or b"" for _, entry in entries], record)
+            record.size_bytes += self._versions_bytes({item.key: item.size_bytes for item in items})
             self._check_fits(record.size_bytes)
         _save(draft, deletion_id, record)
 
@@ -249,6 +251,10 @@ class Deletions:
                 break
             count += 1
         return count
+
+    def _versions_bytes(self, sizes: Mapping[str, int]) -> int:
+        """Return the room for the versions that a deletion and its undo add. They are newer, so they would evict it."""
+        return sum(max_added_bytes(key, sizes[key], self._settings.versions) for key in self._store.with_history(sizes))
 
     def _check_fits(self, size_bytes: int) -> None:
         if size_bytes > self._max_bytes:

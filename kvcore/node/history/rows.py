@@ -39,6 +39,7 @@ __all__ = (
     "VersionList",
     "VersionRecord",
     "list_name",
+    "max_added_bytes",
     "record_versions",
     "row_bytes",
     "slot_name",
@@ -57,6 +58,8 @@ MAX_NAME_BYTES: Final = 192
 _STEM_BYTES: Final = 128
 _ROW_BYTES: Final = 128
 """About what a store needs for a row, besides its name and value."""
+_RECORD_BYTES: Final = 128
+"""About the size of a `VersionRecord`."""
 _MEDIA_TYPE: Final = "application/octet-stream"
 
 
@@ -145,6 +148,13 @@ def version_rows(key: str, slots: int) -> list[str]:
 def row_bytes(name: str, value_bytes: int) -> int:
     """Return what a row counts towards `history.max_bytes`."""
     return len(name.encode()) + value_bytes + _ROW_BYTES
+
+
+def max_added_bytes(key: str, value_bytes: int, versions: int) -> int:
+    """Return the most that deleting and restoring a key write to its versions: its list, and its value each time."""
+    name = list_name(key)
+    list_bytes = row_bytes(name, len(key.encode()) + versions * _RECORD_BYTES)
+    return list_bytes + 2 * row_bytes(slot_name(name, 0), value_bytes)
 
 
 class Draft:

@@ -389,6 +389,21 @@ class TestLimits:
             assert await api.undo(first["data"]["deletion_id"]) == (2, 0, {})
             assert list(await api.values()) == ["a", "b", "c"]
 
+    @pytest.mark.parametrize("value_bytes", [1, 5000])
+    async def test_the_largest_deletion_is_not_evicted_by_its_own_versions(self, value_bytes: int) -> None:
+        """Nor by those of its undo."""
+        async with open_api(history__max_bytes="100000") as api:
+            keys = [f"h/{number:03}" for number in range(80_000 // (value_bytes + 500))]
+            await api.store.apply([Mutation(key, Entry(api.node.clock.stamp(), b"1" * value_bytes)) for key in keys])
+            while (response := await api.send("DELETE", "/keys", prefix="h/", limit=1000)).status_code == 409:
+                await api.store.apply(
+                    [Mutation(keys.pop(), Entry(api.node.clock.stamp())) for _ in range(len(keys) // 4)]
+                )
+            deletion_id = response.json()["data"]["deletion_id"]
+            for expected in ((len(keys), 0, {}), (0, len(keys), {})):
+                await api.service.cleanup.sweep()
+                assert await api.undo(deletion_id) == expected
+
     async def test_a_full_disk_can_be_emptied(self, api: Api) -> None:
         """Deletes work without their records, and so does erasing."""
         await api.put("a", "b", "h/a", "h/b")
