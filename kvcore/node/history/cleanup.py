@@ -139,7 +139,8 @@ class Cleanup:
             store.metrics.evicted.inc(sizes.total() - total_bytes)
             store.metrics.size.set(total_bytes)
         written_bytes = room_before - store.room_bytes  # the scan may have missed these
-        store.room_bytes = min(max_bytes - total_bytes, max_bytes // 10) - written_bytes
+        # Overwrites add nothing, so a history can stay just below the limit. Each write must not start a sweep then.
+        store.room_bytes = min(max(max_bytes - total_bytes, max_bytes // 100), max_bytes // 10) - written_bytes
         (store.needs_sweep.set if store.room_bytes < 0 else store.needs_sweep.clear)()
 
     async def _evict(self, until_ms: int) -> None:

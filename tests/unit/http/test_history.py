@@ -404,6 +404,17 @@ class TestLimits:
                 await api.service.cleanup.sweep()
                 assert await api.undo(deletion_id) == expected
 
+    async def test_a_history_just_below_the_limit_is_not_swept_after_each_write(
+        self, api: Api, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        """A sweep lists all rows."""
+        store = api.service.cleanup._store
+        await api.put("h/big", value=b"1" * 1_000_000)
+        monkeypatch.setattr(store, "settings", replace(store.settings, max_bytes=await api.size_bytes() + 1))
+        await api.service.cleanup.sweep()
+        await api.put("h/k")
+        assert store.room_bytes > 0
+
     async def test_a_full_disk_can_be_emptied(self, api: Api) -> None:
         """Deletes work without their records, and so does erasing."""
         await api.put("a", "b", "h/a", "h/b")
