@@ -228,12 +228,13 @@ async def test_a_loop_of_hits_lets_other_tasks_run(embedded: NodeProcess, key: s
         assert near.near_cache_stats().misses == misses
 
 
-def test_event_loops_take_turns(embedded: NodeProcess, key: str) -> None:
+def test_event_loops_take_turns(embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each new loop follows the feed, and sees what happened in between."""
+    monkeypatch.setattr("kvcore.client._near_memory.FRESH_S", 600)  # so that only a follower can drop the entry
     near = AsyncClient(embedded.url, cache_prefixes=[key])
 
     async def wait_for(expected: int) -> None:
-        async with asyncio.timeout(2):  # before the entry would be too old
+        async with asyncio.timeout(20):
             while (value := await near.get(key)) is None or value.json() != expected:
                 pass
 
