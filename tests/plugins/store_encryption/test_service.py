@@ -23,6 +23,7 @@ from kvcore.node.transactions.operations import TransactionRequest
 from kvcore.node.transactions.saved_results import _checksum, request_fingerprint
 from kvcore.node.writes.requests import Write
 from kvcore_store_encryption.settings import parse_keys
+from tests.api.calls import make_client
 from tests.support.encrypted_nodes import new_key
 from tests.support.topology import SETTINGS
 
@@ -210,3 +211,20 @@ def test_a_key_is_replaced_on_two_nodes_under_load(database: Database, tmp_path:
         rounds = writer.result()
         assert second.get_many(before) == before
         assert [value.json() for value in first.get_many(counters).values()] == [rounds] * len(counters)
+
+
+def test_the_history_is_encrypted_and_rewritten(tmp_path: Path) -> None:
+    """Former versions and deleted values are in no file, and outlive their first key."""
+    settings = {"store.sqlite.path": str(tmp_path / "kvcore.db"), "history.prefixes": '["kept/"]'}
+    values = {key: secrets.token_hex(16) for key in ("kept/a", "deleted/a")}
+    with running_node(settings | {KEYS: OLD}) as node, Client(node.url) as client, make_client(node) as http:
+        former = client.put_many(values)["kept/a"].version
+        client.put("kept/a", "new")
+        deletion_id = http.delete("/keys", params={"prefix": "deleted/"}).json()["data"]["deletion_id"]
+    assert search(tmp_path, {key: value.encode() for key, value in values.items()}) == set()
+    with running_node(settings | {KEYS: f"{NEW} {OLD}"}) as node:
+        assert kvctl("encryption", "rewrite", "--url", node.url).exit_code == 0
+    with running_node(settings | {KEYS: NEW}) as node, make_client(node) as http:
+        assert http.get("/history/value", params={"key": "kept/a", "version": former}).json() == values["kept/a"]
+        assert http.post("/undo", json={"id": deletion_id}).json()["data"]["restored"] == 1
+        assert http.get("/kv/deleted/a").json() == values["deleted/a"]
