@@ -17,7 +17,6 @@ from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Limits, Qu
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
-from kvcore.model import Mutation
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
 from kvcore.node.background import BackgroundTasks
@@ -236,7 +235,6 @@ async def open_node(
         tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
         cache, queue, store = components.cache, tiers.get("queue"), tiers["store"]
         service, feed = await _open_service(stack, resolved, components, clock, checks)
-        on_applied = _build_on_applied(feed)
         if queue is not None and (settings.worker.in_node or "cache" in tiers):
             worker = Worker(
                 settings,
@@ -246,7 +244,7 @@ async def open_node(
                 store=store,
                 metrics=metrics,
                 tuning=tuning,
-                on_applied=on_applied,
+                on_write=_build_waker(feed),
             )
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
@@ -335,7 +333,7 @@ async def _open_service(
         store=store,
         metrics=metrics,
         checks=checks,
-        on_applied=_build_on_applied(feed),
+        on_write=_build_waker(feed),
     )
     stack.push_async_callback(service.aclose)
     return service, feed
@@ -429,5 +427,5 @@ def _build_checks(resolved: ResolvedSettings, plugins: PluginRegistry) -> WriteC
     return WriteChecks(checks) if checks else None
 
 
-def _build_on_applied(feed: Feed | None) -> Callable[[Sequence[Mutation]], None]:
-    return lambda _: None if feed is None else feed.wake()
+def _build_waker(feed: Feed | None) -> Callable[[], None]:
+    return (lambda: None) if feed is None else feed.wake

@@ -21,7 +21,7 @@ from typing import TypeVar, cast
 from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
 from kvcore.errors import KvcoreError, SettingsError, unwrap
-from kvcore.model import ZERO, Ack, Entry, Limits, Mutation, Version
+from kvcore.model import ZERO, Ack, Entry, Limits, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.cleanup import Cleanup
@@ -102,7 +102,7 @@ class KeyValueService:
         store: Tier[Store],
         metrics: Metrics,
         checks: WriteChecks | None = None,
-        on_applied: Callable[[Sequence[Mutation]], None] = lambda mutations: None,
+        on_write: Callable[[], None] = lambda: None,
     ) -> None:
         self.validator = EntryValidator(
             Limits(max_key_bytes=settings.limits.max_key_bytes, max_value_bytes=settings.limits.max_value_bytes),
@@ -117,7 +117,7 @@ class KeyValueService:
         self.store = store.backend
         self.cache_is_in_process = cache.is_in_process
         validator = self.validator
-        observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)
+        observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
         self._read_path = ReadPath(
             settings, clock=clock, cache=cache, store=store, validator=validator, metrics=metrics
         )

@@ -93,7 +93,7 @@ class Worker:
         store: Tier[Store],
         metrics: Metrics,
         tuning: Tuning = TUNING,
-        on_applied: Callable[[Sequence[Mutation]], None] = lambda mutations: None,
+        on_write: Callable[[], None] = lambda: None,
         now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         self._settings = settings.worker
@@ -102,7 +102,7 @@ class Worker:
         self._queue = queue.backend
         self._cache = cache
         self._metrics = metrics.worker
-        self._observer = WriteObserver(metrics.writes, on_applied, log_mutations=settings.log.requests)
+        self._observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
         self._deletions = Deletions(
             HistoryStore(settings, clock=clock, cache=cache, store=store, metrics=metrics, observer=self._observer)
         )

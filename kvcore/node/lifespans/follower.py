@@ -48,7 +48,7 @@ class Follower:
         self, service: KeyValueService, feed: Feed, handle: ChangeHandler, *, plugin: str, prefix: str, caller: str
     ) -> None:
         self._service, self._feed, self._handle = service, feed, handle
-        self._prefix, self._caller = prefix, caller
+        self.prefix, self._caller = prefix, caller
         self._key = f"{_KEY_PREFIX}{plugin}/{prefix}"
         self._id = secrets.token_hex(8)
         self._cursor = ""
@@ -64,7 +64,7 @@ class Follower:
 
     async def prepare(self) -> None:
         """Save the end of the log as the cursor, unless there is one. Raise `UnavailableError` without a store."""
-        self._cursor = self._own_cursor = str((await self._feed.read(None, self._prefix)).position)
+        self._cursor = self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
         with suppress(ConditionFailedError):
             await self._write(None, owner="")
 
@@ -72,12 +72,19 @@ class Follower:
         """Handle changes whenever this process is the owner, until cancelled or an error is raised."""
         while True:
             await self._wait_for_turn()
-            renewal = asyncio.create_task(self._renew())
+            turn = asyncio.timeout(None)
             try:
-                while await self._handle_page() and not renewal.done():
-                    pass
+                async with turn:
+                    renewal = asyncio.create_task(self._renew(turn))
+                    try:
+                        while await self._handle_page():
+                            pass
+                    finally:
+                        renewal.cancel()
+            except TimeoutError:
+                if not turn.expired():  # it is the handler's own
+                    raise
             finally:
-                renewal.cancel()
                 with suppress(KvcoreError):
                     await self._save(owner="")
 
@@ -95,22 +102,23 @@ class Follower:
                     return
             await asyncio.sleep(_STANDBY_INTERVAL_S)  # other processes send no signal
 
-    async def _renew(self) -> None:
-        """Save the cursor regularly, also while the handler works. Return if this process may have lost its turn."""
+    async def _renew(self, turn: asyncio.Timeout) -> None:
+        """Save the cursor regularly. If this process may have lost its turn, end it, which cancels the handler."""
         with suppress(KvcoreError):  # `_wait_for_turn` raises it, if it lasts
             while True:
                 await asyncio.sleep(_RENEWAL_S)  # well within `_TAKEOVER_S`
                 if not await self._save(self._id):
-                    return
+                    break
+        turn.reschedule(0)
 
     async def _handle_page(self) -> bool:
         """Wait for changes, and handle them. Return False if another process has taken over."""
         try:
-            page = await self._feed.read(Position.parse(self._cursor), self._prefix, wait_s=_RENEWAL_S)
+            page = await self._feed.read(Position.parse(self._cursor), self.prefix, wait_s=_RENEWAL_S)
         except CursorExpiredError:
             # An import can put the cursor of another store into the key. Going on from now would skip that import.
             if self._cursor == self._own_cursor:
-                self._own_cursor = str((await self._feed.read(None, self._prefix)).position)
+                self._own_cursor = str((await self._feed.read(None, self.prefix)).position)
             self._cursor = self._own_cursor
             raise CursorExpiredError(
                 "the cursor has expired or is that of another store, so changes were missed unless it was imported"

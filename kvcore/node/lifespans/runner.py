@@ -15,7 +15,7 @@ from prometheus_client.registry import Collector
 
 from kvcore.backoff import exponential_delays
 from kvcore.config import ResolvedSettings
-from kvcore.errors import KvcoreError, SettingsError, UnavailableError, UnsupportedError
+from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.node.changes.feed import Feed
 from kvcore.node.lifespans.follower import ChangeHandler, Follower
 from kvcore.node.metrics.families import Metrics
@@ -76,10 +76,12 @@ class PluginContext:
 
         Raises:
             UnsupportedError: the store has no change feed.
-            RequestError: the prefix is not valid, or a plugin refuses the key of the cursor.
+            RequestError: the prefix is not valid or is followed already, or a plugin refuses the key of the cursor.
         """
         if self._feed is None:
             raise UnsupportedError("the store has no change feed: choose another backend")
+        if any(follower.prefix == prefix for follower in self._lifespan.followers):  # they would share one cursor
+            raise RequestError(f"the plugin already follows {prefix!r}: call both handlers from one function")
         plugin = self._lifespan.plugin
         follower = Follower(self.service, self._feed, handle, plugin=plugin, prefix=prefix, caller=self.caller)
         for delay_s in exponential_delays(0.1, 2.0):

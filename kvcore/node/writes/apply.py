@@ -81,30 +81,28 @@ def _get_version(mutation: Mutation) -> Version:
 
 
 class WriteObserver:
-    """Counts and logs what a store did with mutations, and passes on the applied ones.
+    """Counts and logs what a store did with mutations.
 
     Args:
         metrics: The counters.
-        on_applied: Called with the mutations that the store has applied.
+        on_write: Called after each write to the store, to wake the change feed.
         log_mutations: Log a line for each mutation (`log.requests`).
     """
 
-    def __init__(
-        self, metrics: WriteMetrics, on_applied: Callable[[Sequence[Mutation]], None], *, log_mutations: bool
-    ) -> None:
+    def __init__(self, metrics: WriteMetrics, on_write: Callable[[], None], *, log_mutations: bool) -> None:
         self._metrics = metrics
-        self._on_applied = on_applied
+        self._on_write = on_write
         self._log_mutations = log_mutations
 
     def add(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
-        """Count, log and pass on mutations, given their results."""
+        """Count and log mutations, given their results."""
         pairs = list(zip(mutations, results, strict=True))
         self._metrics.count([result for mutation, result in pairs if not mutation.is_probe])
         if self._log_mutations:
             for mutation, result in pairs:
                 status = result.status.value
                 logger.info("a mutation was %s", status, extra=mutation_log_fields(mutation, apply_status=status))
-        self._on_applied([mutation for mutation, result in pairs if result.status is ApplyStatus.APPLIED])
+        self._on_write()
 
 
 def build_trace_context(mutations: Iterable[Mutation]) -> RequestContext:

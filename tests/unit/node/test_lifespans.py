@@ -16,7 +16,7 @@ from kvcore.config import resolve_mapping
 from kvcore.node.clock import HybridClock
 from kvcore.node.lifespans.follower import Follower
 from kvcore.node.runtime import Node, open_node, open_worker
-from kvcore.plugin import BackendFactory, Entry, Patch, PluginContext, SettingsError, Write, hookimpl
+from kvcore.plugin import BackendFactory, Entry, Get, Patch, PluginContext, SettingsError, Write, hookimpl
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin, FakeSettings
 from tests.support.fakes import ChangeLogStore, loop_ms
@@ -222,6 +222,20 @@ async def test_another_process_takes_over_after_a_crash(monkeypatch: pytest.Monk
             patch.setattr(Follower, "_save", lambda *_, **__: asyncio.sleep(0))  # it cannot give up its turn
     async with recorder.open():
         await recorder.wait_for("a", timeout_s=12)
+
+
+async def test_a_handler_is_cancelled_when_its_turn_is_lost() -> None:
+    """Otherwise two processes would handle changes at once."""
+    recorder = Recorder()
+    recorder.faults = [hang]
+    async with recorder.open() as node:
+        await node.service.transact([Write("a", b"1")])
+        await asyncio.sleep(1)  # in virtual time
+        (entry,) = await node.service.transact([Get(key := "kvcore/cursors/sample/")])
+        assert entry is not None
+        assert entry.value is not None
+        await node.service.transact([Write(key, entry.value.replace(b'"owner":"', b'"owner":"another'))])
+        await recorder.wait_for("a")
 
 
 async def test_deleting_all_keys_loses_no_change() -> None:

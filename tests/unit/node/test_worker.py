@@ -94,15 +94,14 @@ async def test_a_worker_can_empty_a_full_queue_while_the_cache_is_down() -> None
     ],
 )
 async def test_a_rejected_mutation_harms_no_others(kind: str, reason: str) -> None:
-    """It goes to the dead letters, also if the store fails by a bug; observers see only the applied ones."""
+    """It goes to the dead letters, also if the store fails by a bug."""
     cluster = FakeCluster()
     getattr(cluster.store, kind).add(b"poison")
     for key, value in (("a", b"good"), ("b", b"poison"), ("c", b"good")):
         await cluster.service.put(key, value)
-    applied: list[Mutation] = []
-    async with cluster.run_worker(on_applied=applied.extend):
+    async with cluster.run_worker():
         await cluster.wait_until_drained()
-    assert [mutation.key for mutation in applied] == [*cluster.store.entries] == ["a", "c"]
+    assert [*cluster.store.entries] == ["a", "c"]
     assert [(mutation.key, message) for mutation, message in cluster.queue.rejected] == [("b", reason)]
     assert cluster.cache.slot("b") is None
 
