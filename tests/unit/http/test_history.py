@@ -400,9 +400,9 @@ class TestLimits:
                     [Mutation(keys.pop(), Entry(api.node.clock.stamp())) for _ in range(len(keys) // 4)]
                 )
             deletion_id = response.json()["data"]["deletion_id"]
-            for expected in ((len(keys), 0, {}), (0, len(keys), {})):
+            for counts in ((len(keys), 0), (0, len(keys))):
                 await api.service.cleanup.sweep()
-                assert await api.undo(deletion_id) == expected
+                assert await api.undo(deletion_id) == (*counts, {})
 
     async def test_a_history_just_below_the_limit_is_not_swept_after_each_write(
         self, api: Api, monkeypatch: pytest.MonkeyPatch
