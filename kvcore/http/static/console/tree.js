@@ -479,7 +479,8 @@ function render() {
   const neighbour = hadFocus ? allRows[Math.min(activeIndex, allRows.length - 1)] : undefined;
   const current = allRows.find((row) => row.dataset.name === activeName) ?? neighbour ?? allRows[0];
   allRows.forEach((row) => (row.tabIndex = row === current ? 0 : -1));
-  if (hadFocus) current?.focus({ preventScroll: true });
+  // A listing that began before a deletion can bring a row back for a moment, and the focus must not vanish with it.
+  if (hadFocus) (root.isEmpty ? byId("prefix") : current)?.focus({ preventScroll: true });
   const emptyMessage =
     root.prefix === ""
       ? "There are no keys yet. Press “New key” to create one."
