@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 import time
 from collections import Counter
 from contextlib import suppress
@@ -95,12 +96,14 @@ def delete_prefix(
     if yes and (warning := build_prefix_warning(client, prefix)):
         print_message(warning)
     url_option = "" if url == LOCAL_URL else f" --url {shlex.quote(url)}"
-    is_announced = False
+    is_announced, has_progress_bar = False, sys.stderr.isatty()
 
     def announce(so_far: DeletedCount) -> None:
         """Print the id as soon as it is known, because a process that is killed prints nothing later."""
         nonlocal is_announced
         if so_far.deleted and so_far.deletion_id and not is_announced:
+            if has_progress_bar:
+                typer.echo("\r", nl=False, err=True)  # overwrite it; it continues on the next line
             print_message(f"to undo this deletion: kvctl undo {so_far.deletion_id}{url_option}")
             is_announced = True
 
