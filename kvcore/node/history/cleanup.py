@@ -27,6 +27,7 @@ from kvcore.node.history.rows import (
     DeletionRecord,
     Draft,
     VersionList,
+    deletion_id_of,
     list_name,
     row_bytes,
     stem,
@@ -88,7 +89,7 @@ class Cleanup:
         return erased, None
 
     async def _erase_from_page(self, page: str, text: str, *, is_prefix: bool) -> int:
-        name = DELETIONS + page.removeprefix(PAGES)[:24]
+        name = DELETIONS + deletion_id_of(page)
         # The empty prefix needs no value, so it also erases what a lost encryption key has made unreadable.
         record = (await self._store.read([name])).read(name, DeletionRecord) if text else None
         if record is None or (is_prefix and record.prefix.startswith(text)):

@@ -38,7 +38,16 @@ from kvcore.errors import (
 from kvcore.idempotency import result_ttl_s
 from kvcore.model import FENCED, ZERO, ApplyResult, Entry, Mutation, Version, successor
 from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.rows import DELETIONS, PAGES, DeletedKey, DeletionRecord, Draft, max_added_bytes
+from kvcore.node.history.rows import (
+    DELETIONS,
+    PAGES,
+    DeletedKey,
+    DeletionRecord,
+    Draft,
+    deletion_id_of,
+    max_added_bytes,
+    page_stamp_of,
+)
 from kvcore.node.memory import RESERVATION, acquire_room
 
 __all__ = ("KEPT_SHARE", "Deletions", "UndoResult")
@@ -223,7 +232,7 @@ class Deletions:
 
     def _keep(self, draft: Draft, record: DeletionRecord, page: str, entries: Sequence[tuple[str, Entry]]) -> None:
         """Delete keys, and add their entries to a deletion as a page."""
-        deletion_id, items = _id_of(page), []
+        deletion_id, items = deletion_id_of(page), []
         for key, entry in entries:
             if error := find_unreadable(key, entry):
                 raise error
@@ -304,9 +313,9 @@ class Deletions:
         name = DELETIONS + deletion_id
         if not listed.items:
             await self.get(deletion_id)
-            return UndoResult(listed.after and listed.after[-25:-1])
+            return UndoResult(listed.after and page_stamp_of(listed.after))
         page = listed.items[0].key[:-1]
-        next_after = page[-24:] if listed.after or len(listed.items) > 2 else None
+        next_after = page_stamp_of(page) if listed.after or len(listed.items) > 2 else None
         await _hold(3 * sum(item.size_bytes for item in listed.items if item.key.startswith(page)))
         keys = [item.key for item in (await self._store.read([page + "k"])).read(page + "k", _Page) or ()]
         await catch_up(keys)
@@ -342,7 +351,7 @@ class Deletions:
         Without `matches`, the deletion must be gone. This then only deletes, so it works on a full disk, and even if
         the page cannot be read.
         """
-        name, rows = DELETIONS + _id_of(page), [page + "k", page + "v"]
+        name, rows = DELETIONS + deletion_id_of(page), [page + "k", page + "v"]
         found: _Page = []
         with nullcontext() if matches else suppress(UnreadableValueError):
             found = (await self._store.read(rows[:1])).read(rows[0], _Page) or []
@@ -377,7 +386,7 @@ def _keep_others(draft: Draft, record: DeletionRecord, page: str, gone: Containe
             values.append(value)
     if kept:
         _save_page(draft, page, kept, values, record)
-    _save(draft, _id_of(page), record)
+    _save(draft, deletion_id_of(page), record)
 
 
 def _restore(
@@ -416,7 +425,7 @@ def _save(draft: Draft, deletion_id: Version, record: DeletionRecord) -> None:
 
 
 def _save_page(draft: Draft, page: str, items: _Page, values: Sequence[bytes], record: DeletionRecord) -> int:
-    put = partial(draft.put, expires_at_ms=record.expires_at_ms, deletion_id=_id_of(page))
+    put = partial(draft.put, expires_at_ms=record.expires_at_ms, deletion_id=deletion_id_of(page))
     return put(page + "k", items) + put(page + "v", b"".join(values))
 
 
@@ -426,10 +435,6 @@ def _read_page(draft: Draft, page: str) -> tuple[_Page, Sequence[bytes]]:
         return [], []
     ends = accumulate(item.size_bytes for item in items)
     return items, [data[end - item.size_bytes : end] for item, end in zip(items, ends, strict=True)]
-
-
-def _id_of(page: str) -> Version:
-    return Version(page.removeprefix(PAGES)[:24])
 
 
 def _kept_bytes(key: str, media_type: str, size_bytes: int) -> int:

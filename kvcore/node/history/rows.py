@@ -11,6 +11,9 @@ After `RESERVED_PREFIX`, the name of a row is one of these::
 A value has a row of its own, and a name has only the *stem* of a key. So the largest key and value of a store still
 fit. A key reuses the rows of its values, so overwriting it leaves no tombstones. The base of a row's version is its
 age, and all rows of a deletion have the age of its id. Every row expires, so nothing outlasts a removed setting.
+
+Erasing and eviction rely on the order d < k < p. Both walk the rows by name, so they reach a deletion before its pages,
+and no undo finds only a part of it. The cursor of an erasure is one name for all three kinds.
 """
 
 from __future__ import annotations
@@ -38,8 +41,10 @@ __all__ = (
     "Draft",
     "VersionList",
     "VersionRecord",
+    "deletion_id_of",
     "list_name",
     "max_added_bytes",
+    "page_stamp_of",
     "record_versions",
     "row_bytes",
     "slot_name",
@@ -56,6 +61,9 @@ PAGES: Final = RESERVED_PREFIX + "p"
 
 MAX_NAME_BYTES: Final = 192
 _STEM_BYTES: Final = 128
+_DIGEST_BYTES: Final = 16
+_LIST_SUFFIX_LENGTH: Final = 2 * _DIGEST_BYTES + len(".")
+_STAMP_LENGTH: Final = len(ZERO)
 _ROW_BYTES: Final = 128
 """About what a store needs for a row, besides its name and value."""
 _RECORD_BYTES: Final = 128
@@ -126,12 +134,22 @@ def stem(key: str) -> str:
 
 def list_name(key: str) -> str:
     """Return the name of the row that lists the versions of a key."""
-    return f"{VERSIONS}{stem(key)}{blake2b(key.encode(), digest_size=16).hexdigest()}."
+    return f"{VERSIONS}{stem(key)}{blake2b(key.encode(), digest_size=_DIGEST_BYTES).hexdigest()}."
 
 
 def stem_of(name: str) -> str:
     """Return the stem in a `list_name`."""
-    return name[len(VERSIONS) : -33]
+    return name[len(VERSIONS) : -_LIST_SUFFIX_LENGTH]
+
+
+def deletion_id_of(page: str) -> Version:
+    """Return the `<id>` in the name of a page, or of one of its rows."""
+    return Version(page.removeprefix(PAGES)[:_STAMP_LENGTH])
+
+
+def page_stamp_of(page: str) -> str:
+    """Return the `<page>` in the name of a page, or of one of its rows."""
+    return page.removeprefix(PAGES)[_STAMP_LENGTH : 2 * _STAMP_LENGTH]
 
 
 def slot_name(name: str, slot: int) -> str:
