@@ -592,14 +592,14 @@ class Operations:
     ) -> Steps[Written]:
         """Write a version of a key again, as a new version. A value that had a TTL gets the same TTL, from now.
 
-        Reverting to a delete deletes the key. The other parameters are those of `put`.
+        Reverting to a delete deletes the key. The other parameters are those of `increment`.
 
         Raises:
             NotInHistoryError: the key never had this version, or it is no longer kept.
             ConditionFailedError: the key has another version than `if_match`.
         """
-        key, is_conditional = to_key(key), if_absent or if_match is not None
-        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=is_conditional)
+        key = to_key(key)
+        effective_key = _resolve_idempotency_key(idempotency_key, is_needed=True)  # it can push its version out
         headers = {"Content-Type": JSON, **_build_conditions(if_match, effective_key, if_absent=if_absent)}
         call = Call(
             method="POST",
@@ -607,7 +607,7 @@ class Operations:
             headers=build_headers(headers),
             body=encode_json(key, {"key": key, "version": to_str("version", version)}),
             is_write=True,
-            idempotent=not is_conditional or effective_key is not None,
+            idempotent=effective_key is not None,
             window=_build_window(effective_key),
             parse=_parse_written,
         )

@@ -20,8 +20,8 @@ from typing import TypeVar, cast
 
 from kvcore.backends import Capability, KeyRange, Queue, ScanPage, Store
 from kvcore.config.settings import Settings
-from kvcore.errors import KvcoreError, SettingsError, unwrap
-from kvcore.model import ZERO, Ack, Entry, Limits, Version
+from kvcore.errors import KvcoreError, NotInHistoryError, SettingsError, unwrap
+from kvcore.model import ZERO, Ack, Entry, Limits, Version, version_ms
 from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.cleanup import Cleanup
@@ -352,6 +352,35 @@ class KeyValueService:
             on_early_result=on_early_result and (lambda position, result: on_early_result(position, convert(result))),
         )
         return list(map(convert, results))
+
+    async def revert(
+        self,
+        key: str,
+        version: str,
+        *,
+        condition: Condition | None = None,
+        idempotency_key: bytes = b"",
+        caller: str = "",
+    ) -> WriteResult | KvcoreError:
+        """Write a version of a key again, with the same TTL from now. Return the result, or an error of `transact`.
+
+        The write can push that version out of the history. A retry with the same `idempotency_key` still gets the first
+        result. Otherwise a version that is not kept gets `NotInHistoryError`. Raises the other errors of `versions`.
+        """
+        write, refusal = Write(key), None
+        try:
+            entry = await self.versions.read(key, version)
+        except NotInHistoryError as error:
+            if not idempotency_key:
+                return error
+            refusal = NotInHistoryError(str(error))  # a traceback would form a cycle with the request
+        else:
+            ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
+            write = Write(key, entry.value, entry.media_type, ttl_s, condition)
+        description = "revert", key, version, condition and (condition.exists, condition.version)
+        request = TransactionRequest((write,), idempotency_key, caller, description=description, refusal=refusal)
+        (result,) = await self._transactions.run([request], is_batch=False)
+        return _to_write_result(result)
 
     async def delete_prefix(
         self,

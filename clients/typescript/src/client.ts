@@ -309,7 +309,7 @@ export class Client {
   async revert(key: string, version: string, options: Conditions & Idempotent & Abortable = {}): Promise<Written> {
     checkOptions(options, "ifMatch", "ifAbsent", "idempotencyKey", "signal");
     const members = { key: checkText("key", key), version: checkText("version", version) };
-    return this.#write(buildPost("/history/revert", members, parseWritten), options, isConditional(options));
+    return this.#write(buildPost("/history/revert", members, parseWritten), options, true);
   }
 
   /** Erase the earlier versions of keys, and their values in deletions. Return their number. It needs the scope admin. */

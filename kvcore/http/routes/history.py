@@ -81,7 +81,7 @@ class HistoryController(Controller):
         """Write a version of a key again.
 
         This is a new write, with a new version. A value that had a TTL gets the same TTL, from now. The token needs the
-        scopes `read` and `write`.
+        scopes `read` and `write`. An `Idempotency-Key` needs no condition here.
         """
         headers = parse_write_headers(request.scope["headers"])
         check_json_type(headers.content_type)
@@ -90,11 +90,15 @@ class HistoryController(Controller):
         set_request_key(request.scope, data.key)
         grant.check("read", data.key)
         grant.check("write", data.key)
-        entry = await service.versions.read(data.key, data.version)
-        ttl_s = entry.expires_at_ms and max(1, round((entry.expires_at_ms - version_ms(entry.version)) / 1000))
-        write = Write(data.key, entry.value, entry.media_type, ttl_s, headers.condition, headers.idempotency_key)
-        (result,) = await service.write([write], ack="stored", caller=grant.name)
-        return build_write_response(write, result)
+        result = await service.revert(
+            data.key,
+            data.version,
+            condition=headers.condition,
+            idempotency_key=headers.idempotency_key,
+            caller=grant.name,
+        )
+        # A retry may not know the value, so only the condition decides between 200 and 201.
+        return build_write_response(Write(data.key, b"", condition=headers.condition), result)
 
     @endpoint("GET", "/deletions", operation_id="listDeletions", access="token")
     async def list_deletions(

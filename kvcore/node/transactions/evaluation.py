@@ -165,7 +165,7 @@ class PendingTransaction:
         self.deadline_at = deadline_at
         self.traceparent = traceparent
         self.is_batch = is_batch
-        self.refusal: RequestError | None = None
+        self.refusal = request.refusal
         self.may_defer = True
         self.in_doubt = False
         self.write_keys: set[str] = set()

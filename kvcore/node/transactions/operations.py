@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError
+from kvcore.errors import ConditionFailedError, FailedCondition, KvcoreError, RequestError
 from kvcore.model import Entry
 from kvcore.node.requester import Requester
 from kvcore.node.writes.requests import Condition, Write
@@ -59,12 +59,18 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
     An `idempotency_key` belongs to its `caller` and its first request. That request gets its first result again, from
     any node. Another one gets `IdempotencyKeyReusedError`. `kvcore.idempotency` says for how long.
     `requester` is as in `Write`.
+
+    Two fields serve a request whose operations come from an earlier read, which may end differently in a retry.
+    `description` then identifies the request in place of its operations. `refusal` is the error of that read: unless
+    there is a saved result, it becomes the result, and no operation runs.
     """
 
     operations: Sequence[Operation]
     idempotency_key: bytes = b""
     caller: str = ""
     requester: Requester | None = None
+    description: tuple[object, ...] = ()
+    refusal: RequestError | None = None
 
 
 TransactionResult = list[Entry | None] | KvcoreError

@@ -26,6 +26,7 @@ from kvcore.errors import (
     IdempotencyKeyReusedError,
     KeyNotFoundError,
     KvcoreError,
+    NotInHistoryError,
     RefusedError,
     ResponseTooLargeError,
     TooMuchWorkError,
@@ -62,6 +63,7 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "response-size": ResponseTooLargeError,
     "work": TooMuchWorkError,
     "refused": RefusedError,
+    "history": NotInHistoryError,
 }
 """The errors that depend on what the store has, so that a retry could end differently. So does a failed condition."""
 
@@ -105,7 +107,7 @@ def key_digest(request: TransactionRequest) -> bytes:
 
 def request_fingerprint(request: TransactionRequest, *, is_batch: bool) -> bytes:
     """Return what tells a retry from another request with the same idempotency key. It is the same on every node."""
-    return _hash((is_batch, list(map(_describe, request.operations))))[:_FINGERPRINT_BYTES]
+    return _hash(request.description or (is_batch, list(map(_describe, request.operations))))[:_FINGERPRINT_BYTES]
 
 
 def _hash(parts: tuple[object, ...]) -> bytes:

@@ -71,6 +71,14 @@ def test_a_conditional_write_is_retried_under_one_idempotency_key(node: FakeNode
     assert keys[0] != keys[3]
 
 
+def test_a_revert_has_an_idempotency_key_without_a_condition(node: FakeNode, client: Any) -> None:
+    """The first attempt can push the version out of the history."""
+    node.respond_with(UNKNOWN[0], write_response())
+    client.revert("k", VERSION)
+    first, second = (request.headers["idempotency-key"] for request in node.requests)
+    assert first == second
+
+
 @pytest.mark.parametrize("failure", UNKNOWN, ids=repr)
 def test_a_condition_without_an_idempotency_key_is_not_retried(node: FakeNode, client: Any, failure: Any) -> None:
     """The first attempt could make the second one fail, so the caller learns that the outcome is unknown."""

@@ -6,8 +6,9 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import httpx
 import pytest
@@ -201,6 +202,23 @@ class TestVersions:
         unknown = await api.send("POST", "/history/revert", key="h/other", version=first.version)
         assert problem(unknown) == (404, "not-in-history")
 
+    @pytest.mark.parametrize("condition", [{"If-None-Match": "*"}, {}])
+    async def test_a_retry_of_a_revert_gets_the_first_response(self, condition: dict[str, str]) -> None:
+        """Also if the revert has pushed its version out. A 404 is saved too, so a late first attempt does nothing."""
+        async with open_api(history__versions="2") as api:
+            oldest = await api.put("h/k", value=b"old")
+            await api.service.write([Write("h/k")], caller="ada")
+            revert = partial(api.send, "POST", "/history/revert", key="h/k", version=oldest.version)
+            first, retry = [await revert(headers=condition | {"Idempotency-Key": "x"}) for _ in range(2)]
+            assert (retry.status_code, retry.text) == (201 if condition else 200, first.text)
+            assert await api.history("h/k") == [(b"old", "ada"), (None, "ada")]
+            other = await revert(version=first.json()["data"]["version"], headers=condition | {"Idempotency-Key": "x"})
+            assert problem(other)[1] == "idempotency-key-reused"
+            assert problem(await revert(headers={"Idempotency-Key": "y"})) == (404, "not-in-history")
+            with patch.object(api.service.versions, "read", return_value=Entry(oldest.version, b"late")):
+                assert problem(await revert(headers={"Idempotency-Key": "y"})) == (404, "not-in-history")
+            assert await api.values() == {"h/k": b"old"}
+
     async def test_other_keys_have_only_their_value(self, api: Api) -> None:
         """They get no rows."""
         await api.put("k", value=b"1")
@@ -291,8 +309,8 @@ class TestUndo:
     ) -> None:
         """They belong to the next one, which has deleted them."""
         queued = [Mutation("a", Entry(api.node.clock.stamp(), b"1"))]
-        with monkeypatch.context() as patch:
-            patch.setattr(CacheCoordinator, "list_accepted", Mock(side_effect=UnavailableError("the cache is down")))
+        with monkeypatch.context() as context:
+            context.setattr(CacheCoordinator, "list_accepted", Mock(side_effect=UnavailableError("the cache is down")))
             assert (await api.send("DELETE", "/keys", prefix="a")).status_code == 503
         deletion_id = await api.delete("a")
         await api.service.deletions.keep_fenced(queued, await api.store.apply(queued))

@@ -177,6 +177,7 @@ async def test_every_method_of_the_service_is_checked() -> None:
             "patch": service.patch([Patch("k", 1)], caller="ada"),
             "transact": service.transact([Write("other", b"1"), write], caller="ada"),
             "transact_many": service.transact_many([TransactionRequest([write], caller="ada")]),
+            "revert": service.revert("k", guard.opened["FakeStore"].entries["k"].version, caller="ada"),
             "delete_prefix": service.delete_prefix("", limit=10, caller="ada"),
             "restore": service.restore({"k": Entry(OLD, b"2")}, caller="ada"),
         }
