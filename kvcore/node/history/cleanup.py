@@ -73,6 +73,10 @@ class Cleanup:
         loop, erased = asyncio.get_running_loop(), 0
         deadline_at, position = loop.time() + _ERASE_S, RESERVED_PREFIX + (after or "")
         try:
+            async for rows in self._scan(KeyRange().with_prefix(DELETIONS).after(position), _ERASE_ROWS):
+                await self._deletions.note_erasure([row.key for row in rows], text, is_prefix=is_prefix)
+                if loop.time() > deadline_at:
+                    return erased, rows[-1].key.removeprefix(RESERVED_PREFIX)
             async for rows in self._scan(versions.after(position), _ERASE_ROWS):
                 names = [row.key for row in rows]
                 lists = {name.rstrip("0123456789") for name in names}
@@ -92,8 +96,8 @@ class Cleanup:
         name = DELETIONS + deletion_id_of(page)
         # The empty prefix needs no value, so it also erases what a lost encryption key has made unreadable.
         record = (await self._store.read([name])).read(name, DeletionRecord) if text else None
-        if record is None or (is_prefix and record.prefix.startswith(text)):
-            await self._store.commit(lambda draft: draft.remove(name), rows=[name])
+        if record is None or not record.keeps_values or (is_prefix and record.prefix.startswith(text)):
+            await self._deletions.note_erasure([name], text, is_prefix=is_prefix)  # it may have begun meanwhile
             return await self._deletions.forget(page)
         if not text.startswith(record.prefix):
             return 0

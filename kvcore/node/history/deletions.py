@@ -47,6 +47,7 @@ from kvcore.node.history.rows import (
     deletion_id_of,
     max_added_bytes,
     page_stamp_of,
+    stem,
 )
 from kvcore.node.memory import RESERVATION, acquire_room
 
@@ -62,6 +63,8 @@ _KEY_BYTES: Final = 80
 """What a page needs for a key, besides its name, media type and value."""
 _MEASURE_S: Final = 3.0
 """After this time, a deletion stops measuring and begins. It then finds out page by page whether it fits."""
+_MAX_ERASED: Final = 100
+"""After more erasures than this, workers add nothing to a deletion. This bounds its row."""
 _OPT_OUT: Final = "This request deleted nothing. To delete the keys for good, send it with undo=false"
 
 _Page = list[DeletedKey]
@@ -213,7 +216,7 @@ class Deletions:
         page = self._new_page(deletion_id)
 
         def decide(draft: Draft) -> None:
-            if (record := draft.read(DELETIONS + deletion_id, DeletionRecord)) is None:
+            if (record := draft.read(DELETIONS + deletion_id, DeletionRecord)) is None or not record.keeps_values:
                 return
             entries = []
             for write in writes:
@@ -222,7 +225,7 @@ class Deletions:
                     # No undo restores a key that was deleted first. And one may have just restored an older value.
                     if write.entry.value is None or current.is_live(draft.now_ms):
                         draft.writes.append(Mutation(write.key, write.entry))
-                    else:
+                    elif not (write.key + "\0").startswith(record.erased):
                         entries.append((write.key, write.entry))
             if entries:
                 self._keep(draft, record, page, entries)
@@ -344,6 +347,39 @@ class Deletions:
         return result
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
+
+    async def note_erasure(self, names: Sequence[str], text: str, *, is_prefix: bool) -> None:
+        """Keep workers from adding an erased key or prefix to these deletions, and end those that it covers.
+
+        Call this before `forget`. A worker locks the same row, so its page either exists by then or lacks the keys.
+        """
+        pattern = text if is_prefix else text + "\0"
+
+        def decide(draft: Draft, *, has_room: bool = True) -> None:
+            for name in names:
+                try:
+                    record = draft.read(name, DeletionRecord)
+                except UnreadableValueError:  # workers cannot read it either
+                    if not pattern:
+                        draft.remove(name)
+                    continue
+                if record is None or not record.keeps_values:
+                    continue
+                deletion_id = Version(name.removeprefix(DELETIONS))
+                if record.prefix.startswith(pattern):
+                    if record.is_fenced and has_room:  # without a row, a later deletion would get its queued writes
+                        note = DeletionRecord(record.prefix, "", record.expires_at_ms, True, keeps_values=False)
+                        _save(draft, deletion_id, note)
+                    else:
+                        draft.remove(name)
+                elif record.is_fenced and pattern.startswith(record.prefix) and not pattern.startswith(record.erased):
+                    record.erased = (*record.erased, stem(pattern)) if len(record.erased) < _MAX_ERASED else ("",)
+                    _save(draft, deletion_id, record)
+
+        try:
+            await self._store.commit(decide, values=names)
+        except DiskFullError:
+            await self._store.commit(partial(decide, has_room=False), values=names)
 
     async def forget(self, page: str, matches: Callable[[str], bool] | None = None) -> int:
         """Remove the keys that match from a page, and let the purge have their tombstones. Return their number.

@@ -103,6 +103,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
     """A deletion by prefix. Its id is a timestamp, which is also its fence if it `is_fenced`.
 
     One without `keeps_values` only tells workers that the writes below its fence are deleted for good.
+    `erased` has the beginnings of the keys that workers must not add any more. A whole key ends with NUL.
     """
 
     prefix: str
@@ -114,6 +115,7 @@ class DeletionRecord(msgspec.Struct, array_like=True):
     restored: int = 0
     size_bytes: int = 0
     is_complete: bool = False
+    erased: tuple[str, ...] = ()
 
 
 class DeletedKey(msgspec.Struct, array_like=True, gc=False):

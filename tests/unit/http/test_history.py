@@ -458,6 +458,28 @@ class TestLimits:
         assert await api.undo(deletion_id) == (2, 0, {})
         assert await api.values() == {"h/": b"other", "h/b": b"other"}
 
+    @pytest.mark.parametrize(
+        ("arguments", "left"),
+        [({"key": "a/1"}, ["a/10", "a/2"]), ({"prefix": "a/1"}, ["a/2"]), ({"prefix": "a"}, []), ({"prefix": ""}, [])],
+    )
+    @pytest.mark.parametrize("has_page", [False, True])
+    async def test_a_queued_write_does_not_bring_back_what_was_erased(
+        self, api: Api, arguments: dict[str, str], left: list[str], has_page: bool
+    ) -> None:
+        """Nor does a later deletion get it. The queued writes of other keys still join theirs."""
+        if has_page:
+            await api.put("a/1")
+        values = {"a/1": b"secret", "a/10": b"1", "a/2": b"1"}
+        queued = [Mutation(key, Entry(api.node.clock.stamp(), value)) for key, value in values.items()]
+        first = await api.delete("a/")
+        await api.pages("DELETE", "/admin/history", **arguments)
+        second = await api.delete("a/")
+        await api.service.deletions.keep_fenced(queued, await api.store.apply(queued))
+        assert b"secret" not in b"".join((await api.rows()).values())
+        for deletion_id in (first, second):
+            await api.send("POST", "/undo", id=deletion_id)
+        assert list(await api.values()) == left
+
     async def test_values_that_cannot_be_read_are_never_copied(self, api: Api) -> None:
         """As after the loss of an encryption key. They fail only their own requests, and can be erased."""
         await api.put("a", "b", "h/a")
