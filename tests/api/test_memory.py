@@ -287,8 +287,6 @@ def check_flood(node: NodeProcess, name: str, floods: list[Flood]) -> None:
     status.with_name("clear_refs").write_text("5")  # resets the peak
     with make_client(node) as client:
         page = client.get("/deletions").json()
-        while not page["data"]:  # past the empty deletions of a flood
-            page = client.get("/deletions", params={"cursor": page["cursor"]}).json()
     ids = DELETION_ID.encode(), page["data"][0]["id"].encode()
     payloads = [flood.encode(number).replace(*ids) * flood.repeat for number in range(8) for flood in floods]
     with ExitStack() as stack:

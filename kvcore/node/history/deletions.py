@@ -22,6 +22,7 @@ from typing import Final, Literal
 import msgspec
 
 from kvcore.backends import KeyMetadata, KeyRange, SavedResult, ScanPage
+from kvcore.backends.store import MAX_KEY_BYTES
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
 from kvcore.errors import (
     ClockSkewError,
@@ -200,17 +201,17 @@ class Deletions:
         start = min(mutation.version for mutation in newest.values())
         key_range = KeyRange(DELETIONS + start, DELETIONS + max(result.version for _, result in fenced) + "\x01")
         while newest:
-            found, after = await self._list(key_range, 100)
-            for deletion_id, record in found:
+            page = await self._store.scan(key_range, 100)
+            for deletion_id, record in await self._read([item.key for item in page.items]):
                 keys = [key for key, write in newest.items() if key.startswith(record.prefix)]
                 late = [newest.pop(key) for key in keys if record.is_fenced and newest[key].version < deletion_id]
                 while late and record.keeps_values:
                     count = self._count_fitting(_entry_bytes(write.key, write.entry) for write in late)
                     await self._keep_late(deletion_id, late[:count])
                     late = late[count:]
-            if after is None:
+            if page.after is None:
                 return
-            key_range = key_range.after(after)
+            key_range = key_range.after(page.after)
 
     async def _keep_late(self, deletion_id: Version, writes: Sequence[Mutation]) -> None:
         page = self._new_page(deletion_id)
@@ -279,19 +280,20 @@ class Deletions:
 
     async def list(self, before: str | None, limit: int) -> tuple[Sequence[tuple[Version, DeletionRecord]], str | None]:
         """Return a page of the deletions that keep keys, newest first, and the `before` of the next page."""
-        key_range = KeyRange(reverse=True).with_prefix(DELETIONS).after(before and DELETIONS + before)
-        found, after = await self._list(key_range, limit)
-        return [pair for pair in found if pair[1].keys], after and after.removeprefix(DELETIONS)
+        # Each `clear` of a cache can leave a row in `DELETIONS`. Only a deletion that keeps keys has pages.
+        key_range = KeyRange(reverse=True).with_prefix(PAGES).after(before and PAGES + before)
+        page = await self._store.scan(key_range, 1000)
+        names = [item.key for item in page.items] + ([page.after] if page.after else [])
+        ids = sorted(set(map(deletion_id_of, names)), reverse=True)
+        has_more, ids = page.after is not None or len(ids) > limit, ids[:limit]
+        await _hold(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
+        found = await self._read([DELETIONS + deletion_id for deletion_id in ids])
+        return [pair for pair in found if pair[1].keys], ids[-1] if has_more else None
 
-    async def _list(
-        self, key_range: KeyRange, limit: int
-    ) -> tuple[Sequence[tuple[Version, DeletionRecord]], str | None]:
-        page = await self._store.scan(key_range, limit)
-        names = [item.key for item in page.items]
-        await _hold(2 * sum(item.size_bytes for item in page.items))
+    async def _read(self, names: Sequence[str]) -> Sequence[tuple[Version, DeletionRecord]]:
         draft = await self._store.read(names) if names else None
         found = [(Version(name.removeprefix(DELETIONS)), draft and draft.read(name, DeletionRecord)) for name in names]
-        return [(deletion_id, record) for deletion_id, record in found if record], page.after
+        return [(deletion_id, record) for deletion_id, record in found if record]
 
     async def get(self, deletion_id: str) -> DeletionRecord:
         """Return a deletion. Raise `NotInHistoryError` if it is not kept."""

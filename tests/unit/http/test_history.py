@@ -324,6 +324,20 @@ class TestUndo:
         assert (await api.values(), await api.deletions()) == ({}, [])
         assert b"secret" not in b"".join((await api.rows()).values())
 
+    async def test_deletions_without_keys_do_not_lengthen_the_list(self, api: Api) -> None:
+        """A cache may be cleared every second. A deletion with many pages appears once."""
+        await api.put("a", "b", *(f"many/{number}" for number in range(501)))
+        ids = [await api.delete("a")]
+        page = await api.service.delete_prefix("many/", limit=1)
+        while page.after:
+            page = await api.service.delete_prefix("many/", after=page.after, limit=1)
+        ids += [page.deletion_id, await api.delete("b")]
+        for undo in ("true", "false") * 2:
+            await api.delete("cache/", undo=undo)
+        for limit, expected in ((1, [[ids[2]], [ids[1]], [ids[0]]]), (3, [[ids[2], ids[1]], [ids[0]]])):
+            pages = await api.pages("GET", "/deletions", limit=limit)
+            assert [[item["id"] for item in items] for items in pages] == expected
+
     async def test_tokens_need_the_rights_to_the_key_or_prefix(self, api: Api) -> None:
         """Nobody can add to the deletion of another token, and only readers learn the names of keys."""
         version = (await api.put("h/a", "shop/a", "shop/b")).version
