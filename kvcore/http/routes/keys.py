@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Sequence
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -42,6 +43,8 @@ __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
 """By this much, the values of a page may be larger than the scan has found them."""
+_MEASURED_KEYS: Final = 1000
+"""A deletion first reads its whole prefix, in pages of this size."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
@@ -102,6 +105,7 @@ class KeysController(Controller):
             caller=grant.name,
             undo=query.undo,
             idempotency_key=headers.idempotency_key,
+            take_turn=partial(throttle.wait_for_keys, _MEASURED_KEYS),
         )
         cursor = page.after and _build_deletion_cursor(query.prefix, page.after)
         return DeletedPage(DeletedCount(len(page.keys), page.deletion_id), cursor)

@@ -100,11 +100,12 @@ class Deletions:
 
     # --- deleting -----------------------------------------------------------------------------------------------------
 
-    async def check_size(self, key_range: KeyRange) -> None:
-        """Raise `HistoryFullError` if the keys in a range will not fit."""
+    async def check_size(self, key_range: KeyRange, before_page: Callable[[], Awaitable[None]]) -> None:
+        """Raise `HistoryFullError` if the keys in a range will not fit. `before_page` lets other requests run."""
         loop, size_bytes = asyncio.get_running_loop(), 0
         deadline_at = loop.time() + _MEASURE_S
         while loop.time() < deadline_at:
+            await before_page()
             page = await self._store.scan(key_range, 1000)
             size_bytes += sum(_kept_bytes(item.key, item.media_type, item.size_bytes) for item in page.items)
             size_bytes += self._versions_bytes({item.key: item.size_bytes for item in page.items})
@@ -112,7 +113,6 @@ class Deletions:
             if page.after is None:
                 return
             key_range = key_range.after(page.after)
-            await asyncio.sleep(0)  # an embedded store never yields to other requests
 
     async def begin(
         self, new_id: Version, prefix: str, author: str, idempotency_key: bytes, *, is_fenced: bool

@@ -37,6 +37,7 @@ _ITEM_BYTES: Final = 512
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
+_TakeTurn = Callable[[], Awaitable[None]]
 
 
 class DeletionPosition(NamedTuple):
@@ -101,6 +102,7 @@ class PrefixOperations:
         undo: bool,
         idempotency_key: bytes,
         write: _WriteKeys,
+        take_turn: _TakeTurn,
     ) -> DeletedKeys:
         """Delete a page of keys. See `KeyValueService.delete_prefix`. `write` deletes those that are not kept."""
         self._check_prefix(prefix)
@@ -113,7 +115,9 @@ class PrefixOperations:
         deletion_id = after.deletion_id if after and undo else None
         keeps_values = undo and self._deletions.are_kept
         if after is None or (keeps_values and deletion_id is None):
-            deletion_id = await self._begin(prefix, after, caller, idempotency_key, keeps_values=keeps_values)
+            deletion_id = await self._begin(
+                prefix, after, caller, idempotency_key, take_turn, keeps_values=keeps_values
+            )
         try:
             page = await self._scan_for_deletion(key_range, limit)
             if deletion_id is None:
@@ -144,16 +148,28 @@ class PrefixOperations:
         )
 
     async def _begin(
-        self, prefix: str, after: DeletionPosition | None, caller: str, idempotency_key: bytes, *, keeps_values: bool
+        self,
+        prefix: str,
+        after: DeletionPosition | None,
+        caller: str,
+        idempotency_key: bytes,
+        take_turn: _TakeTurn,
+        *,
+        keeps_values: bool,
     ) -> Version | None:
         """Prepare the first page of a deletion, or the first that keeps its values. Return the id if it does."""
+
+        async def before_page() -> None:
+            await take_turn()
+            _check_requester()
+
         if keeps_values:
-            await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix).after(after and after.key))
+            await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix).after(after and after.key), before_page)
         version, is_fenced = self._clock.stamp(), self._backlog.has_queue and after is None
         if is_fenced:
             await self._store_accepted(prefix, version)
         if after is None:
-            await self._check_keys(prefix, caller)  # before the fence, which drops queued writes
+            await self._check_keys(prefix, caller, before_page)  # before the fence, which drops queued writes
         # The row comes last. That of a request which fails before its fence would get the next one's queued writes.
         if keeps_values:
             version = await self._deletions.begin(version, prefix, caller, idempotency_key, is_fenced=is_fenced)
@@ -202,12 +218,13 @@ class PrefixOperations:
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
         return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)
 
-    async def _check_keys(self, prefix: str, caller: str) -> None:
+    async def _check_keys(self, prefix: str, caller: str, before_page: _TakeTurn) -> None:
         """Raise RefusedError if a plugin refuses to delete one of the first keys, so that nothing is deleted."""
         if self._checks is None:
             return
         after = None
         for _ in range(_CHECKED_PAGES):
+            await before_page()
             with read_only_call():
                 page = await self._guarded_scan(KeyRange().with_prefix(prefix).after(after), _CHECKED_PAGE_KEYS)
             await self._checks.check_all(ProposedWrite(metadata.key, caller=caller) for metadata in page.items)
@@ -226,8 +243,13 @@ class PrefixOperations:
     async def _fence(self, prefix: str, version: Version) -> None:
         """Fence off the accepted writes that the cache lost. The fence of a deletion that can be undone is its id."""
         fences = require(self._store.backend, Capability.FENCES)
-        requester = get_requester()
-        poll_requesters([requester])  # a late fence would stop the writes that the client has queued since it left
-        if requester.is_gone:
-            raise abandoned_error()
+        _check_requester()  # a late fence would stop the writes that the client has queued since it left
         await self._store.guarded_slow("fence", _PREFIX_TIMEOUT_S, fences.fence)(prefix, version)
+
+
+def _check_requester() -> None:
+    """Raise `UnavailableError` if the client has left."""
+    requester = get_requester()
+    poll_requesters([requester])
+    if requester.is_gone:
+        raise abandoned_error()

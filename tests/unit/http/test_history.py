@@ -15,11 +15,13 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.auth.tokens import hash_token
-from kvcore.backends import KeyRange
+from kvcore.backends import KeyRange, ScanPage
 from kvcore.errors import DiskFullError, SettingsError, UnavailableError
+from kvcore.http.large_bodies import Throttle
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.history.rows import row_bytes
+from kvcore.node.requester import REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import PRESENT, Patch, Write
 from kvcore_store_memory.store import MemoryStore
@@ -420,6 +422,25 @@ class TestLimits:
             assert problem(await api.send("DELETE", "/keys", prefix="", cursor=first["cursor"]))[1] == "history-full"
             assert await api.undo(first["data"]["deletion_id"]) == (2, 0, {})
             assert list(await api.values()) == ["a", "b", "c"]
+
+    async def test_measuring_takes_turns_and_ends_when_the_client_leaves(self, api: Api) -> None:
+        """A small `limit` does not make it cheaper."""
+        await api.store.apply([Mutation(f"k{number}", Entry(api.node.clock.stamp(), b"1")) for number in range(2001)])
+        with patch.object(Throttle, "wait_for_keys") as wait:
+            (await api.send("DELETE", "/keys", prefix="k", limit=1)).raise_for_status()
+        assert [call.args for call in wait.await_args_list] == [(1,), (1000,), (1000,), (1000,)]
+        requester, scan, scans = Requester(), api.store.scan, list[KeyRange]()
+
+        async def scan_and_leave(key_range: KeyRange, limit: int) -> ScanPage:
+            if key_range.end == "l":  # not a sweep
+                scans.append(key_range)
+                requester.is_gone = True
+            return await scan(key_range, limit)
+
+        REQUESTER.set(lambda: requester)
+        with patch.object(api.store, "scan", scan_and_leave), pytest.raises(UnavailableError) as raised:
+            await api.service.delete_prefix("k", limit=1)
+        assert (len(scans), raised.value.outcome) == (1, "not-applied")
 
     @pytest.mark.parametrize("value_bytes", [1, 5000])
     async def test_the_largest_deletion_is_not_evicted_by_its_own_versions(self, value_bytes: int) -> None:
