@@ -69,6 +69,8 @@ _MAX_ERASED: Final = 100
 _OPT_OUT: Final = "This request deleted nothing. To delete the keys for good, send it with undo=false"
 
 _Page = list[DeletedKey]
+_Refusals = Mapping[str, RequestError | None]
+_Check = Callable[[Mapping[str, Entry]], Awaitable[_Refusals]]
 _SkipReason = Literal["changed", "expired", "refused"]
 
 
@@ -307,11 +309,12 @@ class Deletions:
         author: str,
         is_dry_run: bool,
         catch_up: Callable[[Sequence[str]], Awaitable[None]],
-        check: Callable[[str, Entry], None],
+        check: _Check,
     ) -> UndoResult:
         """Restore the next page of a deletion. See `KeyValueService.undo`.
 
-        `catch_up` stores the accepted writes of keys. `check` raises `RequestError` to refuse a write.
+        `catch_up` stores the accepted writes of keys. `check` returns the refusal of each write, or None. Plugins can
+        be slow, so it runs before the commit takes its locks.
         """
         key_range = KeyRange().with_prefix(PAGES + deletion_id).after(after and f"{PAGES}{deletion_id}{after}v")
         listed = await self._store.scan(key_range, 3)  # a page has two rows; a third shows that it is not the last
@@ -322,7 +325,7 @@ class Deletions:
         page = listed.items[0].key[:-1]
         next_after = page_stamp_of(page) if listed.after or len(listed.items) > 2 else None
         await _hold(3 * sum(item.size_bytes for item in listed.items if item.key.startswith(page)))
-        keys = [item.key for item in (await self._store.read([page + "k"])).read(page + "k", _Page) or ()]
+        keys, refusals = await self._check_page(page, check)
         await catch_up(keys)
 
         def decide(draft: Draft) -> UndoResult:
@@ -331,7 +334,7 @@ class Deletions:
             for item, value in zip(items, values, strict=True):
                 if item.is_restored:
                     result.already_restored += 1
-                elif obstacle := _restore(draft, Version(deletion_id), item, value, check):
+                elif obstacle := _restore(draft, Version(deletion_id), item, value, refusals):
                     result.skipped.append((item.key, *obstacle))
                 else:
                     item.is_restored = True
@@ -347,6 +350,18 @@ class Deletions:
         )
         self._store.metrics.restored.inc(0 if is_dry_run else result.restored)
         return result
+
+    async def _check_page(self, page: str, check: _Check) -> tuple[Sequence[str], _Refusals]:
+        """Return the keys of a page, and the result of `check` for those that have not expired or been restored."""
+        draft = await self._store.read([page + "k", page + "v"])
+        items, values = _read_page(draft, page)
+        entries = {
+            item.key: entry
+            for item, value in zip(items, values, strict=True)
+            if (entry := Entry(item.tombstone, value, item.media_type, item.expires_at_ms)).is_live(draft.now_ms)
+            and not item.is_restored
+        }
+        return [item.key for item in items], await check(entries)
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
@@ -428,7 +443,7 @@ def _keep_others(draft: Draft, record: DeletionRecord, page: str, gone: Containe
 
 
 def _restore(
-    draft: Draft, deletion_id: Version, item: DeletedKey, value: bytes, check: Callable[[str, Entry], None]
+    draft: Draft, deletion_id: Version, item: DeletedKey, value: bytes, refusals: _Refusals
 ) -> tuple[_SkipReason, str] | None:
     """Add the write that restores a key, or return why there is none."""
     current = draft.snapshot.entries.get(item.key)
@@ -439,12 +454,10 @@ def _restore(
     replaced = max(current.version, fence if fence > deletion_id else ZERO)
     version = successor(replaced, draft.stamp(above=replaced))
     entry = Entry(version, value, item.media_type, item.expires_at_ms)
-    if not entry.is_live(draft.now_ms):
+    if item.key not in refusals or not entry.is_live(draft.now_ms):
         return "expired", ""
-    try:
-        check(item.key, entry)
-    except RequestError as error:
-        return "refused", str(error)
+    if refusal := refusals[item.key]:
+        return "refused", str(refusal)
     draft.writes.append(Mutation(item.key, entry))
     return None
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from sys import getsizeof
 from typing import Final, NamedTuple
 
 from kvcore.backends import Capability, KeyRange, ScanPage, Store, require
-from kvcore.errors import KvcoreError, UnavailableError, read_only_call, unwrap
+from kvcore.errors import KvcoreError, RequestError, UnavailableError, read_only_call, unwrap
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
@@ -135,13 +135,21 @@ class PrefixOperations:
 
     async def undo(self, deletion_id: str, *, after: str | None, dry_run: bool, caller: str) -> UndoResult:
         """Restore a page of a deletion. See `KeyValueService.undo`."""
-        validator, checks, now_ms = EntryValidator(self._validator.limits), self._checks, self._clock.now_ms()
+        now_ms = self._clock.now_ms()
 
-        def check(key: str, entry: Entry) -> None:
-            validator.check_key(key)
-            validator.check_value(entry.value or b"")
-            if checks and (refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, caller, now_ms))):
-                raise refusal
+        async def check(entries: Mapping[str, Entry]) -> dict[str, RequestError | None]:
+            refusals: dict[str, RequestError | None] = dict.fromkeys(entries)
+            for key, entry in entries.items():
+                try:
+                    self._validator.check_key(key)
+                    self._validator.check_value(entry.value or b"")
+                except RequestError as error:
+                    refusals[key] = error
+            if self._checks is not None:
+                keys = [key for key in entries if refusals[key] is None]
+                writes = (ProposedWrite.from_entry(key, entries[key], caller, now_ms) for key in keys)
+                refusals.update(zip(keys, await self._checks.find_refusals(writes), strict=True))
+            return refusals
 
         return await self._deletions.undo(
             deletion_id, after=after, author=caller, is_dry_run=dry_run, catch_up=self._backlog.store_keys, check=check

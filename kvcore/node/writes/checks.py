@@ -1,7 +1,7 @@
 """The checks of plugins (`kvcore_check_write`). Every write passes them before anything is queued or stored.
 
 A write enters in one of three places, which call them: `WritePath.write`, `WritePath.restore` and the evaluation of a
-transaction. A deletion by prefix and a replay of dead letters also call them first.
+transaction. A deletion by prefix, an undo and a replay of dead letters call them before they take locks.
 """
 
 from __future__ import annotations

@@ -202,6 +202,24 @@ async def test_an_undo_skips_the_keys_that_are_refused() -> None:
         assert (await node.service.undo(deletion_id)).restored == 1
 
 
+async def test_an_undo_holds_no_locks_while_plugins_check_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A page has up to 1,000 keys. With the time limit of a transaction, it might never be restored."""
+    async with open_guarded(lambda write: None) as (node, _, guard):
+        deletion_id = (await node.service.delete_prefix("", limit=10)).deletion_id or ""
+        history, checks_in_commits = node.service.deletions._store, list[int]()
+        transact = history._transact
+
+        async def count_checks(*arguments: Any) -> None:
+            before = len(guard.seen)
+            await transact(*arguments)
+            checks_in_commits.append(len(guard.seen) - before)
+
+        monkeypatch.setattr(history, "_transact", count_checks)
+        guard.seen.clear()
+        assert (await node.service.undo(deletion_id)).restored == 1
+        assert (len(guard.seen), set(checks_in_commits)) == (1, {0})
+
+
 @pytest.mark.parametrize("refused", ["the prefix", "a key on a later page", "a queued key"])
 async def test_a_refused_deletion_by_prefix_deletes_nothing_and_sets_no_fence(refused: str) -> None:
     """A fence would drop the queued writes that the cache has lost."""
