@@ -109,6 +109,7 @@ class DeletionPage(msgspec.Struct, frozen=True):
 
     items: Sequence[Deletion] = field(name="data")
     cursor: str | None
+    enabled: Annotated[bool, Meta(description="Whether this node keeps new deletions: see `history.undo_s`.")] = True
 
 
 class UndoRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -150,3 +150,14 @@ def test_a_folder_that_does_not_fit_is_deleted_only_without_undo(console: Consol
     console.confirm("Delete")
     expect(console.result).to_have_text("Deleted 40 keys.")
     expect(console.button("Undo")).to_have_count(0)
+
+
+def test_the_question_warns_if_the_node_keeps_no_deletions(console: Console, client: Client, key: str) -> None:
+    """That is the response of a node with `history.undo_s = 0`."""
+    client.put(f"{key}/a/1", 1)
+    page: dict[str, object] = {"data": [], "cursor": None, "enabled": False}
+    console.page.route("**/deletions?*", lambda route: route.fulfill(json=page))
+    console.open(f"keys?prefix={key}/")
+    console.check("a/")
+    console.press("Delete selected")
+    expect(console.dialog("Delete")).to_contain_text("That is 1 key. You cannot undo this.")

@@ -113,7 +113,7 @@ class HistoryController(Controller):
         before = None if query.cursor is None else decode_cursor("", query.cursor)
         found, before = await service.deletions.list(before, query.limit)
         items = [_build_deletion(*pair) for pair in found if pair[1].prefix.startswith(grant.prefixes)]
-        return wire.DeletionPage(items, before and encode_cursor("", before))
+        return wire.DeletionPage(items, before and encode_cursor("", before), service.deletions.are_kept)
 
     @endpoint("GET", "/deletions/{id:path}", operation_id="getDeletion", access="token")
     async def get_deletion(

@@ -326,6 +326,12 @@ class TestUndo:
         assert (await api.values(), await api.deletions()) == ({}, [])
         assert b"secret" not in b"".join((await api.rows()).values())
 
+    @pytest.mark.parametrize("undo_s", [0, 1])
+    async def test_the_list_says_whether_deletions_are_kept(self, undo_s: int) -> None:
+        """The console warns before a deletion if they are not."""
+        async with open_api(history__undo_s=str(undo_s)) as api:
+            assert (await api.send("GET", "/deletions", "reader")).json()["enabled"] is bool(undo_s)
+
     async def test_deletions_without_keys_do_not_lengthen_the_list(self, api: Api) -> None:
         """A cache may be cleared every second. A deletion with many pages appears once."""
         await api.put("a", "b", *(f"many/{number}" for number in range(501)))

@@ -6,7 +6,7 @@ import { Problem } from "./api.js";
 import { confirmAction } from "./confirm.js";
 import { closeIfDeleted } from "./editor.js";
 import { button, byId, element } from "./elements.js";
-import { deleteEntry, deletePrefix } from "./entries.js";
+import { deleteEntry, deletePrefix, keepsDeletions } from "./entries.js";
 import { countKeys, findKey } from "./folders.js";
 import { formatCount, formatKey } from "./format.js";
 import { clearNotices, formatProblem, showError, showResult } from "./notices.js";
@@ -36,8 +36,12 @@ export async function deleteChecked(canUndo = true) {
   if (isBusy || targets.length === 0) return;
   isBusy = true;
   try {
-    const { names, total } = await describe(targets);
-    const question = [formatQuestion(targets), total, canUndo ? "" : "You cannot undo this."].join(" ").trim();
+    const hasFolders = targets.some(({ version }) => version === null);
+    const [{ names, total }, isKept] = await Promise.all([
+      describe(targets),
+      canUndo && (!hasFolders || keepsDeletions()),
+    ]);
+    const question = [formatQuestion(targets), total, isKept ? "" : "You cannot undo this."].join(" ").trim();
     if (!(await confirmAction("Delete", question, { names }))) return;
     clearNotices();
     await deleteAll(targets, canUndo);

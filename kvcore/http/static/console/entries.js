@@ -126,6 +126,12 @@ export async function* deletePrefix(prefix, canUndo) {
   }
 }
 
+/** Return false if the node says that it keeps no deletions by prefix. */
+export async function keepsDeletions() {
+  const page = await requestJson("/deletions?limit=1", { isBackground: true, timeoutMs: 3000 }).catch(() => null);
+  return page?.enabled !== false;
+}
+
 /**
  * Restore the keys of a deletion, and yield what each request has done.
  *
