@@ -129,9 +129,8 @@ def revert(
     """
     if if_match is not None and if_none_match:
         raise typer.BadParameter("it cannot be used with --if-none-match", param_hint="--if-match")
-    effective_key, unknown_outcome_hint = resolve_idempotency_key(
-        idempotency_key, is_needed=if_match is not None or if_none_match
-    )
+    # A revert can push its own version out of the history, so a plain retry could fail.
+    effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
         result = client.revert(
             key, version, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False

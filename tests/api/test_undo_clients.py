@@ -191,6 +191,17 @@ def test_versions_are_listed_read_reverted_and_erased(kvctl: Kvctl, client: Clie
     assert kvctl("revert", key, first).exit_code == 3
 
 
+@pytest.mark.slow
+def test_a_revert_to_the_oldest_version_survives_a_lost_response(
+    kvctl: Kvctl, client: Client, key: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first attempt pushes that version out of the history."""
+    key = f"config/{key}"
+    versions = [client.put(key, number).version for number in range(10)]
+    fail_once(monkeypatch, "/history/revert", UnavailableError("the connection was lost"))
+    assert (kvctl("revert", key, versions[0]).exit_code, read(client, key)) == (0, {"": 0})
+
+
 def test_du_adds_up_folders(kvctl: Kvctl, client: Client) -> None:
     """Folders end with / or :, and the largest comes first."""
     client.put_many({"du/a/1": bytes(1), "du/a/b/2": bytes(2), "du/b:1": bytes(2000), "du/c": bytes(4)})
