@@ -36,6 +36,7 @@ _NO_DELIMITER: Final = (("\x01", "/"), ("0", ":"), (";", None))
 """The ranges of all other characters."""
 _COUNT_S: Final = 3.0
 _EXAMPLES: Final = 5
+_KEEPS_NOTHING: Final = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this"
 
 
 def du(
@@ -122,6 +123,12 @@ def delete_prefix(
         raise
     result = _recount(client, result)
     announce(result)
+    _show_deleted(result, prefix, undo=undo, as_json=as_json)
+
+
+def _show_deleted(result: DeletedCount, prefix: str, *, undo: bool, as_json: bool) -> None:
+    if undo and result.deleted and not result.deletion_id:
+        print_message(_KEEPS_NOTHING)
     show(result, f"deleted {result.deleted}", as_json=as_json)
     if not result.deleted:
         hint_at_pattern(prefix)
@@ -146,6 +153,10 @@ def _build_question(client: Client, url: str, prefix: str, *, undo: bool) -> str
         lines.append(warning)
     if not undo:
         lines.append("You cannot undo this.")
+    else:
+        with suppress(ForbiddenError, RequestError):
+            if not client.keeps_deletions():
+                lines.append(_KEEPS_NOTHING)
     return "\n".join([*lines, f"Delete {f'all keys that begin with {prefix!r}' if prefix else 'ALL keys'} at {url}?"])
 
 

@@ -514,6 +514,11 @@ class Operations:
                 break
         return found[:limit]
 
+    def keeps_deletions(self) -> Steps[bool]:
+        """Return False if the node keeps no deletions by prefix, because of `history.undo_s` or its store."""
+        call = Call(method="GET", target="/deletions?limit=1", parse=json_parser(DeletionPage))
+        return (yield from self._retrier.run(call)).enabled
+
     def deletion(self, deletion_id: str) -> Steps[Deletion]:
         """Return a deletion by prefix.
 

@@ -245,13 +245,15 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     """A person can say no; a script gives --yes."""
     node.respond_with(data_response({"deleted": 2}, cursor="c"), data_response({"deleted": 1}, cursor=None))
     result = kvctl("delete", "--prefix", "a/", "--yes")
-    assert (result.stdout, result.stderr) == ("deleted 3\n", "")
+    warning = "warning: the node keeps no deletions (history.undo_s), so you cannot undo this\n"
+    assert (result.stdout, result.stderr) == ("deleted 3\n", f"kvctl: {warning}")  # the responses have no id
     monkeypatch.setattr(_arguments, "_has_terminal", lambda: True)
-    node.respond_with(page("a/1"))
+    node.respond_with(page("a/1"), data_response([], cursor=None, enabled=False))
     refused = kvctl("delete", "--prefix", "a/", stdin=b"n\n")
-    assert (refused.exit_code, [request.method for request in node.requests[2:]]) == (1, ["GET"])
-    assert "'a/'" in refused.stderr
-    node.respond_with(problem(403, "forbidden"), data_response({"deleted": 1}, cursor=None))  # it may only write
+    assert (refused.exit_code, [request.method for request in node.requests[2:]]) == (1, ["GET", "GET"])
+    assert f"{warning}Delete all keys that begin with 'a/'" in refused.stderr
+    forbidden = problem(403, "forbidden")  # it may only write
+    node.respond_with(forbidden, forbidden, data_response({"deleted": 1}, cursor=None))
     result = kvctl("delete", "--prefix", "", "--json", stdin=b"y\n")
     assert result.stdout.endswith('{"deleted":1,"deletion_id":null}\n')
 
