@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -54,7 +55,7 @@ def undo(
     """List the recent deletions by prefix, or undo one.
 
     The keys come back with their media types and expiry times. Keys that were written since, or have expired, are
-    skipped and printed. If the command is interrupted, run it again.
+    skipped and printed. If the command is interrupted, undo the same id again.
 
     The exit code is 3 if the deletion is no longer kept, and 1 if the node refuses to write a key.
 
@@ -67,9 +68,10 @@ def undo(
         raise typer.BadParameter("give either ID or --last", param_hint="ID")
     if deletion_id is None and not last and (dry_run or yes):
         raise typer.BadParameter("say which deletion to undo: give ID or --last", param_hint="ID")
-    with open_client(url, token_file, unknown_outcome_hint="run the command again to restore the rest") as client:
+    # Not "run the command again": by then, --last can be another deletion.
+    with open_client(url, token_file, unknown_outcome_hint="undo the same id again to restore the rest") as client:
         if deletion_id is None and not last:
-            deletions = client.deletions()
+            deletions = client.deletions(limit=sys.maxsize)
             show(deletions, _format_deletions(deletions), as_json=as_json)
             return
         deletion = _find_last(client) if deletion_id is None else client.deletion(deletion_id)
@@ -176,7 +178,7 @@ def _find_last(client: Client) -> Deletion:
 
 def _describe_deletion(deletion: Deletion) -> str:
     keys = f"{deletion.keys:,} {'key' if deletion.keys == 1 else 'keys'} with the prefix {deletion.prefix!r}"
-    text = f"{escape_line(deletion.author)} deleted {keys} at {_format_time(deletion.time)}"
+    text = f"deletion {deletion.id}: {escape_line(deletion.author)} deleted {keys} at {_format_time(deletion.time)}"
     return f"{text} ({state})" if (state := _format_state(deletion)) else text
 
 

@@ -125,7 +125,8 @@ def test_a_deletion_is_confirmed_and_undone(kvctl: Kvctl, client: Client) -> Non
     assert (f"kvctl undo {deletion_id}" in deleted.stderr, "'shopping/'" in deleted.stderr) == (True, True)
     assert kvctl("undo").stdout.splitlines()[1].split()[::2] == [deletion_id, "anybody", "'shop'"]
     client.put("shop/c", "new")
-    assert kvctl("undo", "--last", stdin=b"n\n").exit_code == 1
+    declined = kvctl("undo", "--last", stdin=b"n\n")
+    assert (declined.exit_code, deletion_id in declined.stderr) == (1, True)
     assert kvctl("undo", "--last", "--dry-run").stdout.endswith("would restore 3, would skip 1\n")
     assert read(client, "shop") == {"/c": "new"}
     assert kvctl("undo", "--last", stdin=b"y\n").stdout.count("skipped shop/c") == 1

@@ -258,6 +258,16 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     assert result.stdout.endswith('{"deleted":1,"deletion_id":null}\n')
 
 
+def test_undo_lists_all_deletions(node: FakeNode) -> None:
+    """They can fill several pages. An author or a prefix cannot control the terminal, or add a line."""
+    text, time = "a\x1b[2J\n", "2025-11-24T03:40:23Z"
+    deletion = {"id": VERSION, "prefix": text, "author": text, "time": time, "expires_at": time}
+    full_page = [deletion | {"keys": 1, "restored": 0, "size": 1, "complete": True}] * 100
+    node.respond_with(data_response(full_page, cursor="c"), data_response(full_page[:1], cursor=None))
+    output = kvctl("undo").stdout
+    assert (output.count("\n"), "\x1b" in output) == (102, False)
+
+
 def page(*keys: str, cursor: str | None = None) -> httpx.Response:
     """Return a page of a listing."""
     return data_response([KEY_METADATA | {"key": key} for key in keys], cursor=cursor)
