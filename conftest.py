@@ -6,9 +6,13 @@ import gc
 import os
 import signal
 import sysconfig
+from collections.abc import Iterator
+from functools import lru_cache
+from typing import Any
 
 import hypothesis
 import pytest
+import typer.main
 
 from kvcore import secret
 
@@ -34,6 +38,7 @@ def pytest_configure() -> None:
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the garbage collector from scanning all modules and collected tests again and again."""
     gc.freeze()
+    gc.set_threshold(10_000)  # every application that a test builds stays in Litestar's caches
     # Hypothesis asks the collector who holds its own generator. From Python 3.14 on, that is a frozen dict, which the
     # collector does not report.
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
@@ -49,6 +54,21 @@ def pytest_keyboard_interrupt() -> None:
 def anyio_backend() -> tuple[str, dict[str, object]]:
     """Run asynchronous tests on asyncio with uvloop, as a node does."""
     return "asyncio", {"use_uvloop": True}
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _build_commands_once() -> Iterator[None]:
+    """Keep Typer's test runner from building all commands for each call, which takes longer than most tests."""
+    build = lru_cache(maxsize=8)(typer.main.get_command)
+
+    def get_command(app: typer.Typer) -> Any:
+        command = build(app)
+        vars(command).pop("_plugin_commands", None)  # each test can have other plugins
+        return command
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("typer.testing._get_command", get_command)
+        yield
 
 
 @pytest.fixture(autouse=True)
