@@ -13,7 +13,7 @@ class Kvcore(griffe.Extension):
     def on_attribute(self, *, attr: griffe.Attribute, **_: object) -> None:
         """Show `get = sync_method(Operations.get)` as a method, with the signature and docstring of its operation."""
         call = attr.value
-        if not isinstance(call, griffe.ExprCall) or call.canonical_name not in ("sync_method", "async_method"):
+        if not isinstance(call, griffe.ExprCall) or "sync_method" not in call.canonical_name:
             return
         (argument,) = call.arguments
         assert isinstance(argument, griffe.Expr)
@@ -26,7 +26,7 @@ class Kvcore(griffe.Extension):
             returns=operation.returns.slice,  # T of Steps[T]
             docstring=operation.docstring,
         )
-        if call.canonical_name == "async_method":
+        if "async_method" in call.canonical_name:
             method.labels.add("async")
         attr.parent.set_member(attr.name, method)
 

@@ -6,13 +6,13 @@ import asyncio
 import concurrent.futures
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial, wraps
 from ssl import SSLContext
 from threading import Semaphore
 from types import TracebackType
-from typing import Any, ClassVar, Final, Generic, NoReturn, Self, TypeVar, cast
+from typing import Any, ClassVar, Concatenate, Final, Generic, NoReturn, ParamSpec, Self, TypeVar, cast
 
 from msgspec.structs import replace
 
@@ -37,7 +37,7 @@ from kvcore.wire.keys import ListedKey
 __all__ = ("AsyncClient", "Client")
 
 T = TypeVar("T")
-Method = TypeVar("Method", bound=Callable[..., Any])
+P = ParamSpec("P")
 Pool = TypeVar("Pool", Connections, AsyncConnections)
 
 DEFAULT_WAIT_S: Final = 20
@@ -175,8 +175,9 @@ def _build_url_check(endpoint: Endpoint) -> Call[None] | None:
     return Call(method="GET", target="/health/live", parse=parse)
 
 
-def _with_hits(get: Method) -> Method:
-    """Let `Client.get(key)` return a hit of the near cache at once. The steps would take ten times as long."""
+def _sync_method_with_hits(operation: Callable[Concatenate[Any, P], Steps[T]]) -> Callable[Concatenate[Any, P], T]:
+    """Return `Client.get`, which serves a hit of the near cache at once. The steps would take much longer."""
+    get: Any = sync_method(operation)
 
     @wraps(get)
     def method(self: Any, /, key: Any, **options: Any) -> Any:
@@ -184,11 +185,14 @@ def _with_hits(get: Method) -> Method:
             return entry.value
         return get(self, key, **options)
 
-    return cast("Method", method)
+    return cast("Callable[..., Any]", method)
 
 
-def _with_async_hits(get: Method) -> Method:
+def _async_method_with_hits(
+    operation: Callable[Concatenate[Any, P], Steps[T]],
+) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
     """Do the same for `AsyncClient`."""
+    get: Any = async_method(operation)
 
     @wraps(get)
     async def method(self: Any, /, key: Any, **options: Any) -> Any:
@@ -196,7 +200,7 @@ def _with_async_hits(get: Method) -> Method:
             return entry.value
         return await get(self, key, **options)
 
-    return cast("Method", method)
+    return cast("Callable[..., Any]", method)
 
 
 class Client(_BaseClient[Connections]):
@@ -230,8 +234,7 @@ class Client(_BaseClient[Connections]):
 
     _connections_class = Connections
 
-    get = sync_method(Operations.get)
-    get = _with_hits(get)
+    get = _sync_method_with_hits(Operations.get)
     head = sync_method(Operations.head)
     put = sync_method(Operations.put)
     delete = sync_method(Operations.delete)
@@ -394,8 +397,7 @@ class AsyncClient(_BaseClient[AsyncConnections]):
 
     _connections_class = AsyncConnections
 
-    get = async_method(Operations.get)
-    get = _with_async_hits(get)
+    get = _async_method_with_hits(Operations.get)
     head = async_method(Operations.head)
     put = async_method(Operations.put)
     delete = async_method(Operations.delete)
