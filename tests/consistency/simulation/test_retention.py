@@ -13,6 +13,8 @@ from kvcore.backends import QueueStats, Snapshot
 from kvcore.model import BELOW_HORIZON, ZERO, ApplyStatus, Mutation, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import coordinator, invalidator
+from kvcore.node.history.deletions import Deletions
+from kvcore.node.listing.prefixes import PrefixOperations
 from kvcore.node.writes.path import WritePath
 from kvcore_store_memory import store
 from kvcore_store_memory.store import MemoryStore
@@ -76,7 +78,19 @@ class TestWithoutARule:
             return await purge(self, before, limit)
 
         monkeypatch.setattr(MemoryStore, "purge", purge_fences_first)
-        assert_run_fails(monkeypatch, ["stopped workers", "cache loss"], ["accepted", "prefix"], "has returned")
+        # Any later tombstone would raise the horizon too. So in both runs a deletion has no row in the history, and
+        # the cache loses the accepted writes just before it.
+        store_accepted = PrefixOperations._store_accepted
+
+        async def lose_accepted(self: PrefixOperations, *arguments: Any) -> None:
+            link: Any = self._cache._cache.backend
+            await link.backend.clear()
+            await store_accepted(self, *arguments)
+
+        with pytest.MonkeyPatch.context() as both:
+            both.setattr(Deletions, "are_kept", False)
+            both.setattr(PrefixOperations, "_store_accepted", lose_accepted)
+            assert_run_fails(monkeypatch, ["stopped workers", "cache loss"], ["accepted", "prefix"], "has returned")
 
     def test_a_worker_drops_a_write_below_the_horizon(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """It vanishes."""
