@@ -38,7 +38,6 @@ def pytest_configure() -> None:
 def pytest_collection_finish(session: pytest.Session) -> None:
     """Keep the garbage collector from scanning all modules and collected tests again and again."""
     gc.freeze()
-    gc.set_threshold(10_000)  # every application that a test builds stays in Litestar's caches
     # Hypothesis asks the collector who holds its own generator. From Python 3.14 on, that is a frozen dict, which the
     # collector does not report.
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")

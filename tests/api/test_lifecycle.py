@@ -22,6 +22,7 @@ from tests.api.writers import run_writers
 IN_PROGRESS = "kvcore_http_requests_in_progress"
 
 
+@pytest.mark.slow
 def test_nothing_is_lost_or_repeated_after_a_restart(tmp_path: Path) -> None:
     """Stopped or killed, a node keeps its data and the responses to idempotent writes, and never repeats a version."""
     settings = {"store.sqlite.path": str(tmp_path / "kvcore.db")}
@@ -57,6 +58,7 @@ def test_a_node_that_has_lost_its_database_refuses_writes_and_serves_reads(tmp_p
         assert "key" in listing.text
 
 
+@pytest.mark.slow
 def test_a_draining_node_serves_until_a_second_signal() -> None:
     """After Ctrl-C it is not ready, and closes connections with their responses. A second signal ends an upload."""
     with (

@@ -55,6 +55,7 @@ def populated_prefix(embedded: NodeProcess, key: str) -> str:
     return f"{key}/"
 
 
+@pytest.mark.slow
 def test_an_export_can_be_imported_elsewhere(
     embedded: NodeProcess, queue_node: PoisonNode, populated_prefix: str, tmp_path: Path
 ) -> None:

@@ -121,6 +121,7 @@ def _is_postgresql_only(name: str) -> bool:
 
 
 @postgresql_only
+@pytest.mark.slow
 class TestStatementsForCockroach(ChangeLogTests):
     """PostgreSQL can run them too, so they are tested on machines without CockroachDB."""
 

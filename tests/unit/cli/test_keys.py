@@ -383,6 +383,7 @@ def test_batch_prints_a_result_for_each_line(node: FakeNode) -> None:
     assert ("error" in output[2], output[3]["error"], output[3]["version"]) == (False, "condition-failed!", VERSION)
 
 
+@pytest.mark.slow
 def test_batch_says_whether_a_failed_operation_can_be_retried(node: FakeNode) -> None:
     """A condition without an idempotency key could fail because of the first attempt."""
     node.respond_with(data_response([failed_result("a", 503, "unavailable", outcome="unknown")]))

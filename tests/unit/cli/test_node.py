@@ -59,6 +59,7 @@ def test_a_worker_without_a_shared_queue_is_refused(command: str, setting: str) 
 
 
 @pytest.mark.parametrize("signum", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.slow)])
+@pytest.mark.slow
 def test_a_worker_reports_its_health_until_a_signal_ends_it(signum: signal.Signals) -> None:
     """It serves health and metrics but no keys, and exits with 0 and without a traceback."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCORE_")}

@@ -107,6 +107,7 @@ async def ask(client: httpx.AsyncClient, method: str, path: str, headers: dict[s
 
 
 @pytest.mark.parametrize(("kind", "settings"), [("node", {}), ("node", NONE | PUBLIC), ("mounted", NONE)])
+@pytest.mark.slow
 async def test_no_foreign_page_reaches_the_route_of_a_plugin(kind: str, settings: dict[str, str]) -> None:
     """That holds for any method and access rule, and for a page that hides its origin."""
     calls: list[str] = []

@@ -176,6 +176,7 @@ async def test_a_read_that_the_store_skips_fails_alone() -> None:
     assert isinstance(results[30], UnavailableError)
 
 
+@pytest.mark.slow
 async def test_a_store_that_fails_for_every_write_is_unavailable() -> None:
     """A bug that has nothing to do with one value makes no dead letters: the writes wait until it is gone."""
     cluster = FakeCluster()
