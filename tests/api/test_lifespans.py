@@ -38,8 +38,8 @@ async def kvcore_lifespan(context):
         ("pass", 0, "kvcore has stopped"),
         ("await ignore(asyncio.CancelledError)", 0, "'stubborn' ignores its cancellation"),
         ("await ignore(BaseException)", None, "'stubborn' ignores its cancellation"),
-        ("threading.Thread(target=lambda: time.sleep(60)).start()", 1, "stubborn.py"),
-        ("time.sleep(60)", 1, "stubborn.py"),
+        ("threading.Thread(target=lambda: time.sleep(60)).start()", 1, "stubborn.py"),  # a thread left behind
+        ("time.sleep(60)", 1, "stubborn.py"),  # it blocks the event loop
     ],
 )
 def test_a_plugin_cannot_keep_a_node_from_exiting(

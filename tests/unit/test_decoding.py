@@ -17,7 +17,7 @@ from kvcore.wire.kv import Value
 def pause():
     # msgspec evaluates this annotation while the outer class is half analysed.
     is_analysing.set()
-    time.sleep(0.02)
+    time.sleep(0.02)  # so that the other thread runs now; with the lock, it could send no signal
     return int
 
 def in_child(use):

@@ -279,6 +279,7 @@ class _Timeouts:
     """Cancels calls that take longer than `timeout_s`, as `asyncio.timeout` does.
 
     All calls share one timer, which stays set when they end. A timer for each would cost more than many calls do.
+    Deadlines are kept by task, so a call must not contain another call with the same `_Timeouts`.
     """
 
     def __init__(self, timeout_s: float) -> None:

@@ -1,7 +1,7 @@
 """Runs a group of transactions on a snapshot, one after the other, and collects what to commit.
 
-A store may run this in another thread, and more than once. So it never waits, and changes nothing that the node shares,
-except that it notes which clients have gone.
+A store may run this in another thread, and more than once. So it changes nothing that the node shares, except that it
+notes which clients have gone. It waits for nothing but the checks of plugins.
 """
 
 from __future__ import annotations

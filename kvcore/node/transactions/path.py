@@ -304,7 +304,7 @@ class TransactionPath:
 
     async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
         """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
-        if is_refusal(error) and _do_with_less_history(group, error):
+        if is_refusal(error) and _reduce_history(group, error):
             return await self._run_group(group)
         if len(group) > 1 and is_refusal(error):
             return None
@@ -449,8 +449,8 @@ def is_refusal(error: KvcoreError) -> bool:
     return isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied")
 
 
-def _do_with_less_history(group: _Group, error: KvcoreError) -> bool:
-    """Give up what the history adds to a group, if the group would otherwise fail. Return True if there was any."""
+def _reduce_history(group: _Group, error: KvcoreError) -> bool:
+    """Leave out the history that has made a group fail. Return True if the group should run again."""
     if not any(pending.history_keys for pending in group):
         return False
     if isinstance(error, ResponseTooLargeError) and len(group) == 1 and group[0].reads_replaced:
