@@ -120,7 +120,7 @@ class _ResettingResponse(aiohttp.ClientResponse):
     async def start(self, connection: aiohttp.connector.Connection) -> aiohttp.ClientResponse:
         try:
             return await super().start(connection)
-        except BaseException:  # also a cancellation
+        except (Exception, asyncio.CancelledError):  # not GeneratorExit: the loop may be closed, or a parent's
             if (transport := connection.transport) is not None and not transport.is_closing():
                 prepare_reset(transport.get_extra_info("socket").fileno())
                 transport.abort()

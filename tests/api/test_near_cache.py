@@ -246,13 +246,15 @@ def test_event_loops_take_turns(embedded: NodeProcess, key: str, monkeypatch: py
 
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning")  # a closed loop cannot close its sockets
+@pytest.mark.parametrize("running_s", [0, 0.2])  # the longer time ends during a long poll
 def test_a_loop_that_never_runs_again_logs_nothing(
-    embedded: NodeProcess, key: str, caplog: pytest.LogCaptureFixture
+    embedded: NodeProcess, key: str, caplog: pytest.LogCaptureFixture, running_s: float
 ) -> None:
     """Its follower is still pending when it is deleted."""
     near = AsyncClient(embedded.url, cache_prefixes=[key])
     with closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(near.get(key))
+        loop.run_until_complete(asyncio.sleep(running_s))  # the follower goes on meanwhile
     asyncio.run(near.close())
     del near, loop
     gc.collect()
