@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the benchmark. See docs/performance.md.
+# Runs the benchmark. See docs/understand/performance.md.
 #   ./bench.sh                    all parts, in about 30 minutes
 #   ./bench.sh goals              one part
 #   ./bench.sh report --publish   copy the saved results to docs/

@@ -1,4 +1,4 @@
-# The production stack, for `docker compose up -d` with Compose 2.24 or later. See docs/deployment/compose.md.
+# The production stack, for `docker compose up -d` with Compose 2.24 or later. See docs/deploy/compose.md.
 name: kvcore
 include:
   - path:

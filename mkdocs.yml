@@ -1,12 +1,12 @@
 # The documentation site: `mkdocs serve` shows it, and `mkdocs build` writes it to build/site.
-# Paths start at the root of the repository. docs/mkdocs_hooks.py says why.
+# Paths start at the root of the repository. scripts/docs/mkdocs_hooks.py says why.
 site_name: kvcore
 site_description: A key-value service with a REST API, in front of the servers that you already run.
 site_dir: build/site
 dev_addr: 127.0.0.1:8100 # a node uses 8000
 use_directory_urls: false
 strict: true
-hooks: [docs/mkdocs_hooks.py]
+hooks: [scripts/docs/mkdocs_hooks.py]
 watch: [README.md, kvcore]
 
 validation:
@@ -28,7 +28,7 @@ theme:
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
       toggle: {icon: material/weather-sunny, name: Use light colours}
-extra_css: [docs/site.css]
+extra_css: [scripts/docs/site.css]
 
 markdown_extensions:
   - md_in_html
@@ -46,7 +46,7 @@ plugins:
       handlers:
         python:
           options:
-            extensions: [docs/griffe_extension.py]
+            extensions: [scripts/docs/griffe_extension.py]
             docstring_section_style: list
             docstring_options: {warn_missing_types: false}
             filters: ["!^_"]
@@ -62,58 +62,58 @@ plugins:
 nav:
   - Start:
       - Overview: README.md
-      - docs/tutorial.md
-      - docs/install.md
-      - docs/growing.md
+      - docs/start/tutorial.md
+      - docs/start/install.md
+      - docs/start/growing.md
       - CHANGELOG.md
   - Use:
-      - docs/http-api.md
-      - docs/transactions.md
-      - docs/changes.md
-      - docs/history.md
-      - docs/recipes.md
-      - docs/console.md
-      - docs/transfer.md
-      - docs/client.md
-      - docs/adapters.md
-      - docs/embedding.md
-      - docs/typescript.md
-      - docs/generated-clients.md
-      - docs/programs.md
+      - docs/use/http-api.md
+      - docs/use/transactions.md
+      - docs/use/changes.md
+      - docs/use/history.md
+      - docs/use/recipes.md
+      - docs/use/console.md
+      - docs/use/transfer.md
+      - docs/use/client.md
+      - docs/use/adapters.md
+      - docs/use/embedding.md
+      - docs/use/typescript.md
+      - docs/use/generated-clients.md
+      - docs/use/programs.md
   - Understand:
-      - docs/guarantees.md
-      - docs/architecture.md
-      - docs/performance.md
-      - docs/limits.md
+      - docs/understand/guarantees.md
+      - docs/understand/architecture.md
+      - docs/understand/performance.md
+      - docs/understand/limits.md
   - Deploy:
-      - docs/deployment/README.md
-      - docs/production.md
-      - docs/deployment/local.md
-      - docs/deployment/compose.md
-      - docs/deployment/bare-machines.md
-      - docs/deployment/kubernetes.md
-      - docs/deployment/aws.md
-      - docs/deployment/azure.md
-      - docs/deployment/gcp.md
-      - docs/deployment/nginx.md
-      - docs/deployment/tls.md
-      - docs/deployment/capacity.md
-      - docs/deployment/zones.md
+      - docs/deploy/README.md
+      - docs/deploy/production.md
+      - docs/deploy/local.md
+      - docs/deploy/compose.md
+      - docs/deploy/bare-machines.md
+      - docs/deploy/kubernetes.md
+      - docs/deploy/aws.md
+      - docs/deploy/azure.md
+      - docs/deploy/gcp.md
+      - docs/deploy/nginx.md
+      - docs/deploy/tls.md
+      - docs/deploy/capacity.md
+      - docs/deploy/zones.md
   - Operate:
-      - docs/operations.md
-      - docs/security.md
-      - docs/logs.md
+      - docs/operate/operations.md
+      - docs/operate/security.md
+      - docs/operate/logs.md
       - deploy/monitoring/README.md
   - Reference:
-      - docs/cli.md
-      - docs/settings.md
-      - docs/problems.md
-      - docs/metrics.md
+      - docs/reference/cli.md
+      - docs/reference/settings.md
+      - docs/reference/problems.md
+      - docs/reference/metrics.md
       - Python API:
-          - docs/python/client.md
-          - docs/python/errors.md
-          - docs/python/frameworks.md
-          - docs/python/plugins.md
+          - docs/reference/python/client.md
+          - docs/reference/python/errors.md
+          - docs/reference/python/frameworks.md
+          - docs/reference/python/plugins.md
       - Plugins:
           - plugins/cache_redis/README.md
           - plugins/queue_rabbitmq/README.md
@@ -127,7 +127,7 @@ nav:
           - plugins/tracing_otel/README.md
           - plugins/validate_jsonschema/README.md
   - Extend:
-      - docs/plugins.md
+      - docs/extend/plugins.md
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
       - Report a vulnerability: SECURITY.md

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs a node on the embedded profile at 127.0.0.1:8000, in the foreground: SQLite, nothing else to install.
-# `./start.sh production` starts the whole production stack in Docker instead: docs/deployment/compose.md
+# `./start.sh production` starts the whole production stack in Docker instead: docs/deploy/compose.md
 #
 # Creates .venv beside this file if it is missing or out of date. Arguments are those of `kvctl serve`.
 # KVCORE_HTTP__PORT and KVCORE_STORE__SQLITE__PATH change the port and the database path, as does any other setting.
@@ -31,7 +31,7 @@ Usage: ./start.sh [OPTIONS]     run a node on SQLite at 127.0.0.1:8000
        ./start.sh production    start the production stack in Docker
 
 The first start installs kvcore into .venv, which takes about a minute.
-OPTIONS are those of `kvctl serve`, such as --port 9000. See docs/cli.md.
+OPTIONS are those of `kvctl serve`, such as --port 9000. See docs/reference/cli.md.
 
 END
         "$venv/bin/python" -P -m kvcore.cli serve --help 2>/dev/null || true # only if it is installed

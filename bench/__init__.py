@@ -1,1 +1,1 @@
-"""The benchmark. docs/performance.md describes how to run it and what it measures."""
+"""The benchmark. docs/understand/performance.md describes how to run it and what it measures."""

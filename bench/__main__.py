@@ -1,4 +1,4 @@
-"""Measure kvcore and compare it with other systems. See docs/performance.md."""
+"""Measure kvcore and compare it with other systems. See docs/understand/performance.md."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ def _parse_options() -> argparse.Namespace:
         "--output", type=Path, default=ROOT / ".bench", metavar="FOLDER", help="where to save results (default: .bench)"
     )
     add("--against", metavar="REVISION", help="make the guard compare with this Git revision, not with the baseline")
-    add("--publish", action="store_true", help="copy the saved results to docs/performance.md")
+    add("--publish", action="store_true", help="copy the saved results to docs/understand/performance.md")
     options = parser.parse_args()
     if not set(options.parts) <= (descriptions if len(options.parts) == 1 else _PARTS).keys():
         parser.error(f"choose any of {', '.join(_PARTS)}, or one of {', '.join(_COMMANDS)}")
@@ -147,8 +147,8 @@ def _report(options: argparse.Namespace) -> None:
     if options.publish:
         if quick := [result.part for result in results if result.quick]:
             sys.exit(f"Nothing was published. Run these parts without --quick, or delete them: {', '.join(quick)}.")
-        report.publish(results, ROOT / "docs" / "performance.md")
-        progress("updated docs/performance.md")
+        report.publish(results, ROOT / "docs/understand/performance.md")
+        progress("updated docs/understand/performance.md")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-# kvcore on one machine: docs/deployment/compose.md. The other compose files add a database, and plain HTTP or TLS.
+# kvcore on one machine: docs/deploy/compose.md. The other compose files add a database, and plain HTTP or TLS.
 # Keep them valid for docker-compose 1.29. The defaults of the variables are in .env.
 
 x-service: &service

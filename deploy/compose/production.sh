@@ -1,5 +1,5 @@
 #!/bin/sh
-# `./start.sh production` runs this script. docs/deployment/compose.md describes it.
+# `./start.sh production` runs this script. docs/deploy/compose.md describes it.
 set -eu
 
 say() {
@@ -27,7 +27,7 @@ eval "$environment"
 no_docker() {
     fail "$1
 
-Without Docker, the same servers can run as processes (docs/deployment/local.md). On Debian:
+Without Docker, the same servers can run as processes (docs/deploy/local.md). On Debian:
     apt install redis-server rabbitmq-server postgresql nginx-light python3-venv
     python3 -m venv .venv
     .venv/bin/pip install -e '.[production,deploy]'

@@ -88,7 +88,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
             ge=65_536,
             le=1 << 30,
             description="Maximum size of a value, in bytes. The store may have a lower limit. Above 4 MiB, the defaults of"
-            " `limits.batch_bytes`, `limits.buffered_bytes` and the deadlines [follow it](limits.md#large-values).",
+            " `limits.batch_bytes`, `limits.buffered_bytes` and the deadlines [follow it](../understand/limits.md#large-values).",
         ),
     ] = 1 << 20
     batch_operations: Annotated[Count, Meta(description="Maximum number of operations in a batch.")] = 1000
@@ -144,7 +144,7 @@ class LimitSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_
     buffered_bytes: Annotated[
         Count,
         Meta(
-            description="The [memory](limits.md#memory) for all requests, the values that they read, and their responses,"
+            description="The [memory](../understand/limits.md#memory) for all requests, the values that they read, and their responses,"
             " in bytes. When it is short, requests wait or get 503, and the node disconnects clients that stall."
         ),
     ] = 192 << 20
@@ -176,7 +176,7 @@ class HttpSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         str | None,
         Meta(
             description="PEM file with the certificate and its intermediate certificates. With it, the port of a node or"
-            " worker takes only [TLS](deployment/tls.md#tls-on-the-node). Not set: plain HTTP."
+            " worker takes only [TLS](../deploy/tls.md#tls-on-the-node). Not set: plain HTTP."
         ),
     ] = None
     tls_key_file: Annotated[
@@ -374,7 +374,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The [versions of keys, and undo](history.md). Give all nodes and workers the same settings."""
+    """The [versions of keys, and undo](../use/history.md). Give all nodes and workers the same settings."""
 
     prefixes: Annotated[
         tuple[str, ...],

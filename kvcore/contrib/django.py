@@ -1,4 +1,4 @@
-"""A cache backend and a session engine for Django. See docs/adapters.md."""
+"""A cache backend and a session engine for Django. See docs/use/adapters.md."""
 
 from __future__ import annotations
 

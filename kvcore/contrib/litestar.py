@@ -1,4 +1,4 @@
-"""A store for Litestar's sessions, response cache and rate limits. See docs/adapters.md."""
+"""A store for Litestar's sessions, response cache and rate limits. See docs/use/adapters.md."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ from tests.support.adapters import read_configuration, set_up_django
 
 
 def documented_settings(url: str, **more: Any) -> override_settings:
-    """Apply the settings of docs/adapters.md."""
+    """Apply the settings of docs/use/adapters.md."""
     set_up_django()
     documented: dict[str, Any] = {}
     exec(read_configuration("django", url), documented)  # noqa: S102 - our own documentation

@@ -21,7 +21,7 @@ COMMANDS = [
     for line in block.splitlines()
     if line.startswith(("curl ", ".venv/bin/kvctl "))
 ]
-PROGRAMS = re.findall(r"```python\n(.*?)```", README + (ROOT / "docs" / "client.md").read_text("utf-8"), re.DOTALL)
+PROGRAMS = re.findall(r"```python\n(.*?)```", README + (ROOT / "docs/use/client.md").read_text("utf-8"), re.DOTALL)
 ADDRESS = "http://127.0.0.1:8000"
 
 pytestmark = pytest.mark.slow
@@ -50,7 +50,7 @@ def test_the_commands_of_the_readme_work_in_their_order(embedded: NodeProcess) -
 
 def test_the_commands_of_the_transaction_guide_work(embedded: NodeProcess) -> None:
     """Each command succeeds."""
-    guide = (ROOT / "docs" / "transactions.md").read_text("utf-8").replace(ADDRESS, embedded.url)
+    guide = (ROOT / "docs/use/transactions.md").read_text("utf-8").replace(ADDRESS, embedded.url)
     for block in re.findall(r"```console\n(.*?)```", guide, re.DOTALL):
         run_command(embedded, ["sh", "-ec", block.replace("curl ", "curl --fail-with-body ")])
 
@@ -61,7 +61,7 @@ def test_the_tutorial_prints_what_it_shows(tmp_path: Path) -> None:
     tests/project/install covers the `sh` blocks, which install and start the node.
     """
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
-        page = (ROOT / "docs" / "tutorial.md").read_text("utf-8").replace(ADDRESS, node.url)
+        page = (ROOT / "docs/start/tutorial.md").read_text("utf-8").replace(ADDRESS, node.url)
         (program,) = re.findall(r"```python\n(.*?)```", page, re.DOTALL)
         (tmp_path / "order.py").write_text(program, encoding="utf-8")
         steps = re.findall(r"```console\n(.*?)```\n(?:\n```text\n(.*?)```)?", page, re.DOTALL)

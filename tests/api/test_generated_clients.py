@@ -1,4 +1,4 @@
-"""The commands and programs of docs/generated-clients.md, which generate and use clients from OpenAPI."""
+"""The commands and programs of docs/use/generated-clients.md, which generate and use clients from OpenAPI."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 from deploy.servers.nodes import NodeProcess
 from tests.support.fixtures import skip_or_fail
 
-PAGE = (Path(__file__).parents[2] / "docs" / "generated-clients.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/use/generated-clients.md").read_text(encoding="utf-8")
 FILES = {"typescript": "example.mts", "java": "Example.java", "python": "example.py"}
 
 # The generator's jar has all libraries that its Java clients need, except this annotation.

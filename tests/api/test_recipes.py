@@ -1,4 +1,4 @@
-"""The code of docs/recipes.md on real nodes."""
+"""The code of docs/use/recipes.md on real nodes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.fake_node import FakeTransport, kvctl
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[2] / "docs/recipes.md"
+PAGE = Path(__file__).parents[2] / "docs/use/recipes.md"
 PREFIX = "recipe/"
 WORDS = ("old", "new")
 

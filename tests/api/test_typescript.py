@@ -26,7 +26,7 @@ from tests.support.typescript import ENVIRONMENT, copy_sources, install_client, 
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-PAGE: Final = Path(__file__).parents[2] / "docs" / "typescript.md"
+PAGE: Final = Path(__file__).parents[2] / "docs/use/typescript.md"
 TOKEN: Final = new_token()
 WATCH: Final = """
 import { Client } from "kvcore";

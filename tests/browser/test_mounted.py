@@ -18,7 +18,7 @@ from tests.support.fixtures import required
 from tests.support.mounted import mount, serve
 from tests.support.poison_node import PoisonNode
 
-NGINX_PAGE = Path(__file__).parents[2] / "docs/deployment/nginx.md"
+NGINX_PAGE = Path(__file__).parents[2] / "docs/deploy/nginx.md"
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""The lines of docs/programs.md, with the real programs, a token, and the production topology behind NGINX."""
+"""The lines of docs/use/programs.md, with the real programs, a token, and the production topology behind NGINX."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.topology import Topology
 
 pytestmark = pytest.mark.slow
 
-PAGE: Final = (Path(__file__).parents[2] / "docs/programs.md").read_text(encoding="utf-8")
+PAGE: Final = (Path(__file__).parents[2] / "docs/use/programs.md").read_text(encoding="utf-8")
 TOKEN: Final = new_token()
 DEBIAN_MAVEN: Final = Path("/usr/share/maven-repo")
 DEPLOY_PLUGIN: Final = DEBIAN_MAVEN / "org/apache/maven/plugins/maven-deploy-plugin"

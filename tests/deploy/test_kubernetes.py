@@ -26,7 +26,7 @@ Resource = dict[str, Any]
 ROOT: Final = Path(__file__).parents[2]
 OVERLAYS: Final = ("production", "trial")
 MIN_VERSION: Final = "1.30"
-"""The oldest Kubernetes that docs/deployment/kubernetes.md names."""
+"""The oldest Kubernetes that docs/deploy/kubernetes.md names."""
 
 
 @pytest.fixture(scope="module", params=OVERLAYS)
@@ -79,7 +79,7 @@ def test_kubernetes_accepts_the_resources(overlay: list[Resource], tmp_path: Pat
 @pytest.mark.slow
 def test_operators_accept_the_resources(tmp_path: Path) -> None:
     """Custom resources, and the alerts for the Prometheus Operator, have only fields of their published schemas."""
-    page = (ROOT / "docs/deployment/kubernetes.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/deploy/kubernetes.md").read_text(encoding="utf-8")
     ((script,),) = [re.findall(r"^ *(\{ printf .*alerts\.yml; \}) \| kubectl", page, re.MULTILINE)]
     alerts = subprocess.run(["sh", "-ec", script], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     resources = [*filter(is_custom, render("production", tmp_path)), yaml.safe_load(alerts)]
@@ -144,6 +144,6 @@ def test_the_gateway_routes_the_public_paths(tmp_path: Path) -> None:
     (route,) = (resource for resource in render("production", tmp_path) if resource["kind"] == "HTTPRoute")
     routed = {match["path"]["value"] for rule in route["spec"]["rules"] for match in rule["matches"]}
     assert max(len(rule["matches"]) for rule in route["spec"]["rules"]) <= 8, "older Gateway APIs refuse more"
-    page = (ROOT / "docs/http-api.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/use/http-api.md").read_text(encoding="utf-8")
     documented = set(re.findall(r"`(?:GET|PUT|POST|DELETE) (/[a-z-]+)", page))
     assert documented - {re.findall("/[a-z]*", path)[0] for path in routed} == {"/admin", "/metrics"}

@@ -1,4 +1,4 @@
-"""The commands of docs/deployment/kubernetes.md, against a real API server and its controllers."""
+"""The commands of docs/deploy/kubernetes.md, against a real API server and its controllers."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def shell(tmp_path: Path, certificate: Path) -> Iterator[Shell]:
 
 def test_the_guide_works_from_top_to_bottom(shell: Shell, certificate: Path) -> None:
     """All commands succeed in one shell without a warning, and the controllers create every pod."""
-    page = (ROOT / "docs/deployment/kubernetes.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/deploy/kubernetes.md").read_text(encoding="utf-8")
     script = "".join(map(textwrap.dedent, re.findall(r"```console\n(.*?) *```", page, re.DOTALL)))
     files = f"cp {certificate} tls.crt; cp {certificate.with_name('key.pem')} tls.key"
     shell(f"{files}; echo secret | tee redis rabbitmq database database-ca.crt licence")

@@ -106,9 +106,9 @@ def test_only_a_measurement_without_errors_meets_a_goal() -> None:
 
 
 def test_the_page_takes_every_part_and_sums_up_the_systems(tmp_path: Path) -> None:
-    """docs/performance.md has the markers of all parts. Only its summary is not folded."""
+    """docs/understand/performance.md has the markers of all parts. Only its summary is not folded."""
     page = tmp_path / "performance.md"
-    page.write_bytes((Path(__file__).parents[2] / "docs" / page.name).read_bytes())
+    page.write_bytes((Path(__file__).parents[2] / "docs/understand" / page.name).read_bytes())
     parts = ["goals", "ycsb", "values", "writes", "connections", "transactions", "clients", "stores", "changes"]
     parts += ["applications", "queue"]
     systems = Result("systems", "here", False, [], [Sample({"per_s": 4321}, system="etcd", case="PUT")])

@@ -16,17 +16,17 @@ import typer
 from typer.main import get_command
 
 from deploy.nginx.__main__ import app as nginx_app
-from docs.generate import PAGES
 from kvcore import hookspecs
 from kvcore.backends import Capability
 from kvcore.cli._app import app as kvctl_app
 from kvcore.config import describe, resolve
 from kvcore.node.metrics.families import Metrics
 from kvcore.registry import load_plugins
+from scripts.docs.generate import PAGES
 from tests.deploy.monitoring.monitoring import alerts
 
 ROOT = Path(__file__).parents[2]
-FOLDERS = (".", "docs", "docs/*", "deploy/*", "plugins/*")
+FOLDERS = (".", "docs/**", "deploy/*", "plugins/*")
 DOCUMENTS = {
     str(path.relative_to(ROOT)): path.read_text(encoding="utf-8")
     for folder in FOLDERS
@@ -55,9 +55,9 @@ def get_anchors(text: str) -> set[str]:
 
 @pytest.mark.parametrize("name", PAGES)
 def test_a_generated_page_is_up_to_date(name: str) -> None:
-    """After a change to a command, a setting, a metric, a problem or the API, docs/generate.py has been run."""
-    is_current = DOCUMENTS[f"docs/{name}"] == PAGES[name]()
-    assert is_current, "run python docs/generate.py"
+    """After a change to a command, a setting, a metric, a problem or the API, scripts/docs/generate.py has been run."""
+    is_current = DOCUMENTS[f"docs/reference/{name}"] == PAGES[name]()
+    assert is_current, "run python scripts/docs/generate.py"
 
 
 def test_links_lead_somewhere() -> None:
@@ -93,7 +93,7 @@ def test_metrics_and_alerts_exist() -> None:
         "kvcore_store",
         *alerts(),
     }  # the first three are tables of the store
-    matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operations.md")
+    matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operate/operations.md")
     assert [match for match in matches if match[1] not in names] == []
 
 
@@ -129,10 +129,10 @@ def test_modules_exist() -> None:
 def test_hooks_and_capabilities_are_documented() -> None:
     """The page about plugins names every hook and every capability that a plugin can have."""
     hooks = [name for name in vars(hookspecs) if name.startswith("kvcore_")]
-    assert [name for name in [*hooks, *Capability] if f"`{name}`" not in DOCUMENTS["docs/plugins.md"]] == []
+    assert [name for name in [*hooks, *Capability] if f"`{name}`" not in DOCUMENTS["docs/extend/plugins.md"]] == []
 
 
-@pytest.mark.parametrize("block", find_code_blocks("toml", prefix="docs/deployment/"))
+@pytest.mark.parametrize("block", find_code_blocks("toml", prefix="docs/deploy/"))
 def test_a_configuration_is_accepted(block: str, tmp_path: Path) -> None:
     """A node accepts each example of a configuration file."""
     secret = tmp_path / "secret"
@@ -144,7 +144,7 @@ def test_a_configuration_is_accepted(block: str, tmp_path: Path) -> None:
 
 def test_the_commands_for_certificates_work(tmp_path: Path) -> None:
     """The commands of tls.md make an authority and certificates that it has signed, with private keys."""
-    script = "\n".join(find_code_blocks("sh", prefix="docs/deployment/tls.md"))
+    script = "\n".join(find_code_blocks("sh", prefix="docs/deploy/tls.md"))
     subprocess.run(["sh", "-e"], input=script, text=True, check=True, cwd=tmp_path)
     verify = ["openssl", "verify", "-CAfile", "ca.crt", "-verify_hostname", "kv-1", "-verify_ip", "10.0.0.11"]
     subprocess.run([*verify, "kv-1.crt"], check=True, cwd=tmp_path)

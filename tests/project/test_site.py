@@ -40,7 +40,7 @@ def read_signature(page: str, path: str) -> str:
 @pytest.mark.parametrize("name", ["Client", "AsyncClient", "Admin", "AsyncAdmin"])
 def test_the_reference_has_each_method_with_its_parameters(site: Path, name: str) -> None:
     """This includes the methods that `sync_method` and `async_method` make."""
-    page = (site / "docs/python/client.html").read_text(encoding="utf-8")
+    page = (site / "docs/reference/python/client.html").read_text(encoding="utf-8")
     for method, function in inspect.getmembers(getattr(client, name), inspect.isfunction):
         if not method.startswith("_"):
             text = read_signature(page, f"kvcore.client.{name}.{method}")
@@ -53,7 +53,7 @@ def test_the_reference_has_each_method_with_its_parameters(site: Path, name: str
 @pytest.mark.parametrize("module", [backends, slots, model], ids=lambda module: module.__name__)
 def test_the_reference_has_the_fields_of_each_struct(site: Path, module: ModuleType) -> None:
     """Each field appears in its place, with its type and its default."""
-    page = (site / "docs/python/plugins.html").read_text(encoding="utf-8")
+    page = (site / "docs/reference/python/plugins.html").read_text(encoding="utf-8")
     structs = [name for name in module.__all__ if isinstance(getattr(module, name), msgspec.StructMeta)]
     assert structs
     for name in structs:
@@ -73,7 +73,7 @@ def test_the_reference_has_the_fields_of_each_struct(site: Path, module: ModuleT
 
 def test_the_reference_has_each_method_of_each_contract(site: Path) -> None:
     """This includes the protocols of the capabilities."""
-    page = (site / "docs/python/plugins.html").read_text(encoding="utf-8")
+    page = (site / "docs/reference/python/plugins.html").read_text(encoding="utf-8")
     paths = [
         f"kvcore.backends.{name}.{member}"
         for name, protocol in inspect.getmembers(backends, inspect.isclass)

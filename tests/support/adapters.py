@@ -21,8 +21,8 @@ def set_up_django() -> None:
 
 
 def read_configuration(framework: str, url: str) -> str:
-    """Return the configuration of a framework from docs/adapters.md, with the URL of a node."""
-    page = (Path(__file__).parents[2] / "docs" / "adapters.md").read_text(encoding="utf-8")
+    """Return the configuration of a framework from docs/use/adapters.md, with the URL of a node."""
+    page = (Path(__file__).parents[2] / "docs/use/adapters.md").read_text(encoding="utf-8")
     program: str = re.findall(rf"\n## {framework}\n.*?```python\n(.*?)```", page, re.DOTALL | re.IGNORECASE)[0]
     return program.replace("http://127.0.0.1:8000", url)
 

@@ -177,7 +177,7 @@ async def test_the_doctor_reports_a_broken_wrapper() -> None:
 
 async def test_a_node_with_the_wrapper_of_the_guide_fails_only_a_damaged_value() -> None:
     """A read in the same call works, and a patch leaves the value as it is."""
-    guide = (Path(__file__).parents[2] / "docs/plugins.md").read_text(encoding="utf-8")
+    guide = (Path(__file__).parents[2] / "docs/extend/plugins.md").read_text(encoding="utf-8")
     module = ModuleType("kvcore_compression")
     exec(guide.partition("# kvcore_compression.py")[2].partition("```")[0], vars(module))  # noqa: S102 - our own text
     plugins = load_plugins(extra=[("compression", module)])

@@ -1,4 +1,4 @@
-# At 50 % CPU, two zones can take over the load of the third. Before you raise a maximum, count the connections: docs/deployment/capacity.md.
+# At 50 % CPU, two zones can take over the load of the third. Before you raise a maximum, count the connections: docs/deploy/capacity.md.
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:

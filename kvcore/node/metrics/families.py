@@ -131,7 +131,7 @@ class HttpMetrics:
         ).labels()
         self._limited = families.counter(
             "kvcore_http_limited_total",
-            "Requests that were refused and connections that were closed because of a limit. See docs/limits.md.",
+            "Requests that were refused and connections that were closed because of a limit. See docs/understand/limits.md.",
             limit=get_args(Limit),
         ).initialize_labels()
         self.batch_operations = families.counter(
@@ -286,7 +286,7 @@ class TierMetrics:
 
     def __init__(self, families: MetricFamilies) -> None:
         kinds = get_args(Kind)
-        operation = "the method of [the contract](plugins.md)"
+        operation = "the method of [the contract](../extend/plugins.md)"
         self._batches = families.histogram(
             "kvcore_batch_items",
             "Items in one bulk call to a backend. A busy node has large ones.",

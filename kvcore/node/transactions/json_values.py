@@ -1,7 +1,7 @@
 """Increments, merges and compares JSON values, within a limit on the work. No number passes through a float.
 
 The work is counted in *steps*, not measured, so that a request is refused on every node or on none. A step is about the
-time that the parser needs to pass over one byte, at worst: 3 ns. docs/limits.md has the weights.
+time that the parser needs to pass over one byte, at worst: 3 ns. docs/understand/limits.md has the weights.
 """
 
 from __future__ import annotations

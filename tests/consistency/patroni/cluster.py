@@ -20,7 +20,7 @@ from deploy.servers.process_tree import freeze, kill_frozen
 __all__ = ("PatroniCluster",)
 
 _SETTINGS: Final = {"synchronous_mode": True, "ttl": 20, "loop_wait": 2, "retry_timeout": 5}
-"""Those of docs/production.md."""
+"""Those of docs/deploy/production.md."""
 _TIMEOUT_S: Final = 90.0
 
 

@@ -1,4 +1,4 @@
-# kvcore with your own Redis, RabbitMQ and database. docs/deployment/kubernetes.md says how to create the files in secrets/.
+# kvcore with your own Redis, RabbitMQ and database. docs/deploy/kubernetes.md says how to create the files in secrets/.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: kvcore

@@ -180,7 +180,7 @@ function recordState(name, state) {
   byId("no-changes").hidden = true;
 }
 
-// --- what it means for reads and writes, as docs/guarantees.md says -------------------------------------------------
+// --- what it means for reads and writes, as docs/understand/guarantees.md says -------------------------------------------------
 
 /** @param {[Kind, Tier][]} tiers */
 function formatSummary(tiers) {

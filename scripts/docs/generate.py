@@ -1,0 +1,325 @@
+"""Writes the pages of the documentation that are made from the code: commands, settings, problems and metrics.
+
+python scripts/docs/generate.py            write them
+python scripts/docs/generate.py --check    only compare; exit 1 and name the pages that differ
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from itertools import groupby
+from pathlib import Path
+from typing import Any, Final, get_args, get_origin
+
+import msgspec
+import typer
+from typer.core import TyperGroup
+from typer.main import get_command
+from typer.testing import CliRunner
+
+from kvcore.cli._app import app
+from kvcore.cli._config import format_toml
+from kvcore.config import SettingDescription, describe
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.metrics.types import LabelValues
+from kvcore.registry import load_plugins
+from kvcore.secret import Secret
+from kvcore.wire.problems import PROBLEMS
+
+FOLDER: Final = Path(__file__).parents[2] / "docs/reference"
+
+CLI_INTRO: Final = """\
+# The command line
+
+<!-- Made by scripts/docs/generate.py from the commands themselves: change those. -->
+
+`kvctl` runs nodes and workers, reads and writes keys, and helps to operate kvcore.
+
+* Results go to stdout, all other messages to stderr.
+* `--json` prints the result as JSON. `list` and `batch` print one JSON object per line.
+* Commands that use a node have the options `--url` and `--token-file`, or the variables `KVCORE_URL` and `KVCORE_TOKEN`.
+  They retry for some seconds if the node is busy. They use [proxy variables](../use/client.md#tokens-certificates-proxies),
+  except for a node on this machine.
+* For [TLS](../deploy/tls.md#tls-on-the-node), they have `--ca-file`, `--client-cert-file` and `--client-key-file`.
+* These options and `--json` can also come before the command.
+* A URL needs no scheme. `db1:9000` is `http://db1:9000`, `db1` is `http://db1:8000`, and `:9000` is on this machine.
+  Only port 443 implies `https`.
+* Commands that delete more than the keys that you name ask for confirmation. Without a terminal, they need `--yes`.
+
+| exit code | meaning |
+| --- | --- |
+| 0 | success |
+| 1 | failure; the message on stderr says why |
+| 2 | wrong usage, such as an unknown option |
+| 3 | the key does not exist, or the version or deletion is not kept |
+| 4 | a condition is not met, and nothing was written |
+| 130 | Ctrl-C |
+
+## Several keys
+
+`get` with several keys or `--prefix` prints one line per key: the key, a tab and the value. Text that has control
+characters or begins with a quote is printed as a JSON string. A value that is not UTF-8 is shown as its size and media type.
+`delete` with several keys prints the key, a tab and the result. A repeated key counts once.
+
+With `--json`, both print one document. A single key has no such wrapper.
+
+| member | content |
+| --- | --- |
+| `keys` | what the command prints for a single key, for each key that succeeded |
+| `missing` | the keys that do not exist (only `get`) |
+| `failed` | the `key` and the `error` of each key that failed |
+
+The exit code is 1 if a key failed, and otherwise 3 if a key is missing. A prefix without keys is a success.
+`get --prefix --json` holds all values in memory; `list --values --json` does not. `list --count` reads all keys of the prefix.
+
+## If you know redis-cli or etcdctl
+
+Commands can be in upper case. These forms work, with the output and the exit codes of kvctl:
+
+| you type | it means |
+| --- | --- |
+| `set k v`, with `EX 60`, `NX` or `XX` | `put k v`, with `--ttl 60`, `--if-none-match` or `--if-match '*'` |
+| `setnx k v` | `put k v --if-none-match` |
+| `mget a b` | `get a b` |
+| `del`, `rm`, `unlink` | `delete` |
+| `get app/ --prefix`, `del app/ --prefix` | `get --prefix app/`, `delete --prefix app/` |
+| `ls app/`, `ls --prefix app/`, `keys 'app/*'` | `list app/` |
+| `dbsize` | `list --count` |
+| `incr`, `incrby` | `increment` |
+| `ping` | `health` |
+
+Other commands and options, such as `ttl`, `exists`, `flushall`, `-h HOST` and `--endpoints`, do nothing. They exit with 2
+and say what to type.
+
+Three things differ. Two keys are two keys, not a range. Only `keys` takes a pattern; elsewhere `*` is part of the key.
+And `set n 5` stores text: to start a counter, add `--json-value`.
+
+To pass keys to another command, use `kvctl list app/ | xargs -d '\\n' kvctl delete`. This works with any key.
+`list` prints an unusual key as a JSON string, and commands accept that form, also after `--`.
+Plain `xargs` removes the quotes. That is safe too, but kvctl then refuses a key with a leading hyphen, a double quote,
+a backslash or a control character, and exits with 2.
+Do not loop over `$(kvctl list)`: the shell splits keys at spaces.
+
+"""
+
+SETTINGS_INTRO: Final = """\
+# Settings
+
+<!-- Made by scripts/docs/generate.py from the settings themselves: change those. -->
+
+Each setting has a path, such as `http.port`. Its value comes from these sources. Later ones override earlier ones:
+
+1. the defaults below;
+2. the profile: `memory`, `embedded` (the default) or `production`;
+3. a TOML file: `--config FILE`, or the one that `KVCORE_CONFIG` names, or `kvcore.toml` in the current folder;
+4. the environment: `KVCORE_HTTP__PORT` is `http.port`;
+5. flags: `--set http.port=9000`, and those with names of their own, such as `--port`.
+
+A list is written as JSON in the environment and in flags: `KVCORE_QUEUE__RABBITMQ__HOSTS='["a:5672", "b:5672"]'`.
+kvcore never shows secrets. To read a secret from a file, add `_file` to the setting's name and give the path.
+You can [replace that file](../operate/operations.md#tokens-and-passwords) without a restart.
+
+In the environment:
+
+* Two underscores separate the parts of a path. Upper and lower case are the same; if both are set, upper case wins.
+* An empty variable counts as not set.
+* Quotation marks around a value are removed, because `docker run --env-file` keeps them. To set a secret that has them, use its file.
+* The variables that Kubernetes makes for a Service called `kvcore` or `kvcore-…`, such as `KVCORE_PORT=tcp://10.0.0.1:8000`, are ignored.
+  So are those of Docker's links.
+
+Unknown names, wrong types and combinations that cannot work are refused, with the path and where the value came from. `kvctl config show`
+prints each value and its source, `kvctl config check` validates the settings, and `kvctl config init` writes a commented file.
+
+"""
+
+
+PROBLEMS_INTRO: Final = """\
+# Problems
+
+<!-- Made by scripts/docs/generate.py from the types themselves: change those. -->
+
+Every error is a problem document (RFC 9457, `application/problem+json`):
+
+```json
+{"type": "/problems/key-too-long", "title": "Key too long", "status": 414,
+ "detail": "the key has 70000 bytes, and at most 65536 are allowed", "limit_bytes": 65536}
+```
+
+Branch by `type`, which never changes. `detail` says what is wrong and what to do. Responses with the status 503 also have:
+
+* `Retry-After`, the number of seconds to wait before you send the request again;
+* `outcome`, which says whether a write happened: `not-applied` or `unknown`.
+
+There is one exception: `GET /health` of an unhealthy node returns 503 with the health of the node, not with a problem.
+
+"""
+
+METRICS_INTRO: Final = """\
+# Metrics
+
+<!-- Made by scripts/docs/generate.py from the metrics themselves: change those. -->
+
+`GET /metrics` of a node, and of a worker, shows these in the Prometheus text format, counted since the process began, and what
+prometheus-client knows of every process (`process_*`, `python_*`).
+
+Nodes and workers show the same names. Queue metrics change only where a worker runs, in `kvctl worker` or in a node with
+`worker.in_node`. Sum over all of them; but each worker sees the same queue (`kvcore_queue_*`): take the largest there.
+
+A label has no other values than are named here, however many keys, addresses and tokens there are. Counters whose labels are all listed
+are there with 0 before anything happens, so that a rate sees the first event; those by tier, for the tiers that the process has.
+
+"""
+
+
+def cli_page() -> str:
+    """Return the page about the commands: the help of each, as `kvctl` prints it."""
+
+    def walk(path: tuple[str, ...], command: Any) -> Iterator[tuple[str, ...]]:
+        yield path
+        if isinstance(command, TyperGroup):
+            context = typer.Context(command)
+            for name in command.list_commands(context):  # those of plugins too
+                yield from walk((*path, name), command.get_command(context, name))
+
+    runner = CliRunner()
+    sections = []
+    for path in walk((), get_command(app)):
+        result = runner.invoke(
+            app,
+            [*path, "--help"],
+            prog_name="kvctl",
+            terminal_width=100,
+            env={"KVCORE_URL": None},
+            catch_exceptions=False,
+        )
+        title = " ".join(("kvctl", *path))
+        sections.append(f"## {title}\n\n```text\n{result.stdout.rstrip()}\n```\n")
+    return CLI_INTRO + "\n".join(sections)
+
+
+def settings_page() -> str:
+    """Return the page about the settings: a table for each group. Of a group like an earlier one, only what differs."""
+    sections = []
+    originals: dict[tuple[tuple[str, str], ...], tuple[str, list[SettingDescription]]] = {}
+    for table, group in groupby(describe(load_plugins()), lambda setting: setting.path.rpartition(".")[0]):
+        settings = list(group)
+        title = f"## `[{table}]`" if table else "## At the top"
+        meanings = tuple(
+            (setting.path.rpartition(".")[2], setting.description.replace(table, "")) for setting in settings
+        )
+        original, twins = originals.setdefault(meanings, (table, settings))
+        if original != table:
+            title += f"\n\nIt has the settings of `[{original}]`, with these other defaults."
+            settings = [
+                setting for setting, twin in zip(settings, twins, strict=True) if setting.default != twin.default
+            ]
+        rows = "\n".join(_format_setting(setting) for setting in settings)
+        sections.append(f"{title}\n\n| setting | type | default | meaning |\n| --- | --- | --- | --- |\n{rows}\n")
+    return SETTINGS_INTRO + "\n".join(sections)
+
+
+def problems_page() -> str:
+    """Return the page about the problems: what each means, by status."""
+    rows = "\n".join(f"| {type_.status} | `{type_.uri}` | {type_.meaning} |" for type_ in PROBLEMS.values())
+    return f"{PROBLEMS_INTRO}| status | type | meaning |\n| --- | --- | --- |\n{rows}\n"
+
+
+def metrics_page() -> str:
+    """Return the page about the metrics: each that is kvcore's own, with its kind, unit and labels."""
+    rows = "\n".join(
+        _format_row(
+            f"`{metric.name}`", metric.type, _get_unit(metric.name), _format_labels(metric.labels), metric.description
+        )
+        for metric in Metrics().list_metrics()
+    )
+    return f"{METRICS_INTRO}| metric | kind | unit | labels | meaning |\n| --- | --- | --- | --- | --- |\n{rows}\n"
+
+
+def _format_row(*cells: str) -> str:
+    return "| " + " | ".join(cell.replace("|", r"\|").replace("\n", " ") for cell in cells) + " |"
+
+
+def _get_unit(name: str) -> str:
+    return next((unit for unit in ("seconds", "bytes") if name.removesuffix("_total").endswith(f"_{unit}")), "number")
+
+
+def _format_labels(labels: Mapping[str, LabelValues]) -> str:
+    """Return labels with the values that each can have."""
+    return "; ".join(
+        f"`{label}`: {values if isinstance(values, str) else ', '.join(f'`{value}`' for value in values)}"
+        for label, values in labels.items()
+    )
+
+
+def _format_setting(setting: SettingDescription) -> str:
+    default = (
+        ""
+        if setting.default in (msgspec.NODEFAULT, None)
+        else f"`{format_toml(msgspec.to_builtins(setting.default, enc_hook=str))}`"
+    )
+    cells = (f"`{setting.path}`", format_type(setting.type), default or "no default", setting.description)
+    return "| " + " | ".join(cell.replace("|", r"\|") for cell in cells) + " |"
+
+
+def format_type(type_: Any) -> str:
+    """Return what a setting takes, in words."""
+    bounds = []
+    while hasattr(type_, "__metadata__"):
+        for meta in type_.__metadata__:
+            if isinstance(meta, msgspec.Meta):
+                bounds += [
+                    f"{sign} {limit}"
+                    for sign, limit in ((">", meta.gt), ("≥", meta.ge), ("<", meta.lt), ("≤", meta.le))
+                    if limit is not None
+                ]
+        type_ = type_.__origin__
+    if isinstance(type_, type) and issubclass(type_, msgspec.Struct):
+        return "tables"
+    type_names = {bool: "true or false", int: "integer", float: "number", str: "text", Secret: "secret text"}
+    if type_ in type_names:
+        name = type_names[type_]
+    elif get_origin(type_) is dict:
+        name = f"table of {format_type(get_args(type_)[1])}"
+    elif get_origin(type_) in (list, tuple):
+        name = f"list of {format_type(get_args(type_)[0])}"
+    else:
+        options = [format_type(member) for member in get_args(type_) if member is not type(None)]
+        name = " or ".join(options) or getattr(type_, "__name__", str(type_))
+    return ", ".join([name, *bounds])
+
+
+PAGES: Final = {
+    "cli.md": cli_page,
+    "settings.md": settings_page,
+    "problems.md": problems_page,
+    "metrics.md": metrics_page,
+}
+
+
+def stale_pages(folder: Path = FOLDER) -> list[str]:
+    """Return the names of the pages that are out of date."""
+    return [
+        name
+        for name, render in PAGES.items()
+        if not (folder / name).exists() or (folder / name).read_text(encoding="utf-8") != render()
+    ]
+
+
+def main(arguments: list[str]) -> int:
+    """Write or compare the pages; return the exit code."""
+    if arguments == ["--check"]:
+        stale = stale_pages()
+        for name in stale:
+            print(f"docs/reference/{name} is out of date: run python scripts/docs/generate.py", file=sys.stderr)
+        return 1 if stale else 0
+    if arguments:
+        print(__doc__, file=sys.stderr)
+        return 2
+    for name, render in PAGES.items():
+        (FOLDER / name).write_text(render(), encoding="utf-8")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
