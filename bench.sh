@@ -1,9 +1,9 @@
 #!/bin/sh
-# Runs the benchmark. See docs/understand/performance.md.
-#   ./bench.sh                    all parts, in about 30 minutes
-#   ./bench.sh goals              one part
-#   ./bench.sh report --publish   copy the saved results to docs/
-#   ./bench.sh --help             all parts and options
+# Runs the benchmark. See docs/reference/benchmark.md.
+#   ./bench.sh           all parts, in about 30 minutes
+#   ./bench.sh rates     one part
+#   ./bench.sh publish   copy the saved results to the documentation
+#   ./bench.sh --help    all parts and options
 set -eu
 
 here=$(CDPATH='' cd -- "$(dirname -- "$0")" && pwd -P)
@@ -12,7 +12,7 @@ cd "$here"
 
 needed="redis-server:redis-server rabbitmq-server:rabbitmq-server postgres:postgresql"
 case "${1:-}" in
-report | -h | --help) needed= ;;
+report | publish | -h | --help) needed= ;;
 guard | baseline) needed="$needed valgrind:valgrind cc:gcc" ;;
 *) needed="$needed wrk:wrk etcd:etcd-server webdis:webdis nginx:nginx-light" ;;
 esac

@@ -109,6 +109,7 @@ nav:
       - docs/reference/settings.md
       - docs/reference/problems.md
       - docs/reference/metrics.md
+      - docs/reference/benchmark.md
       - Python API:
           - docs/reference/python/client.md
           - docs/reference/python/errors.md
@@ -130,4 +131,5 @@ nav:
       - docs/extend/plugins.md
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
+      - docs/extend/speed-guard.md
       - Report a vulnerability: SECURITY.md

@@ -1,1 +1,1 @@
-"""The benchmark. docs/understand/performance.md describes how to run it and what it measures."""
+"""The benchmark. docs/reference/benchmark.md describes how to run it and what it measures."""

@@ -1,4 +1,4 @@
-"""Measure kvcore and compare it with other systems. See docs/understand/performance.md."""
+"""Measure kvcore and compare it with other systems. See docs/reference/benchmark.md."""
 
 from __future__ import annotations
 
@@ -12,36 +12,22 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
-from bench import applications, changes, clients, comparisons, goals, guard, queueing, report, transactions
+from bench import guard, publish, report
 from bench.context import BenchContext, progress
 from bench.measure import Sample
+from bench.parts import PARTS
 from bench.results import FIGURES, Result, format_label, format_number
 from bench.systems import ROOT, SYSTEMS
 from kvcore import __version__
 
-_PARTS: Final[dict[str, Callable[[BenchContext, ExitStack, range], Iterator[Sample]]]] = {
-    "goals": goals.goals,
-    "systems": comparisons.systems,
-    "ycsb": comparisons.ycsb,
-    "connections": comparisons.connections,
-    "writes": comparisons.writes,
-    "queue": queueing.queue,
-    "transactions": transactions.transactions,
-    "clients": clients.clients,
-    "applications": applications.applications,
-    "stores": comparisons.stores,
-    "changes": changes.changes,
-    "values": comparisons.values,  # last, because it leaves the backends with much to clean up
-}
 _COMMANDS: Final = {
     "report": "Write the report from saved results, without measuring.",
+    "publish": "Copy the saved results to the documentation, and write its tables and charts again.",
     "guard": "Fail if a request needs 10 percent more instructions than in bench/baseline.json.",
     "baseline": "Count the instructions and update bench/baseline.json.",
 }
@@ -55,19 +41,25 @@ def main() -> bool:
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(65536, open_files), open_files))
     if options.parts in (["guard"], ["baseline"]):
         return _guard(options)
+    if options.parts == ["publish"]:
+        _publish(options.output)
+        return True
     completed = []
     if options.parts != ["report"]:
         if not shutil.which("wrk"):
             sys.exit("wrk is not installed (Debian: apt install wrk)")
         with ExitStack() as stack:
             context = BenchContext(stack, options.seconds or (1 if options.quick else 2), options.quick, options.only)
-            completed = [_run_part(part, context, options) for part in options.parts or _PARTS]
-    _report(options)
+            completed = [_run_part(part, context, options) for part in options.parts or PARTS]
+    if not report.load(options.output):
+        sys.exit(f"There are no results in {options.output}.")
+    report.write(options.output)
+    progress(f"wrote {options.output / 'report.md'}")
     return all(completed)
 
 
 def _parse_options() -> argparse.Namespace:
-    descriptions = {name: part.__doc__ for name, part in _PARTS.items()} | _COMMANDS
+    descriptions = {name: part.measure.__doc__ for name, part in PARTS.items()} | _COMMANDS
     parser = argparse.ArgumentParser(
         prog="./bench.sh",
         description=__doc__,
@@ -76,7 +68,7 @@ def _parse_options() -> argparse.Namespace:
     )
     add = parser.add_argument
     add("parts", nargs="*", metavar="PART", help="parts to run (default: all), or one command")
-    add("--runs", type=int, help="repetitions (default: 3 for systems and parts with goals, otherwise 1)")
+    add("--runs", type=int, help="repetitions (default: 3 or 1, depending on the part)")
     add("--seconds", type=int, help="length of each measurement (default: 2)")
     add("--only", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="SYSTEM", help="any of: %(choices)s")
     add("--quick", action="store_true", help="try the benchmark with one short run on small data sets")
@@ -84,10 +76,9 @@ def _parse_options() -> argparse.Namespace:
         "--output", type=Path, default=ROOT / ".bench", metavar="FOLDER", help="where to save results (default: .bench)"
     )
     add("--against", metavar="REVISION", help="make the guard compare with this Git revision, not with the baseline")
-    add("--publish", action="store_true", help="copy the saved results to docs/understand/performance.md")
     options = parser.parse_args()
-    if not set(options.parts) <= (descriptions if len(options.parts) == 1 else _PARTS).keys():
-        parser.error(f"choose any of {', '.join(_PARTS)}, or one of {', '.join(_COMMANDS)}")
+    if not set(options.parts) <= (descriptions if len(options.parts) == 1 else PARTS).keys():
+        parser.error(f"choose any of {', '.join(PARTS)}, or one of {', '.join(_COMMANDS)}")
     return options
 
 
@@ -98,21 +89,24 @@ def _guard(options: argparse.Namespace) -> bool:
 
 
 def _run_part(part: str, context: BenchContext, options: argparse.Namespace) -> bool:
-    runs = options.runs or (3 if part in ("systems", *report.GOALS) and not context.quick else 1)
+    runs = options.runs or (1 if context.quick else PARTS[part].runs)
     started_at, completed = time.monotonic(), True
     samples: list[Sample] = []
     context.skipped.clear()
+    context.versions.clear()
     try:
         with ExitStack() as stack:
-            samples += _log_samples(part, _PARTS[part](context, stack, range(1, 1 + runs)))
+            samples += _log_samples(part, PARTS[part].measure(context, stack, range(1, 1 + runs)))
     except Exception as error:  # noqa: BLE001 - keep the completed measurements and run the other parts
         traceback.print_exc()
         context.skipped.add(f"the rest of this part, which failed with {type(error).__name__}")
         completed = False
+    if left_out := [name for name in SYSTEMS if name not in context.only]:
+        context.skipped.add(f"by --only: {', '.join(left_out)}")
     result = Result(part, _describe_environment(context, runs), context.quick, sorted(context.skipped), samples)
     report.save(result, options.output)
     progress(f"{part} took {time.monotonic() - started_at:.0f} s")
-    print(f"\n{report.table(result)}", flush=True)
+    print(f"\n{report.tables(result)}", flush=True)
     return completed
 
 
@@ -137,18 +131,15 @@ def _describe_environment(context: BenchContext, runs: int) -> str:
     )
 
 
-def _report(options: argparse.Namespace) -> None:
-    paths = [options.output / f"{part}.json" for part in _PARTS]
-    results = [msgspec.json.decode(path.read_bytes(), type=Result) for path in paths if path.exists()]
-    if not results:
-        sys.exit(f"There are no results in {options.output}.")
-    report.write(results, options.output)
-    progress(f"wrote {options.output / 'report.md'}")
-    if options.publish:
-        if quick := [result.part for result in results if result.quick]:
-            sys.exit(f"Nothing was published. Run these parts without --quick, or delete them: {', '.join(quick)}.")
-        report.publish(results, ROOT / "docs/understand/performance.md")
-        progress("updated docs/understand/performance.md")
+def _publish(folder: Path) -> None:
+    results = report.load(folder).values()
+    if partial := [result.part for result in results if result.quick or result.skipped]:
+        sys.exit(
+            f"Nothing was published, because these parts ran with --quick or skipped something: {', '.join(partial)}. "
+            f"Run them again, or delete their files in {folder}."
+        )
+    publish.publish(results)
+    progress(f"published {len(results)} parts, and updated the documentation")
 
 
 if __name__ == "__main__":

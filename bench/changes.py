@@ -19,10 +19,10 @@ from typing import Final
 
 import psycopg
 
-from bench.client import CONNECTIONS, percentile, request, run_load, send
+from bench.bulk import batches
 from bench.context import BenchContext
 from bench.data import BATCH, make_key
-from bench.goals import batches
+from bench.load import CONNECTIONS, percentile, request, run_load, send
 from bench.measure import Method, Sample, cpu_s, memory_mb, repeat, wait_until_idle
 from bench.systems import Embedded, Kvcore, Production, start_available
 from deploy.servers import ServerError, ServerProcess
@@ -106,8 +106,8 @@ def _open_watchers(
     with ExitStack() as stack:
         for prefix in prefixes:
             stream = stack.enter_context(socket.create_connection((HOST, (server or node).port), _TIMEOUT_S))
-            wire = request("GET", f"/changes?prefix={prefix}", token=node.token).wire
-            stream.sendall(wire.replace(b"\r\n", b"\r\nAccept: text/event-stream\r\n", 1))
+            watch = request("GET", f"/changes?prefix={prefix}", token=node.token)
+            stream.sendall(watch.with_header("Accept", "text/event-stream").wire)
             streams[stream.fileno()] = stream
         for stream in streams.values():
             with stream.makefile("rb") as lines:

@@ -12,20 +12,20 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import LogLocator
 
 from bench.measure import Sample
-from bench.results import AXES, FIGURES, Result, format_number
+from bench.parts import PARTS
+from bench.results import FIGURES, Result, format_number
 from bench.systems import SYSTEMS
 
 # The Okabe-Ito palette suits readers with color blindness.
 _PALETTE: Final = ("#888888", "#56b4e9", "#000000", "#0072b2", "#009e73", "#e69f00", "#cc79a7", "#d55e00")
 _COLORS: Final = {kind.name: color for kind, color in zip(SYSTEMS.values(), _PALETTE, strict=True)}
-_CHART_FIGURES: Final = {"systems": ("per_s", "cpu_us", "p99_ms"), "ycsb": ("per_s",)}
 
 
 def draw(result: Result, path: Path) -> None:
     """Draw a panel for each case and figure."""
-    samples, figures = result.medians(), _CHART_FIGURES.get(result.part, ("per_s", "cpu_us"))
-    panels = list(product(sorted({sample.case for sample in samples}), figures))
-    has_lines = result.part in AXES
+    samples, part = result.medians(), PARTS[result.part]
+    panels = list(product(sorted({sample.case for sample in samples}), part.chart))
+    has_lines = bool(part.axis)
     with mpl.rc_context(
         {"svg.fonttype": "none", "svg.hashsalt": "kvcore", "font.sans-serif": ["DejaVu Sans", "Arial"]}
     ):
@@ -60,7 +60,7 @@ def _draw_lines(axes: Axes, samples: list[Sample], figure: str, part: str) -> No
         if points := {sample.x: sample.figures[figure] for sample in samples if sample.system == name}:
             style = "o-" if name.startswith("kvcore") else ".--"
             axes.plot(list(points), list(points.values()), style, color=color, label=name)
-    axes.set(xscale="log", xlabel=AXES[part])
+    axes.set(xscale="log", xlabel=PARTS[part].axis)
     if part == "stores":
         axes.set_ylim(0, 1.1 * axes.get_ylim()[1])
     else:

@@ -1,4 +1,4 @@
-"""The benchmark of what applications get: one connection, conditional reads, tracing, and the Python client."""
+"""The parts of the benchmark that compare the Python client with redis-py."""
 
 from __future__ import annotations
 
@@ -6,174 +6,61 @@ import asyncio
 import gc
 import json
 import time
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, ExitStack
 from functools import partial
-from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import cycle
-from threading import Thread
 from typing import Any, Final
 
-import httpx
+import django
 import redis
 import redis.asyncio
+from django.core.cache import CacheHandler
+from django.utils.connection import ConnectionProxy
 
-from bench.client import CONNECTIONS, Request, request, run_load, send
 from bench.context import BenchContext, temporary_folder
-from bench.data import KEY_TEMPLATE, make_key, make_value
-from bench.goals import Goal
-from bench.measure import HOT_KEYS, Sample, full_load, wait_until_idle
-from bench.systems import Embedded, EmptyAsgi, Production, System, start_available
+from bench.data import make_value
+from bench.load import CONNECTIONS
+from bench.measure import HOT_KEYS, KEYS, Sample, Turn, compare, wait_until_idle
+from bench.results import Goal
+from bench.systems import Embedded, Production, start_available
 from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from deploy.servers import MissingServerError, NginxProxy, ServerError
 from deploy.servers.ports import HOST, free_port
-from deploy.servers.process import wait_until
-from deploy.servers.service import SettingValue
 from kvcore.client import AsyncClient, Client
 from kvcore.errors import KvcoreError
 
 _ASYNC: Final = "AsyncClient.get, 64 tasks ÷ redis-py"
-_CPU: Final = "Client.get, CPU time ÷ httpx"
-_ONE_CONNECTION: Final = "GET, one connection ÷ empty ASGI"
-_NOT_MODIFIED: Final = "GET, If-None-Match, 304 ÷ plain"
-_MODIFIED: Final = "GET, If-None-Match, 200 ÷ plain"
-_MIN_VERSION: Final = "GET, min_version ÷ plain"
-_TRACED: Final = "GET, 1 % of traces sampled ÷ plain"
-GOALS: Final = (
-    Goal(_ASYNC, "ratio", 2),
-    Goal(_CPU, "ratio", 0.6, is_maximum=True),
-    *(Goal(case, "ratio", 0.8) for case in (_ONE_CONNECTION, _NOT_MODIFIED, _MODIFIED, _MIN_VERSION, _TRACED)),
+_NEAR: Final = "Client.get, near cache ÷ redis-py"
+_DJANGO: Final = "Django's cache.get, near cache ÷ its Redis backend"
+GOALS: Final = (Goal("reads of 64 tasks with `AsyncClient` ÷ redis-py", _ASYNC, "ratio", 2),)
+NEAR_CACHE_GOALS: Final = (
+    Goal("reads from the near cache ÷ redis-py", _NEAR, "ratio", 20),
+    Goal("Django's reads from the near cache ÷ its Redis backend", _DJANGO, "ratio", 5),
 )
-
-KEYS: Final = [make_key(number) for number in range(HOT_KEYS)]
 _VALUE: Final = make_value().encode()
-_CURRENT, _OUTDATED = "0190000000000000", "0180000000000000"
-"""The beginnings of versions. The number of the key follows, so wrk can send another version with each request."""
-_CLIENT_ERRORS: Final = (KvcoreError, httpx.HTTPError, redis.RedisError)
-
-Load = Callable[[], Sample]
+_CLIENT_ERRORS: Final = (KvcoreError, redis.RedisError)
 
 
 def clients(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
-    """One connection, conditional reads, tracing, and the Python client beside redis-py and httpx."""
+    """The Python client beside redis-py: on an embedded node, and through NGINX in production."""
     for node in start_available([Embedded(context, stack)]):
-        _restore_keys(node)
-        with stack.enter_context(ExitStack()) as node_stack:
-            yield from _node_cases(context, node_stack, node, runs)
-        yield from _client_cases(context, stack, node, runs)
+        yield from _embedded_cases(context, node, runs)
     for production in start_available([Production(context, stack)]):
         yield from _proxy_cases(context, stack, production, runs)
 
 
-def compare(
-    system: System, runs: range, reference: Load, cases: Mapping[str, Load], figure: str = "per_s"
-) -> Iterator[Sample]:
-    """Let the reference and the cases take turns. Divide each case by the mean of the reference before and after."""
-    after = reference()
-    for run in runs:
-        samples = [load().with_labels(system, case, run) for case, load in cases.items()]
-        before, after = after, reference()
-        for sample in samples:
-            mean = (before.figures[figure] + after.figures[figure]) / 2
-            sample.figures = {name: sample.figures[name] for name in ("per_s", "cpu_us")}
-            sample.figures |= {f"reference_{figure}": mean, "ratio": sample.figures[figure] / mean}
-            sample.errors += before.errors + after.errors
-            yield sample
-
-
-# --- the node ---------------------------------------------------------------------------------------------------------
-
-
-def _node_cases(context: BenchContext, stack: ExitStack, node: Embedded, runs: range) -> Iterator[Sample]:
-    collector = stack.enter_context(_Collector())
-    tracing: dict[str, SettingValue] = {
-        "tracing.exporter": "otel",
-        "tracing.otel.endpoint": collector.url,
-        "tracing.otel.sample_ratio": 0.01,
-    }
-    empty, traced = EmptyAsgi(context, stack), Embedded(context, stack, settings=tracing)
-    start_available([empty, traced])
-    empty.load(HOT_KEYS)
-    _restore_keys(traced)
-
-    def conditional(prefix: str, status: int) -> Sample:
-        header = f'\r\nIf-None-Match: "{_version(prefix, KEY_TEMPLATE)}"\r\n'.encode()
-        return full_load(node, lambda key: Request(node.get(key).wire.replace(b"\r\n", header, 1), status))
-
-    def get_version(key: str) -> Request:
-        return request("GET", f"/kv?key={key}&min_version={_version(_CURRENT, key)}&wait=500")
-
-    alone = partial(full_load, connections=1)
-    yield from compare(node, runs, partial(alone, empty, empty.get), {_ONE_CONNECTION: partial(alone, node, node.get)})
-    plain = partial(full_load, node, node.get)
-    cases = {_NOT_MODIFIED: partial(conditional, _CURRENT, 304), _MODIFIED: partial(conditional, _OUTDATED, 200)}
-    yield from compare(node, runs, plain, cases)
-    cases = {_MIN_VERSION: partial(full_load, node, get_version), _TRACED: partial(full_load, traced, traced.get)}
-    yield from compare(node, runs, plain, cases)
-    wait_until(lambda: collector.exports > 0, timeout_s=10, what="the node has exported spans")
-
-
-def _version(prefix: str, key: str) -> str:
-    return prefix + key[-8:]
-
-
-def _restore_keys(node: Embedded) -> None:
-    """Write the keys with known versions, and read them into the cache."""
-    entries = [{"key": key, "value": json.loads(_VALUE), "version": _version(_CURRENT, key)} for key in KEYS]
-    run_load(node.port, [send(request("POST", "/admin/restore", json.dumps({"entries": entries})))], connections=1)
-    if (loaded := run_load(node.port, (send(node.get(key)) for key in KEYS)).succeeded) != HOT_KEYS:
-        raise ServerError(f"{node.name} returned only {loaded} of {HOT_KEYS} values")
-
-
-class _Collector(HTTPServer):
-    """Accepts spans and drops them. It serves from when it is entered."""
-
-    def __init__(self) -> None:
-        super().__init__((HOST, 0), _ExportHandler)
-        self.url = f"http://{HOST}:{self.server_port}/v1/traces"
-        self.exports = 0
-
-    def __enter__(self) -> _Collector:
-        Thread(target=self.serve_forever, daemon=True).start()
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.shutdown()
-        self.server_close()
-
-
-class _ExportHandler(BaseHTTPRequestHandler):
-    server: _Collector
-
-    def do_POST(self) -> None:
-        self.rfile.read(int(self.headers["content-length"]))
-        self.server.exports += 1
-        self.send_response(200)
-        self.send_header("content-length", "0")
-        self.end_headers()
-
-    def log_message(self, *_: object) -> None:
-        pass
-
-
-# --- the Python client ------------------------------------------------------------------------------------------------
-
-
-def _client_cases(context: BenchContext, stack: ExitStack, node: Embedded, runs: range) -> Iterator[Sample]:
-    url, seconds = f"http://{node.server.address}", context.seconds / 2
-    client, bare = stack.enter_context(Client(url)), stack.enter_context(httpx.Client(trust_env=False))
-    reference = partial(run_sync, lambda key: bare.get(f"{url}/kv/{key}").raise_for_status(), seconds)
-    yield from compare(node, runs, reference, {_CPU: partial(run_sync, client.get, seconds)}, "cpu_us")
+def _embedded_cases(context: BenchContext, node: Embedded, runs: range) -> Iterator[Sample]:
     try:
-        redis_url = fill_redis(context)
+        redis_url = _fill_redis(context)
     except MissingServerError as error:
         context.skip("redis-py", error)
         return
-    reference = partial(run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
-    yield from compare(
-        node, runs, reference, {_ASYNC: partial(run_async, partial(AsyncClient, url), _get, context.seconds)}
-    )
+    node.load(HOT_KEYS)
+    reference = partial(_run_async, partial(redis.asyncio.Redis.from_url, redis_url), _get, context.seconds)
+    turn = partial(_run_async, partial(AsyncClient, node.url), _get, context.seconds)
+    yield from compare(node, runs, reference, {_ASYNC: turn})
 
 
 def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs: range) -> Iterator[Sample]:
@@ -191,28 +78,28 @@ def _proxy_cases(context: BenchContext, stack: ExitStack, node: Production, runs
         return
     context.versions.add(proxy.version)
     node.load(HOT_KEYS)
-    redis_url, seconds = fill_redis(context), context.seconds / 2
+    redis_url, seconds = _fill_redis(context), context.seconds / 2
     client = stack.enter_context(Client(proxy.url, token=node.token))
     direct = stack.enter_context(redis.Redis.from_url(redis_url))
     open_client = partial(AsyncClient, proxy.url, token=node.token)
     open_redis = partial(redis.asyncio.Redis.from_url, redis_url)
 
-    def then_drain(load: Load) -> Sample:
+    def then_drain(load: Turn) -> Sample:
         sample = load()
         wait_until_idle(node)
         return sample
 
     for case, reference, load in (
-        ("Client.get", partial(run_sync, direct.get), partial(run_sync, client.get)),
-        ("Client.put", partial(run_sync, partial(_set, direct)), partial(run_sync, partial(_put, client))),
-        ("AsyncClient.get, 64 tasks", partial(run_async, open_redis, _get), partial(run_async, open_client, _get)),
-        ("AsyncClient.put, 64 tasks", partial(run_async, open_redis, _set), partial(run_async, open_client, _put)),
+        ("Client.get", partial(_run_sync, direct.get), partial(_run_sync, client.get)),
+        ("Client.put", partial(_run_sync, partial(_set, direct)), partial(_run_sync, partial(_put, client))),
+        ("AsyncClient.get, 64 tasks", partial(_run_async, open_redis, _get), partial(_run_async, open_client, _get)),
+        ("AsyncClient.put, 64 tasks", partial(_run_async, open_redis, _set), partial(_run_async, open_client, _put)),
     ):
         cases = {f"{case}, NGINX ÷ redis-py": partial(then_drain, partial(load, seconds))}
         yield from compare(node, runs, partial(reference, seconds), cases)
 
 
-def fill_redis(context: BenchContext) -> str:
+def _fill_redis(context: BenchContext) -> str:
     """Write the keys to a database of the Redis master that kvcore does not use, and return its URL."""
     servers = context.backends.redis
     url = f"redis://:{servers.password}@{servers.master.address}/3"
@@ -259,7 +146,7 @@ class _Tally:
         return Sample(figures, self.calls - self.succeeded)
 
 
-def run_sync(call: Callable[[str], object], seconds: float) -> Sample:
+def _run_sync(call: Callable[[str], object], seconds: float) -> Sample:
     """Make one call after the other."""
     call(KEYS[0])  # connects
     tally = _Tally(seconds)
@@ -271,7 +158,7 @@ def run_sync(call: Callable[[str], object], seconds: float) -> Sample:
     return tally.to_sample()
 
 
-def run_async(
+def _run_async(
     open_client: Callable[[], AbstractAsyncContextManager[Any]],
     call: Callable[[Any, str], Awaitable[object]],
     seconds: float,
@@ -294,3 +181,34 @@ def run_async(
             return tally.to_sample()
 
     return asyncio.run(run())
+
+
+def near_cache(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """The near cache beside redis-py, and beside the Redis backend of Django."""
+
+    def measure(get: Callable[[str], object]) -> Sample:
+        for key in KEYS * 2:  # fills the near cache
+            get(key)
+        return _run_sync(get, context.seconds / 2)
+
+    for node in start_available([Embedded(context, stack)]):
+        try:
+            redis_url = _fill_redis(context)
+        except MissingServerError as error:
+            context.skip("redis-py", error)
+            return
+        node.load(HOT_KEYS)
+        with Client(node.url, cache_prefixes=["user"]) as client, redis.Redis.from_url(redis_url) as direct:
+            yield from compare(node, runs, partial(measure, direct.get), {_NEAR: partial(measure, client.get)})
+        context.versions.add(f"Django {django.__version__}")
+        near = _open_django_cache("kvcore.contrib.django.KvcoreCache", node.url, {"cache_prefixes": [""]})
+        rival = _open_django_cache("django.core.cache.backends.redis.RedisCache", redis_url, {})
+        yield from compare(node, runs, partial(measure, rival), {_DJANGO: partial(measure, near)})
+
+
+def _open_django_cache(backend: str, location: str, options: dict[str, Any]) -> Callable[[str], object]:
+    """Fill a cache, and return its `get`. Each call passes the same kind of proxy as `django.core.cache.cache`."""
+    caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": location, "OPTIONS": options}})
+    cache: Any = ConnectionProxy(caches, "default")
+    cache.set_many(dict.fromkeys(KEYS, json.loads(make_value())))
+    return lambda key: cache.get(key)  # a bound method would skip the proxy

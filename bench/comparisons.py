@@ -10,21 +10,20 @@ from contextlib import ExitStack
 from itertools import product
 from typing import Final
 
-from bench.client import Operation, wrk
 from bench.context import BenchContext
-from bench.data import KEY_TEMPLATE, VALUE_BYTES
+from bench.data import VALUE_BYTES
+from bench.load import Operation
 from bench.measure import (
     HOT_KEYS,
     Method,
     Sample,
     closed_loop_load,
+    fixed_load,
     full_load,
-    half_load,
-    reads,
     repeat,
     wait_until_idle,
 )
-from bench.systems import SYSTEMS, Embedded, EmptyAsgi, Kvcore, Production, System, start_available
+from bench.systems import SYSTEMS, EmptyAsgi, Kvcore, Production, System, start_available
 from bench.ycsb import READ_SHARES, RECORD_BYTES, Workloads
 from deploy.servers import ServerError
 
@@ -37,7 +36,7 @@ def systems(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sa
     def measure_case(system: System, case: str, _: int) -> Sample:
         full = full_load(system, _method(system, case))
         system.recover()
-        half = half_load(system, _method(system, case), full)
+        half = fixed_load(system, _method(system, case), full.figures["per_s"] / 2)
         return Sample(full.figures | half.figures, full.errors + half.errors, full.notes + half.notes)
 
     return _run_interleaved(_start(context, stack), measure_case, product(runs, [0], _METHODS))
@@ -79,13 +78,13 @@ def writes(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sam
 
 def _updates(node: Kvcore) -> Iterator[Operation]:
     """Return endless writes that each expect the current version of their key."""
-    idle: deque[tuple[str, bytes]] = deque()
+    idle: deque[tuple[str, str, str]] = deque()
 
     def update() -> Operation:
-        key, condition = idle.popleft() if idle else (secrets.token_hex(8), b"If-None-Match: *")
-        status, body = yield node.put_stored(key).wire.replace(b"\r\n", b"\r\n%s\r\n" % condition, 1)
+        key, header, value = idle.popleft() if idle else (secrets.token_hex(8), "If-None-Match", "*")
+        status, body = yield node.put_stored(key).with_header(header, value).wire
         if succeeded := status in (200, 201):
-            idle.append((key, b'If-Match: "%s"' % json.loads(body)["data"]["version"].encode()))
+            idle.append((key, "If-Match", '"{version}"'.format_map(json.loads(body)["data"])))
         return succeeded
 
     while True:
@@ -101,22 +100,6 @@ def ycsb(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sampl
         return closed_loop_load(system, workloads[system].operations(case))
 
     return _run_interleaved(list(workloads), measure_case, product(runs, [0], READ_SHARES))
-
-
-def stores(
-    context: BenchContext, stack: ExitStack, runs: range, intermediate_sizes: tuple[int, ...] = (100_000,)
-) -> Iterator[Sample]:
-    """Stores with 1,000 to 10 million keys."""
-    sizes = (1000, 20_000) if context.quick else (1000, *intermediate_sizes, 10_000_000)
-    for kind in (Embedded, Production):
-        with stack.enter_context(ExitStack()) as run_stack:
-            nodes = start_available(kind(context, run_stack, keys, cold=True) for keys in sizes)
-            for node in nodes:
-                wrk(node.port, node.get(KEY_TEMPLATE), node.keys, seconds=1)  # warm-up
-            for run, node in product(runs, nodes):
-                yield reads(node, "miss", node.keys).with_labels(node, "GET miss", run, node.keys)
-            for run, node in product(runs, nodes):
-                yield full_load(node, node.put_stored, node.keys).with_labels(node, "PUT stored", run, node.keys)
 
 
 def _method(system: System, case: str) -> Method:

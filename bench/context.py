@@ -8,7 +8,6 @@ import tempfile
 import time
 from contextlib import ExitStack
 from dataclasses import dataclass, field
-from functools import cached_property
 from pathlib import Path
 
 import aio_pika
@@ -37,6 +36,7 @@ class Backends:
         self.postgres = stack.enter_context(PostgresServer())
         self.rabbit.start()
         self.groups = (self.redis, self.rabbit, self.postgres)
+        self.versions = [group.version for group in self.groups]
         self.processes = [process for group in self.groups for process in group.processes]
         self.amqp_url = f"amqp://{self.rabbit.username}:{self.rabbit.password}@{self.rabbit.hosts[0]}/"
         self._monitor = stack.enter_context(psycopg.connect(self.database_url("postgres"), autocommit=True))
@@ -69,12 +69,15 @@ class BenchContext:
     only: list[str]
     versions: set[str] = field(default_factory=set)
     skipped: set[str] = field(default_factory=set)
+    _backends: Backends | None = None
 
-    @cached_property
+    @property
     def backends(self) -> Backends:
-        backends = Backends(self.stack)
-        self.versions.update(group.version for group in backends.groups)
-        return backends
+        """The backends start on first use. Each part that uses them records their versions."""
+        if self._backends is None:
+            self._backends = Backends(self.stack)
+        self.versions.update(self._backends.versions)
+        return self._backends
 
     def skip(self, name: str, reason: Exception) -> None:
         progress(f"skipping {name}: {reason}")

@@ -25,11 +25,6 @@ _FILL_SQLITE: Final = """
     INSERT INTO kvcore_entries (key, version, media_type, size, value)
     SELECT printf('user%08d', n), ?2, ?3, length(?4), ?4 FROM numbers
 """
-_GUARDED_UPSERT: Final = """
-    INSERT INTO kvcore_entries (key, version, value, media_type) SELECT * FROM unnest(%b::text[], %b::text[], %b::bytea[], %b::text[])
-    ON CONFLICT (key) DO UPDATE SET version = excluded.version, value = excluded.value
-    WHERE kvcore_entries.version < excluded.version
-"""
 
 
 def make_key(number: int) -> str:
@@ -71,13 +66,3 @@ def fill_postgresql(url: str, keys: int) -> None:
         connection.execute("VACUUM ANALYZE kvcore_entries")
         connection.execute("CHECKPOINT")
     os.sync()
-
-
-def upsert_rate(url: str, keys: int) -> float:
-    """Return the new rows per second of a plain guarded upsert on one connection, with a commit after each batch."""
-    batches, columns = new_batches(keys), (version_at(1), make_value().encode(), JSON)
-    with psycopg.connect(url, autocommit=True) as connection:
-        started_at = time.perf_counter()
-        for batch in batches:
-            connection.execute(_GUARDED_UPSERT, [batch, *([column] * len(batch) for column in columns)])
-        return keys / (time.perf_counter() - started_at)

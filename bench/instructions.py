@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 import httpx
 import psutil
 
-from bench.client import CONNECTIONS, Request, request
 from bench.context import BenchContext, progress, temporary_folder
 from bench.data import BATCH, make_key, make_value
+from bench.load import CONNECTIONS, Request, request
 from deploy.servers import MissingServerError, ServerError, ServerProcess
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
@@ -52,16 +52,12 @@ class Case(NamedTuple):
     build: Callable[[str, str], Request]
 
 
-def _with_header(plain: Request, name: str, value: str) -> Request:
-    return plain._replace(wire=plain.wire.replace(b"\r\n", f"\r\n{name}: {value}\r\n".encode(), 1))
-
-
 def _put(key: str, query: str = "", status: int = 200) -> Request:
     return request("PUT", f"/kv{query}", f'{{"data":{{"key":"{key}","value":{make_value()}}}}}', status=status)
 
 
 def _conditional_put(key: str, version: str) -> Request:
-    return _with_header(_with_header(_put(key), "If-Match", f'"{version}"'), "Idempotency-Key", str(uuid.uuid4()))
+    return _put(key).with_header("If-Match", f'"{version}"').with_header("Idempotency-Key", str(uuid.uuid4()))
 
 
 def _patch(key: str, _: str) -> Request:
@@ -159,7 +155,7 @@ class CountedNode:
         self._wait_until_idle()
         self._process.pause()
         for stream, plain in sent:
-            stream.sendall(_with_header(plain, "Authorization", f"Bearer {self._token}").wire)
+            stream.sendall(plain.with_header("Authorization", f"Bearer {self._token}").wire)
         self._process.resume()
         for stream, (wire, status) in sent:
             with HTTPResponse(stream) as response:

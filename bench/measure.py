@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import cycle, islice, takewhile
 from pathlib import Path
-from typing import Final, Literal
+from typing import Final
 
 import msgspec
 
-from bench.client import CONNECTIONS, LoadStats, Operation, Request, connect, percentile, run_load, send, wrk
 from bench.data import KEY_TEMPLATE, make_key
-from bench.systems import Kvcore, System
+from bench.load import CONNECTIONS, LoadStats, Operation, Request, connect, percentile, run_load, send, wrk
+from bench.systems import System
 from deploy.servers import ServerError, ServerProcess
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import list_process_tree
 
 HOT_KEYS: Final = 1000
+KEYS: Final = [make_key(number) for number in range(HOT_KEYS)]
 _MAX_SEND_DELAY_MS: Final = 2
 _SATURATION_THRESHOLD: Final = 0.9
 
@@ -42,6 +43,9 @@ class Sample(msgspec.Struct):
         return msgspec.structs.replace(self, system=system.name, case=case, run=run, x=x)
 
 
+Turn = Callable[[], Sample]
+
+
 def cpu_s(processes: Iterable[ServerProcess]) -> float:
     """Return the user and system time of processes and their descendants."""
     ticks = 0
@@ -52,13 +56,10 @@ def cpu_s(processes: Iterable[ServerProcess]) -> float:
     return ticks / os.sysconf("SC_CLK_TCK")
 
 
-def memory_mb(system: System, *, with_files: bool = True) -> float:
-    """Return the resident memory of the HTTP server, in millions of bytes.
-
-    The kernel can drop mapped files at any time.
-    """
-    _, resident, files, *_ = map(int, Path(f"/proc/{system.server.pid}/statm").read_text().split())
-    return (resident if with_files else resident - files) * os.sysconf("SC_PAGE_SIZE") / 1e6
+def memory_mb(system: System) -> float:
+    """Return the resident memory of the HTTP server, in millions of bytes."""
+    resident = int(Path(f"/proc/{system.server.pid}/statm").read_text().split()[1])
+    return resident * os.sysconf("SC_PAGE_SIZE") / 1e6
 
 
 def wait_until_idle(system: System) -> None:
@@ -88,7 +89,6 @@ def measure(system: System, load: Callable[[], LoadStats]) -> Sample:
         "cpu_us": server_s * 1e6 / stats.succeeded,
         "total_cpu_us": (server_s + others_s) * 1e6 / stats.succeeded,
         "memory_mb": memory,
-        "anonymous_mb": memory_mb(system, with_files=False),
     }
     saturated = generator_s > _SATURATION_THRESHOLD * stats.seconds
     return Sample(figures, stats.errors, ["the load generator limited the throughput"] if saturated else [])
@@ -123,26 +123,6 @@ def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
     return map(send, cycle([method(make_key(number)) for number in range(keys)]))
 
 
-def reads(node: Kvcore, result: Literal["hit", "miss"], keys: int = HOT_KEYS) -> Sample:
-    """Measure reads at full load. If over 1 % have a different cache result in the metrics, count them as errors."""
-    series = ("kvcore_cache_reads_total{", f'kvcore_cache_reads_total{{result="{result}"}}')
-    before = [node.metric(name) for name in series]
-    sample = full_load(node, node.get, keys)
-    total, intended = (node.metric(name) - earlier for name, earlier in zip(series, before, strict=True))
-    if not total:
-        raise ServerError(f"the metrics of {node.name} show no cache reads")
-    sample.figures[f"{result}_percent"] = 100 * intended / total
-    if intended < 0.99 * total:
-        sample.errors += int(total - intended)
-        sample.notes.append(f"only {intended / total:.1%} of the reads were a cache {result}")
-    return sample
-
-
-def half_load(system: System, method: Method, full: Sample) -> Sample:
-    """Measure latency in an open loop, at half the throughput of `full`."""
-    return fixed_load(system, method, full.figures["per_s"] / 2)
-
-
 def fixed_load(system: System, method: Method, rate: float) -> Sample:
     """Measure latency in an open loop, at `rate` requests per second."""
     count = max(1, round(rate * system.context.seconds))
@@ -155,4 +135,18 @@ def fixed_load(system: System, method: Method, rate: float) -> Sample:
         if late_ms > _MAX_SEND_DELAY_MS
         else []
     )
-    return Sample(figures | {"offered_per_s": rate, "late_ms": late_ms}, count - stats.succeeded, notes)
+    return Sample(figures, count - stats.succeeded, notes)
+
+
+def compare(system: System, runs: range, reference: Turn, cases: Mapping[str, Turn]) -> Iterator[Sample]:
+    """Let the reference and the cases take turns. Divide each rate by the mean of the reference before and after."""
+    after = reference()
+    for run in runs:
+        samples = [turn().with_labels(system, case, run) for case, turn in cases.items()]
+        before, after = after, reference()
+        mean = (before.figures["per_s"] + after.figures["per_s"]) / 2
+        for sample in samples:
+            sample.figures = {name: sample.figures[name] for name in ("per_s", "cpu_us")}
+            sample.figures |= {"reference_per_s": mean, "ratio": sample.figures["per_s"] / mean}
+            sample.errors += before.errors + after.errors
+            yield sample

@@ -13,8 +13,8 @@ from typing import Final
 import psycopg
 from anyio.from_thread import start_blocking_portal
 
-from bench.client import CONNECTIONS, Operation, percentile, run_load, send
 from bench.context import BenchContext, progress
+from bench.load import CONNECTIONS, Operation, percentile, run_load, send
 from bench.measure import HOT_KEYS, Method, Sample, full_load, wait_until_idle
 from bench.systems import Production, start_available
 from deploy.servers import MissingServerError, ReplicatedPostgres

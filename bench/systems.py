@@ -17,9 +17,9 @@ from typing import ClassVar, Final, TypeVar
 import httpx
 import psycopg
 
-from bench.client import Operation, Request, request, run_load, send
 from bench.context import BenchContext, progress, temporary_folder
 from bench.data import VALUE_BYTES, fill_postgresql, fill_sqlite, make_key, make_value
+from bench.load import Operation, Request, request, run_load, send
 from deploy.servers import MissingServerError, ServerError, ServerProcess, Service
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
@@ -55,6 +55,10 @@ class System(ABC):
         self.folder = temporary_folder(stack)
         self.port = free_port()
         self._stack = stack
+
+    @property
+    def url(self) -> str:
+        return f"http://{self.server.address}"
 
     @abstractmethod
     def start(self) -> None:
@@ -137,7 +141,6 @@ class Kvcore(System):
     `settings` override those of the system.
     """
 
-    store: ClassVar[str]
     node_count: ClassVar = 1
     nodes: Sequence[ServerProcess]
 
@@ -160,7 +163,7 @@ class Kvcore(System):
         return request("PUT", "/kv?ack=stored", self._document(key), token=self.token)
 
     def clear_cache(self) -> None:
-        url, headers = f"http://{self.server.address}/admin/cache/clear", {"Authorization": f"Bearer {self.token}"}
+        url, headers = f"{self.url}/admin/cache/clear", {"Authorization": f"Bearer {self.token}"}
         self._http.post(url, json={}, headers=headers).raise_for_status()
 
     def metric(self, prefix: str, process: ServerProcess | None = None) -> float:
@@ -176,7 +179,7 @@ class Kvcore(System):
         self.nodes = service.nodes
         self.server, self.port, self.workers = service.nodes[0], service.nodes[0].port, service.workers
         if self.keys:
-            progress(f"filling {self.store} with {self.keys:,} keys")
+            progress(f"filling {self.name} with {self.keys:,} keys")
         return service
 
 
@@ -184,7 +187,6 @@ class Embedded(Kvcore):
     """kvcore with a memory cache and SQLite."""
 
     name = "kvcore embedded"
-    store = "SQLite"
 
     def start(self) -> None:
         path = self.folder / "kvcore.db"
@@ -199,8 +201,6 @@ class Embedded(Kvcore):
 
 class PostgresBacked(Kvcore):
     """kvcore with a database of its own and a token."""
-
-    store = "PostgreSQL"
 
     def _create_database(self) -> str:
         backends = self.context.backends

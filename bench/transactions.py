@@ -12,9 +12,9 @@ from itertools import product
 
 import httpx
 
-from bench.client import Operation, Request, request, run_load
 from bench.context import BenchContext
 from bench.data import make_key, make_value
+from bench.load import Operation, Request, request, run_load
 from bench.measure import HOT_KEYS, Sample, closed_loop_load, full_load, repeat, wait_until_idle
 from bench.systems import Embedded, Etcd, Kvcore, Production, System, start_available
 from deploy.servers import ServerError
@@ -68,18 +68,17 @@ def _verify_commits(system: System) -> None:
 def _hot_counter(node: Kvcore, *, idempotent: bool) -> Sample:
     """Measure increments of one new key. A difference between its value and the acknowledgements counts as errors."""
     key, acknowledged = secrets.token_hex(8), 0
-    wire = request("PATCH", "/kv", f'{{"data":{{"key":"{key}","increment":1}}}}', token=node.token).wire
+    patch = request("PATCH", "/kv", f'{{"data":{{"key":"{key}","increment":1}}}}', token=node.token)
 
     def increment() -> Operation:
         nonlocal acknowledged
-        header = f"Idempotency-Key: {secrets.token_hex(16)}\r\n".encode() if idempotent else b""
-        status, _ = yield wire.replace(b"\r\n", b"\r\n" + header, 1)
+        status, _ = yield (patch.with_header("Idempotency-Key", secrets.token_hex(16)) if idempotent else patch).wire
         acknowledged += status == 200
         return status == 200
 
     sample = closed_loop_load(node, iter(increment, None))
     headers = {"Authorization": f"Bearer {node.token}"} if node.token else {}
-    response = httpx.get(f"http://{node.server.address}/kv/{key}", headers=headers, timeout=60, trust_env=False)
+    response = httpx.get(f"{node.url}/kv/{key}", headers=headers, timeout=60, trust_env=False)
     if (total := response.raise_for_status().json()) != acknowledged:
         sample.errors += abs(total - acknowledged)
         sample.notes.append(f"the counter is {total:,} after {acknowledged:,} acknowledged increments")

@@ -9,8 +9,8 @@ from itertools import accumulate, count
 from random import Random
 from typing import Final
 
-from bench.client import Operation, send
 from bench.data import make_key
+from bench.load import Operation, send
 from bench.systems import System
 
 READ_SHARES: Final = {"A": 0.5, "B": 0.95, "C": 1.0, "F": 0.5, "D": 0.95}

@@ -1,10 +1,10 @@
-"""Kill an embedded node under load. `python -m bench.crash` does more of it."""
+"""Kill an embedded node under load. `python -m tests.consistency.crash` does more of it."""
 
 from __future__ import annotations
 
 import pytest
 
-from bench.crash import crash
+from tests.consistency.crash import crash
 
 PUTS = 3000
 

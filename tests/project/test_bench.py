@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 import socket
 import time
 from collections import Counter
@@ -14,13 +15,16 @@ from random import Random
 import msgspec
 import pytest
 
-from bench import guard, instructions, report
-from bench.client import LoadStats, percentile, request, run_load, send
+from bench import guard, instructions, publish, report
 from bench.context import BenchContext
-from bench.goals import Goal
+from bench.load import LoadStats, percentile, request, run_load, send
 from bench.measure import Sample
-from bench.results import Result
+from bench.parts import PARTS
+from bench.results import Goal, Result
+from bench.systems import ROOT
 from bench.ycsb import Zipfian
+
+SUMMARY = Path("docs/understand/performance.md")
 
 
 def open_loop(statuses: list[int], *, requests: int, stall_s: float = 0) -> LoadStats:
@@ -100,32 +104,44 @@ def test_the_guard_skips_cases_except_in_ci(ci: str, passes: bool, monkeypatch: 
 
 def test_only_a_measurement_without_errors_meets_a_goal() -> None:
     """Fast refusals and skipped cases are not successes."""
-    goal = Goal("GET", "p99_ms", 5, is_maximum=True)
+    goal = Goal("reads", "", "p99_ms", 5, is_maximum=True)
     runs = [[Sample({"p99_ms": 4})], [Sample({"p99_ms": 6})], [Sample({"p99_ms": 4}, errors=1)], []]
-    assert list(map(goal.evaluate, runs)) == ["met", "not met", "not met (errors)", "not measured"]
+    statuses = [goal.evaluate(Result("rates", "here", False, [], samples)) for samples in runs]
+    assert statuses == ["met", "not met", "not met (errors)", "not measured"]
 
 
-def test_the_page_takes_every_part_and_sums_up_the_systems(tmp_path: Path) -> None:
-    """docs/understand/performance.md has the markers of all parts. Only its summary is not folded."""
-    page = tmp_path / "performance.md"
-    page.write_bytes((Path(__file__).parents[2] / "docs/understand" / page.name).read_bytes())
-    parts = ["goals", "ycsb", "values", "writes", "connections", "transactions", "clients", "stores", "changes"]
-    parts += ["applications", "queue"]
-    systems = Result("systems", "here", False, [], [Sample({"per_s": 4321}, system="etcd", case="PUT")])
-    report.publish([systems, *(Result(part, "here", False, [], []) for part in parts)], page)
-    unfolded = re.sub(r"<details>.*?</details>", "", page.read_text(encoding="utf-8"), flags=re.DOTALL)
-    assert re.search(r"\| etcd +\| – +\| – +\| 4,321 ", unfolded)
-    assert "| errors |" not in unfolded
+def test_the_pages_show_the_published_results() -> None:
+    """Each part has its tables on the reference page, each goal has a result, and no block was edited by hand."""
+    outdated = [page for page, text in publish.render_pages().items() if page.read_text(encoding="utf-8") != text]
+    assert outdated == [], "run ./bench.sh publish"
+    reference = (ROOT / publish.FOLDER).with_suffix(".md").read_text(encoding="utf-8")
+    assert {match[2] for match in publish.BLOCK.finditer(reference)} == set(PARTS)
+    assert "not measured" not in reference
 
 
-def test_publishing_keeps_handwritten_text(tmp_path: Path) -> None:
-    """Only the text between the markers of a saved part changes."""
-    page = tmp_path / "performance.md"
-    before, after = "before\n<!-- begin ycsb -->\n", "<!-- end ycsb -->\nafter\n"
-    page.write_text(f"{before}outdated\n{after}")
-    report.publish([Result("ycsb", "here", False, [], [Sample({"per_s": 1234}, system="etcd", case="A")])], page)
-    text = page.read_text(encoding="utf-8")
-    assert (text.startswith(before), text.endswith(after)) == (True, True)
-    assert "1,234" in text
-    assert "outdated" not in text
-    assert (tmp_path / "performance" / "ycsb.svg").exists()
+def test_the_summary_has_no_number_written_by_hand() -> None:
+    """Such a number would be wrong after the next run."""
+    assert re.findall(r".*\d.*", publish.BLOCK.sub("", (ROOT / SUMMARY).read_text(encoding="utf-8"))) == []
+
+
+def test_a_new_result_changes_the_summary_and_keeps_the_rest(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A goal that is now missed appears. The text, and the results of other parts, stay."""
+    monkeypatch.setattr(report, "draw", lambda *_: None)  # charts take seconds
+    shutil.copytree(ROOT / publish.FOLDER, tmp_path / publish.FOLDER)
+    before = (ROOT / SUMMARY).read_text(encoding="utf-8")
+    (page := tmp_path / SUMMARY.name).write_text(before, encoding="utf-8")
+    goal = PARTS["rates"].goals[0]
+    publish.publish([Result("rates", "here", False, [], [Sample({goal.figure: 4321}, case=goal.case)])], tmp_path)
+    after = page.read_text(encoding="utf-8")
+    old, new = ({match[2]: match[0] for match in publish.BLOCK.finditer(text)} for text in (before, after))
+    assert [name for name in old if old[name] != new[name]] == ["requirements", "missed-goals"]
+    assert "4,321 ms" in new["missed-goals"]
+    assert publish.BLOCK.sub("", after) == publish.BLOCK.sub("", before)
+
+
+def test_the_report_has_the_table_and_the_chart_of_a_part(tmp_path: Path) -> None:
+    """It is written from the saved results alone."""
+    report.save(Result("ycsb", "here", False, [], [Sample({"per_s": 1234}, system="etcd", case="A")]), tmp_path)
+    report.write(tmp_path)
+    assert "1,234" in (tmp_path / "report.md").read_text(encoding="utf-8")
+    assert (tmp_path / "ycsb.svg").exists()

@@ -31,6 +31,9 @@ class Request(NamedTuple):
     wire: bytes
     status: int
 
+    def with_header(self, name: str, value: str) -> Request:
+        return self._replace(wire=self.wire.replace(b"\r\n", f"\r\n{name}: {value}\r\n".encode(), 1))
+
 
 Operation = Generator[bytes, tuple[int, bytes], bool]
 """Yields requests, receives the status and body of each response, and returns True if it succeeded."""
@@ -137,7 +140,7 @@ class _LoadGenerator:
         self._poller = poller
         self._open = {stream.fileno(): _Connection(stream) for stream in sockets}
         self._idle = deque(self._open.values())
-        self._tally = LoadStats()
+        self._stats = LoadStats()
         for stream in sockets:
             poller.register(stream, select.EPOLLIN)
 
@@ -150,7 +153,7 @@ class _LoadGenerator:
                 connection.operation, connection.due_at = next_operation, due_at if rate else now_s
                 connection.send(next(next_operation))
                 if rate:
-                    self._tally.delays_s.append(now_s - max(due_at, connection.idle_since_s))
+                    self._stats.delays_s.append(now_s - max(due_at, connection.idle_since_s))
                     due_at += 1 / rate
                 next_operation = next(operations, None)
             if next_operation and self._idle:
@@ -161,8 +164,8 @@ class _LoadGenerator:
                     self._drop(descriptor)
             for descriptor, _ in events:
                 self._receive(descriptor)
-        self._tally.seconds = perf_counter() - started_at
-        return self._tally
+        self._stats.seconds = perf_counter() - started_at
+        return self._stats
 
     def _receive(self, descriptor: int) -> None:
         connection = self._open[descriptor]
@@ -189,6 +192,6 @@ class _LoadGenerator:
 
     def _finish(self, connection: _Connection, *, succeeded: bool) -> None:
         connection.operation, connection.idle_since_s = None, perf_counter()
-        self._tally.latencies_s.append(connection.idle_since_s - connection.due_at)
-        self._tally.succeeded += succeeded
-        self._tally.errors += not succeeded
+        self._stats.latencies_s.append(connection.idle_since_s - connection.due_at)
+        self._stats.succeeded += succeeded
+        self._stats.errors += not succeeded

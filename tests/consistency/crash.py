@@ -13,7 +13,7 @@ from random import Random
 from threading import Timer
 from typing import Any, Final
 
-from bench.client import Operation, request, run_load
+from bench.load import Operation, request, run_load
 from deploy.servers.nodes import running_node
 
 _MAX_KILL_DELAY_S: Final = 0.005
@@ -81,7 +81,7 @@ def crash(seed: int, puts: int) -> WriteHistory:
 
 def main() -> None:
     """Print a line for each round, and fail at the first round that loses a write."""
-    parser = argparse.ArgumentParser(prog="python -m bench.crash", description=__doc__)
+    parser = argparse.ArgumentParser(prog="python -m tests.consistency.crash", description=__doc__)
     parser.add_argument("--rounds", type=int, default=20, help="how often to kill the node (20)")
     parser.add_argument("--puts", type=int, default=100_000, help="maximum number of writes in a round (100000)")
     parser.add_argument("--seed", type=int, default=1, help="seed of the first round (1)")

@@ -1,0 +1,35 @@
+"""The part of the benchmark that checks the rates and latencies that a production node is required to reach."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from typing import Final
+
+from bench.context import BenchContext
+from bench.measure import HOT_KEYS, Sample, fixed_load, wait_until_idle
+from bench.results import Goal
+from bench.systems import Production, start_available
+
+_HITS, _MISSES, _WRITES = 1000, 100, 200
+"""Requests per second."""
+_HIT: Final = f"GET hit, {_HITS:,} per second"
+_MISS: Final = f"GET miss, {_MISSES:,} per second"
+_WRITE: Final = f"PUT accepted, {_WRITES:,} per second"
+GOALS: Final = (
+    Goal(f"{_HITS:,} cached reads per second", _HIT, "p99_ms", 10, is_maximum=True),
+    Goal(f"{_MISSES:,} uncached reads per second", _MISS, "p99_ms", 50, is_maximum=True),
+    Goal(f"{_WRITES:,} writes per second", _WRITE, "p99_ms", 30, is_maximum=True),
+)
+
+
+def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """Latency in production at the required rates of cached reads, uncached reads and writes."""
+    for node in start_available([Production(context, stack)]):
+        for run in runs:
+            node.load(HOT_KEYS)
+            wait_until_idle(node)
+            yield fixed_load(node, node.get, _HITS).with_labels(node, _HIT, run)
+            yield fixed_load(node, node.put, _WRITES).with_labels(node, _WRITE, run)
+            node.clear_cache()  # each key misses once, which is enough for turns of up to 10 seconds
+            yield fixed_load(node, node.get, _MISSES).with_labels(node, _MISS, run)

@@ -1,0 +1,65 @@
+"""The part of the benchmark that shows what a large store costs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from itertools import product
+from typing import Final
+
+from bench.context import BenchContext
+from bench.data import KEY_TEMPLATE
+from bench.load import wrk
+from bench.measure import Sample, full_load
+from bench.results import Goal
+from bench.systems import Embedded, Kvcore, Production, start_available
+from deploy.servers import ServerError
+
+_SIZES: Final = (1000, 100_000, 10_000_000)
+_MISS, _WRITE = "GET miss", "PUT stored"
+GOALS: Final = tuple(
+    Goal(
+        f"{what}, {_SIZES[-1]:,} keys in {store} ÷ {_SIZES[0]:,} keys",
+        case,
+        "cpu_ratio",
+        1.2,
+        is_maximum=True,
+        system=kind.name,
+    )
+    for kind, store in ((Embedded, "SQLite"), (Production, "PostgreSQL"))
+    for what, case in (("uncached reads", _MISS), ("stored writes", _WRITE))
+)
+
+
+def stores(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
+    """Stores with 1,000 to 10 million keys."""
+    sizes = (1000, 20_000) if context.quick else _SIZES
+    for kind in (Embedded, Production):
+        with stack.enter_context(ExitStack()) as nodes_stack:
+            if not (nodes := start_available(kind(context, nodes_stack, keys, cold=True) for keys in sizes)):
+                continue
+            for node in nodes:
+                wrk(node.port, node.get(KEY_TEMPLATE), node.keys, seconds=1)  # warm-up
+            for (case, turn), run in product({_MISS: _misses, _WRITE: _writes}.items(), runs):
+                samples = [turn(node).with_labels(node, case, run, node.keys) for node in nodes]
+                smallest, *_, largest = samples
+                largest.figures["cpu_ratio"] = largest.figures["cpu_us"] / smallest.figures["cpu_us"]
+                yield from samples
+
+
+def _misses(node: Kvcore) -> Sample:
+    """Measure reads at full load. If the metrics show that over 1 % were not cache misses, count those as errors."""
+    series = ("kvcore_cache_reads_total{", 'kvcore_cache_reads_total{result="miss"}')
+    before = [node.metric(name) for name in series]
+    sample = full_load(node, node.get, node.keys)
+    total, misses = (node.metric(name) - earlier for name, earlier in zip(series, before, strict=True))
+    if not total:
+        raise ServerError(f"the metrics of {node.name} show no cache reads")
+    if misses < 0.99 * total:
+        sample.errors += int(total - misses)
+        sample.notes.append(f"only {misses / total:.1%} of the reads were a cache miss")
+    return sample
+
+
+def _writes(node: Kvcore) -> Sample:
+    return full_load(node, node.put_stored, node.keys)
