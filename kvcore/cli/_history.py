@@ -85,7 +85,8 @@ def undo(
                 print_message(f"interrupted: undo {deletion.id} again to restore the rest")
             raise
     show(counts, _format_counts(counts, dry_run=dry_run), as_json=as_json)
-    if any(skipped.reason == "refused" for skipped in counts.skipped_keys):
+    if counts.refused:
+        print_message(f"a plugin or a limit refuses {counts.refused:,} of the skipped keys")
         raise typer.Exit(ExitCode.FAILED)
 
 

@@ -545,7 +545,7 @@ class Operations:
 
     def _undo(self, deletion_id: str, dry_run: bool, progress: Callable[[int], object] | None) -> Steps[UndoCounts]:
         cursor = None
-        restored = already_restored = skipped = 0
+        restored = already_restored = skipped = refused = 0
         skipped_keys: list[SkippedKey] = []
         while True:
             call = Call(
@@ -560,12 +560,17 @@ class Operations:
             restored += page.data.restored
             already_restored += page.data.already_restored
             skipped += page.data.skipped
+            refused += page.data.refused
             skipped_keys += page.data.skipped_keys
             if progress:
                 progress(restored + already_restored + skipped)
             if (cursor := page.cursor) is None:
                 return UndoCounts(
-                    restored=restored, already_restored=already_restored, skipped=skipped, skipped_keys=skipped_keys
+                    restored=restored,
+                    already_restored=already_restored,
+                    skipped=skipped,
+                    refused=refused,
+                    skipped_keys=skipped_keys,
                 )
 
     def history(self, key: str) -> Steps[KeyHistory]:

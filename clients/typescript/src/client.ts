@@ -273,13 +273,14 @@ export class Client {
   async undo(deletionId: string, options: UndoOptions = {}): Promise<UndoCounts> {
     checkOptions(options, "dryRun", "signal");
     const members = { id: checkText("deletionId", deletionId), dry_run: options.dryRun };
-    const result: UndoCounts = { restored: 0, alreadyRestored: 0, skipped: 0, skippedKeys: [] };
+    const result: UndoCounts = { restored: 0, alreadyRestored: 0, skipped: 0, refused: 0, skippedKeys: [] };
     const send = (cursor?: string) =>
       this.#write(buildPost("/undo", { ...members, cursor }, parseUndoPage), options, false);
     for await (const page of writePages(send)) {
       result.restored += page.restored;
       result.alreadyRestored += page.alreadyRestored;
       result.skipped += page.skipped;
+      result.refused += page.refused;
       result.skippedKeys.push(...page.skippedKeys);
     }
     return result;

@@ -120,9 +120,9 @@ export function parseDeletionPage(reply: Reply): { items: Deletion[] } & Paged {
 
 export function parseUndoPage(reply: Reply): UndoCounts & Paged {
   const { data, cursor } = parseJson(reply);
-  const { restored, already_restored: alreadyRestored, skipped, skipped_keys: skippedKeys } = data;
+  const { restored, already_restored: alreadyRestored, skipped, refused, skipped_keys: skippedKeys } = data;
   expect(typeof restored === "number");
-  return { restored, alreadyRestored, skipped, skippedKeys, cursor: cursor ?? undefined };
+  return { restored, alreadyRestored, skipped, refused, skippedKeys, cursor: cursor ?? undefined };
 }
 
 export function parseErasedPage(reply: Reply): { erased: number } & Paged {

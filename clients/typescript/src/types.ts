@@ -229,6 +229,8 @@ export interface UndoCounts {
   /** Keys that an earlier request has restored. */
   alreadyRestored: number;
   skipped: number;
+  /** How many of the skipped keys a plugin or a limit has refused. */
+  refused: number;
   /** Empty if the token lacks the scope read. `detail` says why a key was refused. */
   skippedKeys: { key: string; reason: "changed" | "expired" | "refused"; detail: string }[];
 }

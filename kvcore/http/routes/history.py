@@ -159,6 +159,7 @@ class HistoryController(Controller):
             restored=result.restored,
             already_restored=result.already_restored,
             skipped=len(result.skipped),
+            refused=sum(reason == "refused" for _, reason, _ in result.skipped),
             skipped_keys=[wire.SkippedKey(*skipped) for skipped in result.skipped] if "read" in grant.scopes else [],
         )
         return wire.UndoPage(counts, result.after and encode_cursor("", result.after, data.id.encode()))

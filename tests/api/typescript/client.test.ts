@@ -194,7 +194,7 @@ test("more keys than fit into a request are written, read, listed and deleted", 
   expect(deleted).toBe(2000);
   expect((await client.deletions().next()).value).toMatchObject({ id: deletionId, prefix, keys: 2000, complete: true });
   await client.put(keys[100], "later", STORED);
-  const counts = { restored: 1999, skipped: 1, skippedKeys: [{ key: keys[100], reason: "changed" }] };
+  const counts = { restored: 1999, skipped: 1, refused: 0, skippedKeys: [{ key: keys[100], reason: "changed" }] };
   expect(await client.undo(deletionId!, { dryRun: true })).toMatchObject(counts);
   expect(await client.undo(deletionId!)).toMatchObject(counts);
   expect(await client.deletePrefix(prefix, { undo: false, ...STORED })).toEqual({ deleted: 2000 });

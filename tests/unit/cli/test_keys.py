@@ -258,11 +258,30 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
     assert result.stdout.endswith('{"deleted":1,"deletion_id":null}\n')
 
 
+def deletion(**members: object) -> dict[str, object]:
+    """Return a deletion by prefix."""
+    time = "2025-11-24T03:40:23Z"
+    names = {"id": VERSION, "prefix": "a/", "author": "ada", "time": time, "expires_at": time}
+    return names | {"keys": 1, "restored": 0, "size": 1, "complete": True} | members
+
+
+def undo_page(*, refused: int = 0, cursor: str | None = None) -> httpx.Response:
+    """Return a page of an undo for a token that may only write."""
+    counts = {"restored": 1, "already_restored": 0, "skipped": 2, "refused": refused, "skipped_keys": []}
+    return data_response(counts, cursor=cursor)
+
+
+@pytest.mark.parametrize("refused", [0, 1])
+def test_undo_fails_if_a_key_is_refused(node: FakeNode, refused: int) -> None:
+    """The token need not be allowed to see which key it is."""
+    node.respond_with(data_response(deletion()), undo_page(refused=refused, cursor="c"), undo_page())
+    assert kvctl("undo", VERSION, "--yes").exit_code == refused
+
+
 def test_undo_lists_all_deletions(node: FakeNode) -> None:
     """They can fill several pages. An author or a prefix cannot control the terminal, or add a line."""
-    text, time = "a\x1b[2J\n", "2025-11-24T03:40:23Z"
-    deletion = {"id": VERSION, "prefix": text, "author": text, "time": time, "expires_at": time}
-    full_page = [deletion | {"keys": 1, "restored": 0, "size": 1, "complete": True}] * 100
+    text = "a\x1b[2J\n"
+    full_page = [deletion(prefix=text, author=text)] * 100
     node.respond_with(data_response(full_page, cursor="c"), data_response(full_page[:1], cursor=None))
     output = kvctl("undo").stdout
     assert (output.count("\n"), "\x1b" in output) == (102, False)

@@ -368,7 +368,10 @@ class TestUndo:
             assert (await api.send(method, path, token, **arguments)).status_code == 403, (path, token)
         await api.put("shop/b")
         (page,) = await api.pages("POST", "/undo", by="writer", id=own)
-        assert (page["skipped"], page["skipped_keys"]) == (1, [])
+        assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 0, [])
+        with patch("kvcore.node.history.deletions._restore", return_value=("refused", "a rule")):
+            (page,) = await api.pages("POST", "/undo", by="writer", id=own)
+        assert (page["skipped"], page["refused"], page["skipped_keys"]) == (1, 1, [])
 
 
 class TestLimits:
