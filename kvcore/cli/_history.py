@@ -43,9 +43,7 @@ _REASONS: Final = {"changed": "written or deleted since", "expired": "expired"}
 
 def undo(
     deletion_id: Annotated[str | None, typer.Argument(metavar="[ID]", show_default=False)] = None,
-    last: Annotated[
-        bool, typer.Option("--last", help="Undo the newest deletion in the list. It can be somebody else's.")
-    ] = False,
+    last: Annotated[bool, typer.Option("--last", help="Undo the newest deletion that this token has made.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what would happen.")] = False,
     yes: Yes = False,
     url: Url = LOCAL_URL,
@@ -172,9 +170,10 @@ def erase_history(
 
 
 def _find_last(client: Client) -> Deletion:
-    for deletion in client.deletions(limit=1):
-        return deletion
-    raise NotInHistoryError("there is no deletion by prefix to undo")
+    for deletion in client.deletions(limit=sys.maxsize):
+        if deletion.own:
+            return deletion
+    raise NotInHistoryError("this token has no deletion by prefix to undo. `kvctl undo` also lists those of others")
 
 
 def _describe_deletion(deletion: Deletion) -> str:

@@ -96,6 +96,7 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True):
     id: _DeletionId
     prefix: str
     author: Annotated[str, Meta(description="The name of the token.")]
+    own: Annotated[bool, Meta(description="Whether the token of this request is the author.")]
     time: Timestamp
     expires_at: Timestamp
     keys: Annotated[int, Meta(description="How many deleted keys it keeps.")]

@@ -111,9 +111,10 @@ export function parseDeletedPage(reply: Reply): DeletedCount & Paged {
 
 export function parseDeletionPage(reply: Reply): { items: Deletion[] } & Paged {
   const { data, cursor } = parseJson(reply);
-  const items = data.map(({ id, prefix, author, time, expires_at, keys, restored, size, complete }: any): Deletion => {
+  const items = data.map((item: any): Deletion => {
+    const { id, prefix, author, own, time, expires_at, keys, restored, size, complete } = item;
     const times = { time: new Date(time), expiresAt: new Date(expires_at) };
-    return { id, prefix, author, ...times, keys, restored, sizeBytes: size, complete };
+    return { id, prefix, author, own, ...times, keys, restored, sizeBytes: size, complete };
   });
   return { items, cursor: cursor ?? undefined };
 }

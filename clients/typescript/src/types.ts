@@ -213,6 +213,8 @@ export interface Deletion {
   prefix: string;
   /** The name of the token. */
   author: string;
+  /** Whether the token of this client is the author. */
+  own: boolean;
   time: Date;
   expiresAt: Date;
   /** How many deleted keys it keeps. */

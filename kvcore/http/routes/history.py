@@ -112,7 +112,7 @@ class HistoryController(Controller):
         grant.check_scope("read")
         before = None if query.cursor is None else decode_cursor("", query.cursor)
         found, before = await service.deletions.list(before, query.limit)
-        items = [_build_deletion(*pair) for pair in found if pair[1].prefix.startswith(grant.prefixes)]
+        items = [_build_deletion(*pair, grant) for pair in found if pair[1].prefix.startswith(grant.prefixes)]
         return wire.DeletionPage(items, before and encode_cursor("", before), service.deletions.are_kept)
 
     @endpoint("GET", "/deletions/{id:path}", operation_id="getDeletion", access="token")
@@ -128,7 +128,7 @@ class HistoryController(Controller):
             raise NotInHistoryError("the id of a deletion has 24 hex digits")
         record = await service.deletions.get(path.id)
         grant.check("read" if "read" in grant.scopes else "write", record.prefix)
-        return Data(_build_deletion(Version(path.id), record))
+        return Data(_build_deletion(Version(path.id), record, grant))
 
     @endpoint("POST", "/undo", operation_id="undoDeletion", access="token")
     async def undo_deletion(
@@ -183,11 +183,12 @@ def _build_version(record: VersionRecord) -> wire.KeptVersion:
     )
 
 
-def _build_deletion(deletion_id: Version, record: DeletionRecord) -> wire.Deletion:
+def _build_deletion(deletion_id: Version, record: DeletionRecord, grant: Grant) -> wire.Deletion:
     return wire.Deletion(
         id=deletion_id,
         prefix=record.prefix,
         author=record.author,
+        own=record.author == grant.name,
         time=to_datetime(version_ms(deletion_id)),
         expires_at=to_datetime(record.expires_at_ms),
         keys=record.keys,

@@ -192,7 +192,8 @@ test("more keys than fit into a request are written, read, listed and deleted", 
   await client.deleteMany(keys.slice(0, 100), STORED);
   const { deleted, deletionId } = await client.deletePrefix(prefix);
   expect(deleted).toBe(2000);
-  expect((await client.deletions().next()).value).toMatchObject({ id: deletionId, prefix, keys: 2000, complete: true });
+  const deletion = { id: deletionId, prefix, own: true, keys: 2000, complete: true };
+  expect((await client.deletions().next()).value).toMatchObject(deletion);
   await client.put(keys[100], "later", STORED);
   const counts = { restored: 1999, skipped: 1, refused: 0, skippedKeys: [{ key: keys[100], reason: "changed" }] };
   expect(await client.undo(deletionId!, { dryRun: true })).toMatchObject(counts);

@@ -261,7 +261,7 @@ def test_a_prefix_is_deleted_after_confirmation(node: FakeNode, monkeypatch: pyt
 def deletion(**members: object) -> dict[str, object]:
     """Return a deletion by prefix."""
     time = "2025-11-24T03:40:23Z"
-    names = {"id": VERSION, "prefix": "a/", "author": "ada", "time": time, "expires_at": time}
+    names = {"id": VERSION, "prefix": "a/", "author": "ada", "own": True, "time": time, "expires_at": time}
     return names | {"keys": 1, "restored": 0, "size": 1, "complete": True} | members
 
 
@@ -276,6 +276,16 @@ def test_undo_fails_if_a_key_is_refused(node: FakeNode, refused: int) -> None:
     """The token need not be allowed to see which key it is."""
     node.respond_with(data_response(deletion()), undo_page(refused=refused, cursor="c"), undo_page())
     assert kvctl("undo", VERSION, "--yes").exit_code == refused
+
+
+def test_undo_last_leaves_the_deletions_of_others_alone(node: FakeNode) -> None:
+    """If the token has none of its own, the exit code is 3."""
+    other = deletion(id="f" * 24, author="bob", own=False)
+    node.respond_with(data_response([other], cursor="c"), data_response([deletion()], cursor=None), undo_page())
+    assert kvctl("undo", "--last", "--yes").exit_code == 0
+    assert json.loads(node.last_request.content)["id"] == VERSION
+    node.respond_with(data_response([other], cursor=None))
+    assert (kvctl("undo", "--last", "--yes").exit_code, node.last_request.method) == (3, "GET")
 
 
 def test_undo_lists_all_deletions(node: FakeNode) -> None:

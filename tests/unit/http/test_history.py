@@ -352,7 +352,8 @@ class TestUndo:
         cursor = (await api.send("DELETE", "/keys", prefix="shop/", limit=1)).json()["cursor"]
         assert problem(await api.send("DELETE", "/keys", "bob", prefix="shop/", cursor=cursor))[0] == 404
         wide, own = await api.delete("h/"), await api.delete("shop/", by="bob")
-        assert [item["prefix"] for item in await api.deletions(by="bob", limit=1)] == ["shop/", "shop/"]
+        listed = [(item["prefix"], item["own"]) for item in await api.deletions(by="bob", limit=1)]
+        assert listed == [("shop/", True), ("shop/", False)]
         forbidden: list[tuple[str, str, str, dict[str, Any]]] = [
             ("GET", "/history", "bob", {"key": "h/a"}),
             ("GET", "/history/value", "writer", {"key": "h/a", "version": version}),
