@@ -29,7 +29,7 @@ from kvcore.cli._output import (
     progress_bar,
     show,
 )
-from kvcore.cli._prefixes import build_prefix_warning
+from kvcore.cli._prefixes import confirm_prefix
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import NotInHistoryError
 
@@ -152,6 +152,7 @@ def erase_history(
     """Erase the earlier versions of keys, and their values in deletions.
 
     It needs the scope admin. The current value stays. So if a secret has leaked, overwrite or delete the key first.
+    --prefix shows how many keys match before it asks.
 
     \b
     kvctl erase-history config/password
@@ -159,11 +160,12 @@ def erase_history(
     """
     if (key is None) == (prefix is None):
         raise typer.BadParameter("give either KEY or --prefix", param_hint="KEY")
-    keys = repr(key) if prefix is None else f"all keys that begin with {prefix!r}" if prefix else "ALL keys"
     with open_client(url, token_file) as client:
-        if prefix is not None and (warning := build_prefix_warning(client, prefix)):
-            print_message(warning)
-        confirm(f"Erase the history of {keys} at {url}? You cannot undo this.", yes=yes)
+        if prefix is None:
+            confirm(f"Erase the history of {key!r} at {url}? You cannot undo this.", yes=yes)
+        else:
+            remark = "Deleted keys are not counted, but they lose their history too. You cannot undo this."
+            confirm_prefix(client, prefix, "Erase the history of", url, lambda: remark, yes=yes)
         with progress_bar("values erased") as update_progress:
             erased = client.admin.erase_history(key=key, prefix=prefix, progress=update_progress)
     show({"erased": erased}, f"erased {erased}", as_json=as_json)

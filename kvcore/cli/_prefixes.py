@@ -7,6 +7,7 @@ import shlex
 import sys
 import time
 from collections import Counter
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Final
 
@@ -28,7 +29,7 @@ from kvcore.errors import (
 if TYPE_CHECKING:
     from kvcore.client import Ack, Client, DeletedCount
 
-__all__ = ("build_prefix_warning", "delete_prefix", "du")
+__all__ = ("confirm_prefix", "delete_prefix", "du")
 
 _DELIMITER: Final = re.compile("[/:]")
 """A folder ends with one of these, as in the console."""
@@ -93,9 +94,7 @@ def delete_prefix(
     client: Client, url: str, prefix: str, *, undo: bool, ack: Ack | None, yes: bool, as_json: bool
 ) -> None:
     """Ask for confirmation, delete the keys with a prefix, and say how to undo that."""
-    confirm(lambda: _build_question(client, url, prefix, undo=undo), yes=yes)
-    if yes and (warning := build_prefix_warning(client, prefix)):
-        print_message(warning)
+    confirm_prefix(client, prefix, "Delete", url, lambda: _warn_of_no_undo(client, undo=undo), yes=yes)
     url_option = "" if url == LOCAL_URL else f" --url {shlex.quote(url)}"
     is_announced, has_progress_bar = False, sys.stderr.isatty()
 
@@ -144,20 +143,32 @@ def _recount(client: Client, result: DeletedCount) -> DeletedCount:
     return result
 
 
-def _build_question(client: Client, url: str, prefix: str, *, undo: bool) -> str:
-    try:
-        lines = _describe_keys(client, prefix)
-    except (ForbiddenError, RequestError) as error:  # a token may write what it cannot read
-        lines = [f"Cannot count the keys: {error}"]
-    if warning := build_prefix_warning(client, prefix):
-        lines.append(warning)
+def confirm_prefix(
+    client: Client, prefix: str, action: str, url: str, build_remark: Callable[[], str | None], *, yes: bool
+) -> None:
+    """Show which keys match a prefix, and ask to confirm `action`. With `yes`, only warn if it ends inside a name."""
+
+    def build_question() -> str:
+        try:
+            lines = _describe_keys(client, prefix)
+        except (ForbiddenError, RequestError) as error:  # a token may change what it cannot read
+            lines = [f"Cannot count the keys: {error}"]
+        lines += filter(None, [_build_prefix_warning(client, prefix), build_remark()])
+        keys = f"all keys that begin with {prefix!r}" if prefix else "ALL keys"
+        return "\n".join([*lines, f"{action} {keys} at {url}?"])
+
+    confirm(build_question, yes=yes)
+    if yes and (warning := _build_prefix_warning(client, prefix)):
+        print_message(warning)
+
+
+def _warn_of_no_undo(client: Client, *, undo: bool) -> str | None:
     if not undo:
-        lines.append("You cannot undo this.")
-    else:
-        with suppress(ForbiddenError, RequestError):
-            if not client.keeps_deletions():
-                lines.append(_KEEPS_NOTHING)
-    return "\n".join([*lines, f"Delete {f'all keys that begin with {prefix!r}' if prefix else 'ALL keys'} at {url}?"])
+        return "You cannot undo this."
+    with suppress(ForbiddenError, RequestError):
+        if not client.keeps_deletions():
+            return _KEEPS_NOTHING
+    return None
 
 
 def _describe_keys(client: Client, prefix: str) -> list[str]:
@@ -175,7 +186,7 @@ def _describe_keys(client: Client, prefix: str) -> list[str]:
     return [f"{amount}{':' if examples else '.'}", *examples, *(["  ..."] if count > len(examples) else [])]
 
 
-def build_prefix_warning(client: Client, prefix: str) -> str | None:
+def _build_prefix_warning(client: Client, prefix: str) -> str | None:
     """Return a warning if the prefix ends inside a name, as `shop` does in `shopping/`."""
     if not prefix or _DELIMITER.match(prefix[-1]):
         return None

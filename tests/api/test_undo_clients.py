@@ -187,6 +187,8 @@ def test_versions_are_listed_read_reverted_and_erased(kvctl: Kvctl, client: Clie
     version = json.loads(kvctl("revert", key, first, "--json").stdout)["version"]
     assert (kvctl("get", key).stdout, version > deleted) == ("one\n", True)
     assert kvctl("erase-history", key, stdin=b"n\n").exit_code == 1
+    declined = kvctl("erase-history", "--prefix", key, stdin=b"n\n")
+    assert (declined.exit_code, f"1 key matches:\n  {key!r}" in declined.stderr) == (1, True)
     assert json.loads(kvctl("erase-history", "--prefix", key, "--yes", "--json").stdout)["erased"] > 0
     assert [item["version"] for item in json.loads(kvctl("history", key, "--json").stdout)] == [version]
     assert kvctl("revert", key, first).exit_code == 3
