@@ -173,7 +173,18 @@ class NotInHistoryError(RequestError):
 
 
 class HistoryFullError(RequestError):
-    """There is no room to keep the values of a deletion by prefix. This request deleted nothing."""
+    """There is no room to keep the values of a deletion by prefix. This request deleted nothing.
+
+    `reason` is the cause alone. The message adds how to delete without an undo, which differs for each interface.
+    """
+
+    def __init__(self, message: str, *, reason: str = "") -> None:
+        super().__init__(message)
+        self.reason = reason or message
+
+    def with_advice(self, advice: str) -> Self:
+        """Return a copy that says how to delete without an undo, such as "add --no-undo"."""
+        return self.with_message(f"{self.reason}. This request deleted nothing. To delete the keys for good, {advice}")
 
 
 class RejectedError(RequestError):

@@ -115,7 +115,7 @@ def delete_prefix(
         with progress_bar("keys deleted") as update_progress:
             result = client.delete_prefix(prefix, undo=undo, ack=ack, progress=report)
     except HistoryFullError as error:
-        raise error.with_message(str(error).replace("send it with undo=False", "add --no-undo")) from None
+        raise error.with_advice("add --no-undo") from None
     except (KeyboardInterrupt, UnavailableError) as error:
         if undo and not is_announced and getattr(error, "outcome", "unknown") == "unknown":
             print_message(f"if keys were deleted, `kvctl undo{url_option}` lists the deletion")

@@ -476,7 +476,7 @@ class Operations:
             try:
                 page = yield from self._retrier.run_part(call, may_have_applied=cursor is not None)
             except HistoryFullError as error:
-                raise error.with_message(str(error).replace("undo=false", "undo=False")) from None
+                raise error.with_advice("pass undo=False") from None
             deleted += page.data.deleted
             result = DeletedCount(deleted, page.data.deletion_id)
             if progress:

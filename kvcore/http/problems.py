@@ -9,6 +9,7 @@ import msgspec
 
 from kvcore.errors import (
     ConditionFailedError,
+    HistoryFullError,
     KeyTooLongError,
     KvcoreError,
     UnauthenticatedError,
@@ -77,6 +78,8 @@ def problem_response(error: KvcoreError) -> Response:
         members["limit_bytes"] = error.limit_bytes
         if isinstance(error, BodyTooLargeError):
             headers = CLOSE
+    elif isinstance(error, HistoryFullError):
+        members["reason"] = error.reason
     elif isinstance(error, ConditionFailedError) and error.operations:
         members["operations"] = error.operations
     elif isinstance(error, ConditionFailedError) and error.version is not None:

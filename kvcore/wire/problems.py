@@ -156,8 +156,8 @@ _TYPES: Final = (
         "history-full",
         409,
         "History full",
-        "A deletion by prefix cannot keep its values: they exceed `history.max_bytes`, or the disk is full. This request"
-        " deleted nothing. To delete the keys for good, send it with `undo=false`.",
+        "A deletion by prefix cannot keep its values: they exceed `history.max_bytes`, or the disk is full. `reason`"
+        " says which. This request deleted nothing. To delete the keys for good, send it with `undo=false`.",
         HistoryFullError,
     ),
     ProblemType(
@@ -356,6 +356,7 @@ class Problem(msgspec.Struct, frozen=True, kw_only=True):
     detail: str
     outcome: FailureOutcome | UnsetType = UNSET
     limit_bytes: int | UnsetType = UNSET
+    reason: str | UnsetType = UNSET
     version: str | UnsetType = UNSET
     operations: tuple[FailedCondition, ...] | UnsetType = UNSET
 
@@ -384,4 +385,6 @@ def build_error(problem: Problem, *, version: str | None = None, retry_after_s: 
         attributes = {"version": problem.version or version, "operations": problem.operations or ()}
     elif issubclass(error_class, KeyTooLongError | ValueTooLargeError):
         attributes = {"limit_bytes": problem.limit_bytes or 0}
+    elif issubclass(error_class, HistoryFullError):
+        attributes = {"reason": problem.reason or ""}
     return error_class(problem.detail, **attributes)

@@ -14,7 +14,7 @@ from deploy.servers.process import wait_until
 from kvcore.cli import _arguments
 from kvcore.client import AsyncClient, Client
 from kvcore.client._urllib3 import Urllib3Transport
-from kvcore.errors import ConditionFailedError, NotInHistoryError, UnavailableError
+from kvcore.errors import ConditionFailedError, HistoryFullError, NotInHistoryError, UnavailableError
 from tests.support import fake_node
 
 Kvctl = Callable[..., Result]
@@ -168,7 +168,10 @@ def test_a_lost_response_starts_no_second_deletion(
 def test_a_deletion_that_does_not_fit_names_the_way_out(kvctl: Kvctl, client: Client, key: str) -> None:
     """Without undo it succeeds, and has no id."""
     client.put_many({f"{key}/{number}": bytes(60_000) for number in range(40)})
+    with pytest.raises(HistoryFullError, match=r"history\.max_bytes.*undo=False") as caught:
+        client.delete_prefix(f"{key}/")
     result = kvctl("delete", "--prefix", f"{key}/", "--yes")
+    assert (caught.value.reason in result.stderr, "undo=False" in result.stderr) == (True, False)
     assert (result.exit_code, "--no-undo" in result.stderr, "undo=false" in result.stderr) == (1, True, False)
     result = kvctl("delete", "--prefix", f"{key}/", "--yes", "--no-undo", "--json")
     assert (json.loads(result.stdout), result.stderr) == ({"deleted": 40, "deletion_id": None}, "")

@@ -66,7 +66,7 @@ _MEASURE_S: Final = 3.0
 """After this time, a deletion stops measuring and begins. It then finds out page by page whether it fits."""
 _MAX_ERASED: Final = 100
 """After more erasures than this, workers add nothing to a deletion. This bounds its row."""
-_OPT_OUT: Final = "This request deleted nothing. To delete the keys for good, send it with undo=false"
+_OPT_OUT: Final = "send it with undo=false"
 
 _Page = list[DeletedKey]
 _Refusals = Mapping[str, RequestError | None]
@@ -275,8 +275,8 @@ class Deletions:
         if size_bytes > self._max_bytes:
             raise HistoryFullError(
                 f"the keys need more than the {self._max_bytes} bytes that a deletion may keep for an undo"
-                f" (history.max_bytes). {_OPT_OUT}"
-            )
+                " (history.max_bytes)"
+            ).with_advice(_OPT_OUT)
 
     # --- listing and undoing ------------------------------------------------------------------------------------------
 
@@ -513,10 +513,14 @@ def _explain_refusals() -> Iterator[None]:
     except ResponseTooLargeError:
         raise OverloadedError("the values have grown while they were listed: try again") from None
     except UnreadableValueError as error:
-        raise error.with_message(f"{error}. {_OPT_OUT}") from None
+        raise error.with_message(
+            f"{error}. This request deleted nothing. To delete the keys for good, {_OPT_OUT}"
+        ) from None
     except RejectedError as error:
-        raise HistoryFullError(f"the store refuses to keep the keys for an undo: {error}. {_OPT_OUT}") from None
+        raise HistoryFullError(f"the store refuses to keep the keys for an undo: {error}").with_advice(
+            _OPT_OUT
+        ) from None
     except DiskFullError as error:
         if error.outcome == "unknown":
             raise
-        raise HistoryFullError(f"the disk is too full to keep the keys for an undo. {_OPT_OUT}") from None
+        raise HistoryFullError("the disk is too full to keep the keys for an undo").with_advice(_OPT_OUT) from None
