@@ -12,7 +12,7 @@ import typer
 from msgspec import UNSET
 
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
-from kvcore.cli._keys import Ack, IdempotencyKey, NoCache, resolve_idempotency_key
+from kvcore.cli._key_options import Ack, IdempotencyKey, NoCache, describe_write, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
@@ -100,7 +100,7 @@ def _run_transaction(records: list[Record], idempotency_key: str | None, url: st
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=is_write)
     with open_client(url, token_file, unknown_outcome_hint=hint) as client:
         try:
-            results: Sequence[Any] = client.transaction(operations, idempotency_key=effective_key or False)
+            results: Sequence[Any] = client.transaction(operations, idempotency_key=effective_key)
         except ValueGoneError as error:
             results = error.results
         except ConditionFailedError as error:
@@ -176,8 +176,7 @@ def _result_to_dict(operation: Operation, result: Result) -> dict[str, Any]:
     is_patch = isinstance(operation, Increment | Merge | Expire)
     members: dict[str, Any] = {"op": "patch" if is_patch else type(operation).__name__.lower(), "key": operation.key}
     if isinstance(result, Written):
-        members |= {"version": result.version, "detail": "stored" if result.stored else "queued"}
-        return members | ({"created": True} if result.created else {})
+        return members | describe_write(result, "stored")[0]
     if isinstance(result, Value):
         return members | value_to_dict(result)
     if isinstance(result, ValueGoneError):

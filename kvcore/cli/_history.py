@@ -10,11 +10,12 @@ import typer
 
 from kvcore.cli._arguments import Yes, confirm
 from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._keys import (
+from kvcore.cli._key_options import (
     IdempotencyKey,
     IfMatch,
     IfNoneMatch,
     Key,
+    check_conditions,
     check_version,
     describe_write,
     resolve_idempotency_key,
@@ -128,14 +129,11 @@ def revert(
     \b
     kvctl revert config/limits 0198f3a7c2d10000a1b2c3d4
     """
-    if if_match is not None and if_none_match:
-        raise typer.BadParameter("it cannot be used with --if-none-match", param_hint="--if-match")
+    check_conditions(if_match, if_none_match)
     # A revert can push its own version out of the history, so a plain retry could fail.
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
-        result = client.revert(
-            key, version, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
-        )
+        result = client.revert(key, version, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key)
     show(*describe_write(result, "stored"), as_json=as_json)
 
 

@@ -3,21 +3,31 @@
 from __future__ import annotations
 
 import heapq
-import re
-import shlex
 import sys
-import time
 from collections.abc import Iterable, Mapping
 from itertools import islice
 from operator import itemgetter
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, Final, Literal, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 
 import typer
 
-from kvcore.cli._arguments import Yes, parse_duration
-from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
+from kvcore.cli._arguments import Yes
+from kvcore.cli._connection import TokenFile, Url, format_error, open_client
 from kvcore.cli._habits import hint_at_pattern, hint_at_prefix
+from kvcore.cli._key_options import (
+    Ack,
+    IdempotencyKey,
+    IfMatch,
+    IfNoneMatch,
+    Key,
+    NoCache,
+    check_conditions,
+    check_version,
+    describe_write,
+    parse_ttl,
+    resolve_idempotency_key,
+)
 from kvcore.cli._output import (
     AsJson,
     ExitCode,
@@ -35,27 +45,11 @@ from kvcore.cli._prefixes import delete_prefix
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
-from kvcore.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
     from kvcore.client import Client, ListedKey, Value, Written
 
-__all__ = (
-    "Ack",
-    "IdempotencyKey",
-    "IfMatch",
-    "IfNoneMatch",
-    "Key",
-    "NoCache",
-    "check_version",
-    "delete",
-    "describe_write",
-    "get",
-    "list_keys",
-    "parse_ttl",
-    "put",
-    "resolve_idempotency_key",
-)
+__all__ = ("delete", "get", "list_keys", "put")
 
 T = TypeVar("T")
 
@@ -63,59 +57,7 @@ _PAGE_SIZE: Final = 1000
 _CHECK_TIMEOUT_S: Final = 2.0
 
 
-def check_version(text: str | None) -> str | None:
-    """Reject a string that is not a version."""
-    from kvcore.model import is_version
-
-    if text is not None and not is_version(text):
-        raise typer.BadParameter(f"{text!r} is not a version: use one that a write has printed")
-    return text
-
-
-def _check_version_or_wildcard(text: str | None) -> str | None:
-    return text if text == "*" else check_version(text)
-
-
-def parse_ttl(text: str | int) -> int:
-    """Return the seconds of a time to live. Typer also passes the default of an option."""
-    seconds = parse_duration(str(text))
-    if seconds is None:
-        raise typer.BadParameter(f"{text!r} is not a time to live, such as 3600 (seconds), 45s, 30m, 12h or 90d")
-    return seconds
-
-
-Key = Annotated[str, typer.Argument(metavar="KEY", show_default=False)]
 Keys = Annotated[list[str] | None, typer.Argument(metavar="KEY", show_default=False)]
-Ack = Annotated[
-    Literal["accepted", "stored"] | None,
-    typer.Option(
-        "--ack",
-        help="When a write succeeds: accepted by a durable queue, or stored. Default: the node's setting"
-        " queue.default_ack, or stored without a durable queue.",
-    ),
-]
-NoCache = Annotated[bool, typer.Option("--no-cache", help="Read from the store instead of the cache.")]
-IfMatch = Annotated[
-    str | None,
-    typer.Option(
-        "--if-match",
-        metavar="VERSION",
-        callback=_check_version_or_wildcard,
-        help="Write only if the key has this version, or if it is '*', only if the key exists.",
-    ),
-]
-IfNoneMatch = Annotated[bool, typer.Option("--if-none-match", help="Write only if the key does not exist.")]
-_GENERATED_KEY: Final = re.compile(re.escape(SHORT_LIVED_PREFIX) + r"[0-9a-f]{32}@([0-9]{1,12})")
-IdempotencyKey = Annotated[
-    str | None,
-    typer.Option(
-        "--idempotency-key",
-        metavar="TEXT",
-        help="Makes a conditional write, patch or transaction safe to repeat: with the same string, it is applied once"
-        " and has the same result for a day. Another command with that string fails. Default: a random string, which is"
-        " printed if the outcome is unknown, and works for 5 minutes. '' turns it off.",
-    ),
-]
 
 
 def get(
@@ -251,8 +193,7 @@ def put(
         raise typer.BadParameter("it needs --file", param_hint="--media-type")
     if file is not None and json_value:
         raise typer.BadParameter("use --media-type application/json with --file", param_hint="--json-value")
-    if if_match is not None and if_none_match:
-        raise typer.BadParameter("it cannot be used with --if-none-match", param_hint="--if-match")
+    check_conditions(if_match, if_none_match)
     data = _read_file(file) if file is not None else _parse_value(value or "", json_value=json_value)
     effective_key, unknown_outcome_hint = resolve_idempotency_key(
         idempotency_key, is_needed=if_match is not None or if_none_match
@@ -266,7 +207,7 @@ def put(
             ack=ack,
             if_match=if_match,
             if_absent=if_none_match,
-            idempotency_key=effective_key or False,
+            idempotency_key=effective_key,
         )
     show(*describe_write(result, "stored"), as_json=as_json)
 
@@ -317,7 +258,7 @@ def delete(
         return
     effective_key, unknown_outcome_hint = resolve_idempotency_key(idempotency_key, is_needed=if_match is not None)
     with open_client(url, token_file, unknown_outcome_hint=unknown_outcome_hint) as client:
-        result = client.delete(keys[0], ack=ack, if_match=if_match, idempotency_key=effective_key or False)
+        result = client.delete(keys[0], ack=ack, if_match=if_match, idempotency_key=effective_key)
     show(*_describe_delete(result, absent), as_json=as_json)
     _print_absent(absent)
 
@@ -520,36 +461,6 @@ def _with_cursor(entry: object, cursor: str) -> dict[str, object]:
 def _describe_delete(result: Written, absent: set[str]) -> tuple[dict[str, object], str]:
     members, text = describe_write(result, "deleted")
     return (members | {"existed": False}, f"absent {result.version}") if result.key in absent else (members, text)
-
-
-def describe_write(result: Written, stored_label: str) -> tuple[dict[str, object], str]:
-    """Return the result of a write as members and as text. `stored_label` is its word if it is not only queued."""
-    detail = "stored" if result.stored else "queued"
-    members: dict[str, object] = {"key": result.key, "version": result.version, "detail": detail}
-    if result.created:
-        members["created"] = True
-    return members, f"{stored_label if result.stored else detail} {result.version}"
-
-
-def resolve_idempotency_key(idempotency_key: str | None, *, is_needed: bool) -> tuple[str, str]:
-    """Return the idempotency key to send, or "", and what to do if the outcome is unknown.
-
-    A generated key has the time of its creation, so that a later command can tell whether its result may be gone.
-
-    Raises:
-        typer.BadParameter: it is too late to repeat a command with this key.
-    """
-    if idempotency_key is None and is_needed:
-        idempotency_key = f"{generate_idempotency_key()}@{int(time.time())}"
-    if idempotency_key:
-        hint = f"repeat the command with --idempotency-key {shlex.quote(idempotency_key)}"
-        if generated := _GENERATED_KEY.fullmatch(idempotency_key):
-            if not -RETRY_WINDOW_S < time.time() - int(generated[1]) < RETRY_WINDOW_S:
-                message = "it is too old, so the command could be applied twice. Read the key to see whether it was"
-                raise typer.BadParameter(message, param_hint="--idempotency-key")
-            hint = f"within {RETRY_WINDOW_S // 60} minutes, {hint}"
-        return idempotency_key, hint
-    return "", READ_FIRST_HINT if is_needed else RETRY_HINT
 
 
 def _print_missing(key: str) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._keys import parse_ttl
+from kvcore.cli._key_options import parse_ttl
 from kvcore.cli._output import ExitCode, print_message
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import LockLostError, LockTimeoutError

@@ -11,7 +11,15 @@ import msgspec
 import typer
 
 from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._keys import IdempotencyKey, IfMatch, IfNoneMatch, Key, parse_ttl, resolve_idempotency_key
+from kvcore.cli._key_options import (
+    IdempotencyKey,
+    IfMatch,
+    IfNoneMatch,
+    Key,
+    check_conditions,
+    parse_ttl,
+    resolve_idempotency_key,
+)
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
@@ -50,10 +58,11 @@ def increment(
     kvctl increment stock -5
     kvctl increment requests/ada --ttl 60
     """
+    check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with open_client(url, token_file, unknown_outcome_hint=hint) as client:
         value = client.increment(
-            key, by, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
+            key, by, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key
         )
     _show_patched_value(key, value, ttl, as_json=as_json)
 
@@ -84,13 +93,14 @@ def merge(
         raise typer.BadParameter(str(error), param_hint="PATCH") from None
     if not _is_object(bytes(document)):
         raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
+    check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
         # RFC 7396 replaces any other value with the patch.
         if (current := client.get(key)) and current.is_json and not _is_object(current.data):
             raise WrongTypeError(f"the value of {key!r} is not a JSON object, so a merge would replace it")
         value = client.merge(
-            key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key or False
+            key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key
         )
     _show_patched_value(key, value, ttl, as_json=as_json)
 
@@ -115,7 +125,7 @@ def expire(
     ttl_s = None if ttl == "never" else parse_ttl(ttl)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
     with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
-        value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key or False)
+        value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key)
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
 

@@ -163,6 +163,8 @@ def test_put_stores_text_json_or_bytes(node: FakeNode, arguments: list[str], std
         (["list", "--values"], None),
         (["merge", "k", '"text"'], None),
         (["merge", "k", "null"], None),
+        (["merge", "k", "{}", "--if-match", "*", "--if-none-match"], None),
+        (["increment", "k", "--if-match", "*", "--if-none-match"], None),
     ],
     ids=str,
 )
