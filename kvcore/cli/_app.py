@@ -25,6 +25,7 @@ from kvcore.cli import (
     _node,
     _patches,
     _prefixes,
+    _store,
     _token,
     _top,
     _transfer,
@@ -212,7 +213,7 @@ app.command()(_config.plugins)
 app.add_typer(_admin.cache)
 app.add_typer(_admin.queue)
 app.add_typer(_admin.dead_letters)
-app.add_typer(_doctor.store)
+app.add_typer(_store.app)
 app.add_typer(_config.app)
 app.add_typer(_token.app)
 

@@ -1,4 +1,4 @@
-"""The `doctor` and `store` commands."""
+"""The `doctor` command."""
 
 from __future__ import annotations
 
@@ -7,22 +7,16 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvcore.cli._arguments import confirm
 from kvcore.cli._connection import TokenFile, complete_urls, read_token
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.errors import UnsupportedError
 from kvcore.secret import redact_all
 
 if TYPE_CHECKING:
     from kvcore.cli._findings import NodeFindings
     from kvcore.node.admin.doctor import TierFindings
 
-__all__ = ("doctor", "store")
-
-store = typer.Typer(
-    name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
-)
+__all__ = ("doctor",)
 
 
 def doctor(
@@ -91,67 +85,3 @@ def _format_section(section: TierFindings | NodeFindings) -> str:
         lines += [f"           because: {finding.evidence}"] if finding.evidence else []
         lines += [f"           to do:   {finding.remedy}"] if finding.remedy else []
     return "\n".join(lines)
-
-
-@store.command()
-def migrate(
-    store: StoreUrl = None,
-    cache: CacheUrl = None,
-    queue: QueueUrl = None,
-    profile: Profile = None,
-    config: ConfigFile = None,
-    overrides: Overrides = None,
-    as_json: AsJson = False,
-) -> None:
-    """Update the schema of the store. Run this before the first start, and before you start a new version.
-
-    On PostgreSQL and CockroachDB, nodes and workers of the previous release keep running. If the schema is up to date,
-    nothing happens.
-    """
-    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-    name = resolved.settings.store.backend
-    migrate = plugins.choose("store", name).migrate
-    applied = list(asyncio.run(migrate(resolved.backends["store"]))) if migrate else []
-    text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
-    show({"store": name, "applied": applied}, text, as_json=as_json)
-
-
-@store.command()
-def accept(
-    store: StoreUrl = None,
-    cache: CacheUrl = None,
-    queue: QueueUrl = None,
-    profile: Profile = None,
-    config: ConfigFile = None,
-    overrides: Overrides = None,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask.")] = False,
-    as_json: AsJson = False,
-) -> None:
-    """Make nodes and workers use this database, although it is older than the one that they know, or another one.
-
-    Run this after you have restored a backup or moved the database, with the same settings as `kvctl serve`. Writes
-    that only the previous database has are lost, and the queue's writes go to this one. Running nodes and workers
-    follow within 15 seconds if their settings lead to this database. Stop all others first.
-
-    \b
-    kvctl store accept --config /etc/kvcore.toml
-    kvctl store accept --config /etc/kvcore.toml --store postgres://kvcore@restored/kvcore --yes
-    """
-    from kvcore.backends import IdentityTracker
-
-    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
-    steps = {
-        kind: step
-        for kind in ("store", "queue")
-        if kind in resolved.backends and (step := plugins.choose(kind, getattr(resolved.settings, kind).backend).accept)
-    }
-    if "store" not in steps:
-        raise UnsupportedError(f"the store {resolved.settings.store.backend} has no identity, so nothing refuses it")
-    consequence = "Writes that only a newer database has will be lost."
-    if "queue" in steps:
-        consequence += " All queued writes will go to this database, even if another service has queued them."
-    confirm(f"{consequence} Use this database from now on?", yes=yes)
-    tracker, results = IdentityTracker(), {}
-    for kind, step in steps.items():
-        results[kind] = asyncio.run(step(resolved.backends[kind], tracker))
-    show(results, "\n".join(results.values()), as_json=as_json)

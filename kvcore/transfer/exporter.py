@@ -55,7 +55,7 @@ def export_file(
 ) -> ExportSummary:
     """Export into a file. It is compressed if its name ends in .gz or .zst.
 
-    The file is called `FILE.part_path` until it is complete, so an old backup is only replaced by a complete one. With
+    The file is called `FILE.part` until it is complete, so an old backup is only replaced by a complete one. With
     `resume`, an interrupted export continues.
 
     Raises:

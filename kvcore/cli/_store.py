@@ -1,0 +1,82 @@
+"""The `store` commands."""
+
+from __future__ import annotations
+
+import asyncio
+
+import typer
+
+from kvcore.cli._arguments import Yes, confirm
+from kvcore.cli._output import AsJson, show
+from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
+from kvcore.errors import UnsupportedError
+
+__all__ = ("app",)
+
+app = typer.Typer(
+    name="store", help="Migrate the store, or accept a restored one.", no_args_is_help=True, rich_markup_mode=None
+)
+
+
+@app.command()
+def migrate(
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    as_json: AsJson = False,
+) -> None:
+    """Update the schema of the store. Run this before the first start, and before you start a new version.
+
+    On PostgreSQL and CockroachDB, nodes and workers of the previous release keep running. If the schema is up to date,
+    nothing happens.
+    """
+    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    name = resolved.settings.store.backend
+    migrate = plugins.choose("store", name).migrate
+    applied = list(asyncio.run(migrate(resolved.backends["store"]))) if migrate else []
+    text = "\n".join(f"applied {migration}" for migration in applied) or "the schema is up to date"
+    show({"store": name, "applied": applied}, text, as_json=as_json)
+
+
+@app.command()
+def accept(
+    store: StoreUrl = None,
+    cache: CacheUrl = None,
+    queue: QueueUrl = None,
+    profile: Profile = None,
+    config: ConfigFile = None,
+    overrides: Overrides = None,
+    yes: Yes = False,
+    as_json: AsJson = False,
+) -> None:
+    """Make nodes and workers use this database, although it is older than the one that they know, or another one.
+
+    Run this after you have restored a backup or moved the database, with the same settings as `kvctl serve`. Writes
+    that only the previous database has are lost, and the queue's writes go to this one. Running nodes and workers
+    follow within 15 seconds if their settings lead to this database. Stop all others first.
+
+    \b
+    kvctl store accept --config /etc/kvcore.toml
+    kvctl store accept --config /etc/kvcore.toml --store postgres://kvcore@restored/kvcore --yes
+    """
+    from kvcore.backends import IdentityTracker
+
+    resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
+    steps = {
+        kind: step
+        for kind in ("store", "queue")
+        if kind in resolved.backends and (step := plugins.choose(kind, getattr(resolved.settings, kind).backend).accept)
+    }
+    if "store" not in steps:
+        raise UnsupportedError(f"the store {resolved.settings.store.backend} has no identity, so nothing refuses it")
+    consequence = "Writes that only a newer database has will be lost."
+    if "queue" in steps:
+        consequence += " All queued writes will go to this database, even if another service has queued them."
+    confirm(f"{consequence} Use this database from now on?", yes=yes)
+    tracker, results = IdentityTracker(), {}
+    for kind, step in steps.items():
+        results[kind] = asyncio.run(step(resolved.backends[kind], tracker))
+    show(results, "\n".join(results.values()), as_json=as_json)
