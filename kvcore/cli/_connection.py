@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
@@ -82,9 +82,16 @@ READ_FIRST_HINT: Final = "read the key before you write again, because a repeat 
 
 @contextmanager
 def open_client(
-    url: str, token_file: Path | None, *, unknown_outcome_hint: str = RETRY_HINT, retries: Retries | None = None
+    url: str,
+    token_file: Path | None,
+    *,
+    unknown_outcome_hint: str | Callable[[], str] = RETRY_HINT,
+    retries: Retries | None = None,
 ) -> Iterator[Client]:
-    """Yield a client of the node. Errors in the context get a hint, for `unknown_outcome_hint` see `format_error`."""
+    """Yield a client of the node. Errors in the context get a hint, for `unknown_outcome_hint` see `format_error`.
+
+    A function returns that hint after the error, for a command that chooses its request in the context.
+    """
     from kvcore.client import Client
 
     token = read_token(token_file)
@@ -92,7 +99,8 @@ def open_client(
         try:
             yield client
         except KvcoreError as error:
-            text = format_error(error, unknown_outcome_hint=unknown_outcome_hint)
+            hint = unknown_outcome_hint if isinstance(unknown_outcome_hint, str) else unknown_outcome_hint()
+            text = format_error(error, unknown_outcome_hint=hint)
             if isinstance(error, UnauthenticatedError) and token is not None:
                 text = f"the node does not accept the token from {token_file or TOKEN_VARIABLE}: it is wrong, expired or revoked"
             raise error.with_message(text) from error.__cause__

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 import typer
@@ -23,12 +23,14 @@ from kvcore.cli._key_options import (
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
 from kvcore.decoding import json_decoder
 from kvcore.environment import LOCAL_URL
-from kvcore.errors import ValueGoneError, WrongTypeError
+from kvcore.errors import ConditionFailedError, ValueGoneError, WrongTypeError
 
 if TYPE_CHECKING:
-    from kvcore.client import Value
+    from kvcore.client import Client, Value
 
 __all__ = ("expire", "increment", "merge")
+
+_MERGE_TRIES: Final = 100
 
 InitialTtl = Annotated[
     int | None,
@@ -82,7 +84,8 @@ def merge(
 
     PATCH is a JSON object, which is applied as a merge patch (RFC 7396): null removes a member. A missing key is
     created. If the value is not a JSON object, such as text from `kvctl put` without --json-value, nothing changes and
-    the exit code is 1.
+    the exit code is 1. If you give --idempotency-key, also give --if-match VERSION or --if-none-match. Otherwise a
+    write at the same moment can escape this check.
 
     \b
     kvctl merge user/1 '{"name": "Ada", "nickname": null}'
@@ -95,14 +98,36 @@ def merge(
         raise typer.BadParameter("it must be a JSON object. To replace the value, use `kvctl put`", param_hint="PATCH")
     check_conditions(if_match, if_none_match)
     effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
-    with open_client(url, token_file, unknown_outcome_hint=hint) as client, _succeed_without_value(key, as_json):
-        # RFC 7396 replaces any other value with the patch.
-        if (current := client.get(key)) and current.is_json and not _is_object(current.data):
-            raise WrongTypeError(f"the value of {key!r} is not a JSON object, so a merge would replace it")
-        value = client.merge(
-            key, document, ttl_s=ttl, if_match=if_match, if_absent=if_none_match, idempotency_key=effective_key
+    # RFC 7396 replaces a value that is not an object. So merge only into the version that was checked, unless the user
+    # names one. A repeat with the user's idempotency key must be the same request, so it cannot get a version either.
+    pins_version = if_match in (None, "*") and not (if_none_match or idempotency_key)
+    with (
+        open_client(url, token_file, unknown_outcome_hint=lambda: hint) as client,
+        _succeed_without_value(key, as_json),
+    ):
+        for attempt in range(_MERGE_TRIES):
+            current = _read_for_merge(client, key, from_store=attempt > 0)
+            version, if_absent = if_match, if_none_match
+            if pins_version:
+                if current is None and if_match:
+                    raise ConditionFailedError(f"the key {key!r} does not exist")
+                version, if_absent = (current.version, False) if current else (None, True)
+                effective_key, hint = resolve_idempotency_key(idempotency_key, is_needed=True)
+                if effective_key:
+                    hint += f" and the condition {f'--if-match {version}' if version else '--if-none-match'}"
+            try:
+                value = client.merge(
+                    key, document, ttl_s=ttl, if_match=version, if_absent=if_absent, idempotency_key=effective_key
+                )
+            except ConditionFailedError:
+                if not pins_version:
+                    raise
+            else:
+                _show_patched_value(key, value, ttl, as_json=as_json)
+                return
+        raise ConditionFailedError(
+            f"the key {key!r} has changed during each of {_MERGE_TRIES} tries. `kvctl batch` merges without a check"
         )
-    _show_patched_value(key, value, ttl, as_json=as_json)
 
 
 def expire(
@@ -128,6 +153,14 @@ def expire(
         value = client.expire(key, ttl_s, if_match=if_match, idempotency_key=effective_key)
     text = f"expires at {value.expires_at.isoformat()}" if value.expires_at else "never expires"
     show({"key": key, **value_to_dict(value)}, text, as_json=as_json)
+
+
+def _read_for_merge(client: Client, key: str, *, from_store: bool) -> Value | None:
+    """Return the value of a key, and refuse JSON that is not an object. The node refuses other media types."""
+    value = client.get(key, from_store=from_store)
+    if value and value.is_json and not _is_object(value.data):
+        raise WrongTypeError(f"the value of {key!r} is not a JSON object, so a merge would replace it")
+    return value
 
 
 def _is_object(document: bytes) -> bool:

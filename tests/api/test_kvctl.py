@@ -68,6 +68,29 @@ def test_merge_does_not_drop_a_value(embedded: NodeProcess, key: str) -> None:
     assert (json.loads(result.stdout), "kvctl expire" in result.stderr) == ({"a": 1, "b": 2}, True)
 
 
+@pytest.mark.parametrize("exists", [False, True])
+def test_merge_checks_a_write_that_comes_between(
+    embedded: NodeProcess, key: str, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    """Another client writes just after kvctl has read the key. Its object is merged, and its text stays."""
+    get = Client.get
+    writes: list[object] = []
+
+    def get_and_write(client: Client, key: str, **options: Any) -> object:
+        value = get(client, key, **options)
+        if writes:
+            client.put(key, writes.pop())
+        return value
+
+    monkeypatch.setattr(Client, "get", get_and_write)
+    with Client(embedded.url) as client:
+        for written, exit_code, expected in (("text", 1, "text"), ({"a": 1}, 0, {"a": 1, "b": 2})):
+            _ = client.put(key, {}) if exists else client.delete(key)
+            writes.append(written)
+            assert kvctl("merge", key, '{"b": 2}', "--url", embedded.url).exit_code == exit_code
+            assert client.get_many([key])[key].json() == expected
+
+
 def test_delete_says_which_keys_did_not_exist(embedded: NodeProcess, key: str) -> None:
     """It succeeds, and hints at --prefix for a folder."""
     url = ("--url", embedded.url)
