@@ -3,12 +3,36 @@
 from __future__ import annotations
 
 import ssl
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import NoReturn
 
 from kvcore.errors import SettingsError
 
-__all__ = ("load_authorities", "load_certificate")
+__all__ = ("load_authorities", "load_certificate", "load_tls_context")
+
+
+def load_tls_context(table: str, ca_file: str | None, cert_file: str | None, key_file: str | None) -> ssl.SSLContext:
+    """Return the context for a backend's connections. Without `ca_file`, it trusts the authorities of the system.
+
+    The files are the settings `tls_ca_file`, `tls_cert_file` and `tls_key_file` in `table`, such as "cache.redis".
+
+    Raises:
+        SettingsError: a file cannot be used. The message begins with its setting and a colon.
+    """
+    setting = "tls_ca_file"
+    try:
+        with _explain_ca_errors(ca_file) if ca_file else nullcontext():
+            context = ssl.create_default_context(cafile=ca_file or None)
+        setting = "tls_cert_file"
+        if cert_file:
+            load_certificate(context, cert_file, key_file)
+    except SettingsError as error:
+        raise SettingsError(f"{table}.{setting}: {error}") from None
+    if key_file and not cert_file:
+        raise SettingsError(f"{table}.tls_cert_file: set it, because a key needs its certificate")
+    return context
 
 
 def load_authorities(context: ssl.SSLContext, ca_file: str) -> None:
@@ -17,11 +41,8 @@ def load_authorities(context: ssl.SSLContext, ca_file: str) -> None:
     Raises:
         SettingsError: the file cannot be read, or has no certificates.
     """
-    _check_readable("CA", ca_file)
-    try:
+    with _explain_ca_errors(ca_file):
         context.load_verify_locations(ca_file)
-    except OSError:
-        raise SettingsError(f"the CA file {ca_file} must have one or more certificates in PEM format") from None
 
 
 def load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str | None) -> None:
@@ -47,6 +68,15 @@ def load_certificate(context: ssl.SSLContext, cert_file: str, key_file: str | No
             f"{cert_file} must have a certificate, and {key_file} its private key, both in PEM format"
             + (f" ({reason})" if reason else "")
         ) from None
+
+
+@contextmanager
+def _explain_ca_errors(ca_file: str) -> Iterator[None]:
+    _check_readable("CA", ca_file)
+    try:
+        yield
+    except OSError:
+        raise SettingsError(f"the CA file {ca_file} must have one or more certificates in PEM format") from None
 
 
 def _check_readable(kind: str, file: str) -> None:

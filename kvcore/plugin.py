@@ -72,6 +72,7 @@ from kvcore.backends import (
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers
 from kvcore.backoff import exponential_delays
+from kvcore.certificates import load_tls_context
 from kvcore.decoding import convert, json_decoder, msgpack_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import (
@@ -251,6 +252,7 @@ __all__ = (
     "json_decoder",
     "load_plugin_settings",
     "load_settings",
+    "load_tls_context",
     "may_use_schema",
     "msgpack_decoder",
     "oldest_write_ms",

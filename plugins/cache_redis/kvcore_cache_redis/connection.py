@@ -12,7 +12,7 @@ from redis.asyncio import ConnectionPool, Redis
 from redis.asyncio.connection import Connection, SSLConnection, UnixDomainSocketConnection
 from redis.credentials import CredentialProvider
 
-from kvcore.plugin import ReloadedFiles, Secret, SettingsError
+from kvcore.plugin import ReloadedFiles, Secret, SettingsError, load_tls_context
 from kvcore_cache_redis.errors import DRIVER_ERRORS
 from kvcore_cache_redis.settings import Address, RedisSettings
 
@@ -105,16 +105,7 @@ def _tls_files(settings: RedisSettings) -> tuple[str | None, str | None, str | N
 
 
 def _tls_context(settings: RedisSettings) -> ssl.SSLContext:
-    url, (ca_file, cert_file, key_file) = settings.parsed_url, _tls_files(settings)
-    try:
-        context = ssl.create_default_context(cafile=ca_file)
-        if cert_file is not None:
-            context.load_cert_chain(cert_file, key_file, password="")  # never ask on the terminal
-    except OSError as error:
-        raise SettingsError(
-            "a file in cache.redis.tls_ca_file, cache.redis.tls_cert_file or cache.redis.tls_key_file"
-            f" cannot be used: {error}"
-        ) from None
+    url, context = settings.parsed_url, load_tls_context("cache.redis", *_tls_files(settings))
     if url and not url.check_hostname:
         context.check_hostname = False
     if url and not url.verify:

@@ -15,7 +15,7 @@ from aiormq.abc import AbstractConnection as Driver
 from aiormq.connection import TransportFactory
 from yarl import URL
 
-from kvcore.plugin import FailureOutcome, SettingsError, UnavailableError
+from kvcore.plugin import FailureOutcome, UnavailableError, load_tls_context
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.settings import RabbitSettings
 
@@ -146,12 +146,4 @@ def tls_context(settings: RabbitSettings) -> ssl.SSLContext | None:
     """Return the TLS context, or None without TLS. Raises `SettingsError` if a file cannot be used."""
     if not settings.tls:
         return None
-    setting = "tls_ca_file"
-    try:
-        context = ssl.create_default_context(cafile=settings.tls_ca_file or None)
-        if settings.tls_cert_file or settings.tls_key_file:
-            setting = "tls_cert_file"
-            context.load_cert_chain(settings.tls_cert_file, settings.tls_key_file or None, password="")  # never ask
-    except OSError as error:
-        raise SettingsError(f"queue.rabbitmq.{setting}: cannot use {getattr(settings, setting)}: {error}") from error
-    return context
+    return load_tls_context("queue.rabbitmq", settings.tls_ca_file, settings.tls_cert_file, settings.tls_key_file)
