@@ -42,9 +42,9 @@ def queue(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Samp
     link = Link([database.primary])
     stack.enter_context(stack.enter_context(start_blocking_portal()).wrap_async_context_manager(link.serve()))
     settings: dict[str, SettingValue] = {
-        "store.cockroach.hosts": json.loads(link.addresses([database.primary])),
-        "store.cockroach.password": database.password,
-        "store.cockroach.database": database.database,
+        "store.postgres.hosts": json.loads(link.addresses([database.primary])),
+        "store.postgres.password": database.password,
+        "store.postgres.database": database.database,
     }
     for node in start_available([Production(context, stack, settings=settings)]):
         node.load(HOT_KEYS)

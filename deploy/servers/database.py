@@ -34,6 +34,11 @@ class Database(ServerGroup):
         self._numbers = count(1)
 
     @property
+    def backend(self) -> str:
+        """The value of `store.backend` for this database."""
+        return "cockroach" if self.kind == "cockroachdb" else "postgres"
+
+    @property
     def hosts(self) -> list[str]:
         """The node addresses, such as ["127.0.0.1:5432"]."""
         return [node.address for node in self.nodes]

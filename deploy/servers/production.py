@@ -35,12 +35,13 @@ def connection_settings(
         "queue.rabbitmq.username": rabbit.username,
         "queue.rabbitmq.password": rabbit.password,
         "queue.rabbitmq.prefix": name,
-        "store.cockroach.hosts": database.hosts,
-        "store.cockroach.username": database.user,
-        "store.cockroach.database": database_name,
+        "store.backend": database.backend,
+        f"store.{database.backend}.hosts": database.hosts,
+        f"store.{database.backend}.username": database.user,
+        f"store.{database.backend}.database": database_name,
     }
     if database.password is not None:
-        settings["store.cockroach.password"] = database.password
+        settings[f"store.{database.backend}.password"] = database.password
     return settings
 
 

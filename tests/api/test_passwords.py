@@ -14,16 +14,15 @@ from deploy.servers.production import production_settings
 from kvcore.auth.tokens import hash_token, new_token
 from tests.support.topology import Topology
 
-PASSWORDS = ("cache.redis.password", "queue.rabbitmq.password", "store.cockroach.password")
-
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_valid", [True, False])
 def test_no_password_is_shown(topology: Topology, tmp_path: Path, is_valid: bool) -> None:
     """Whether the servers accept the passwords or not; a worker asks for a token where it is told to."""
     settings = production_settings(topology.redis, topology.rabbit, topology.database, name=f"passwords-{is_valid}")
+    paths = ("cache.redis.password", "queue.rabbitmq.password", f"store.{topology.database.backend}.password")
     if not is_valid:
-        settings |= {path: f"not-the-password-{number}" for number, path in enumerate(PASSWORDS)}
+        settings |= {path: f"not-the-password-{number}" for number, path in enumerate(paths)}
     token = new_token()
     file = tmp_path / "tokens.toml"
     file.write_text(f'[[tokens]]\nname = "ops"\nsha256 = "{hash_token(token).hex()}"\nscopes = ["read", "admin"]\n')
@@ -45,4 +44,4 @@ def test_no_password_is_shown(topology: Topology, tmp_path: Path, is_valid: bool
         outputs.append(result.stdout + result.stderr)
     text = "\n".join(outputs)
     assert token not in text
-    assert [path for path in PASSWORDS if path in settings and settings[path] in text] == []
+    assert [path for path in paths if path in settings and settings[path] in text] == []

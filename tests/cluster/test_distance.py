@@ -56,7 +56,7 @@ def test_everything_works_and_recovers_from_a_hiccup(
     settings = production_settings(redis_servers, rabbitmq_cluster, database, name=f"far_{secrets.token_hex(4)}")
     sentinels = redis_servers.sentinels
     path, named, link = {
-        "store": ("store.cockroach.hosts", database.nodes, Link(database.nodes)),
+        "store": (f"store.{database.backend}.hosts", database.nodes, Link(database.nodes)),
         "queue": ("queue.rabbitmq.hosts", rabbitmq_cluster.nodes, Link(rabbitmq_cluster.nodes)),
         "cache": ("cache.redis.sentinels", sentinels, Link(redis_servers.processes, sentinels=sentinels)),
     }[tier]

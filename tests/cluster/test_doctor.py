@@ -41,7 +41,7 @@ def test_a_healthy_topology_has_no_errors(topology: Topology) -> None:
         (["cache.redis.master_name=other"], {"cache"}),
         (["queue.rabbitmq.password=wrong"], {"queue"}),
         (["queue.rabbitmq.max_length=1234"], {"queue"}),
-        (["store.cockroach.database=nowhere"], {"store"}),
+        (["store.cockroach.database=nowhere", "store.postgres.database=nowhere"], {"store"}),
         ([f"cache.redis.sentinels={NOWHERE}", f"queue.rabbitmq.hosts={NOWHERE}"], {"cache", "queue"}),
     ],
 )

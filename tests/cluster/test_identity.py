@@ -55,8 +55,8 @@ def test_services_that_share_the_servers_keep_apart(
     elif other == "sqlite":
         others = settings | {"store.backend": "sqlite", "store.sqlite.path": str(tmp_path / "kv.db")}
     elif database.kind == "postgresql":
-        database.execute(f"CREATE DATABASE {name} TEMPLATE {settings['store.cockroach.database']}")
-        others = settings | {"store.cockroach.database": name}
+        database.execute(f"CREATE DATABASE {name} TEMPLATE {settings['store.postgres.database']}")
+        others = settings | {"store.postgres.database": name}
     else:
         pytest.skip("CockroachDB has no templates")
     with running_node(settings) as node, make_client(node) as first:
@@ -88,9 +88,7 @@ def test_a_new_process_learns_of_a_failover_from_the_cache(
     """No process reaches both servers. What the former primary has committed alone stays out of the promoted one."""
     with required(ReplicatedPostgres) as pair:
         settings = production_settings(redis_servers, rabbitmq_cluster, pair, name=f"failover_{secrets.token_hex(4)}")
-        old, new = (
-            settings | {"store.cockroach.hosts": f'["{node.address}"]'} for node in (pair.primary, pair.standby)
-        )
+        old, new = (settings | {"store.postgres.hosts": f'["{node.address}"]'} for node in (pair.primary, pair.standby))
         with running_node(old) as old_node, make_client(old_node) as behind:
             wait_for_tier(behind, "cache")
             assert behind.put("/kv/counter?ack=stored", json=1).status_code == 200
@@ -104,7 +102,7 @@ def test_a_new_process_learns_of_a_failover_from_the_cache(
                     current.patch("/kv", json={"data": {"key": "counter", "increment": 1}}).json()["data"]["value"] == 2
                 )
                 assert behind.put("/kv/counter?ack=stored", json=200).status_code == 503
-        name = settings["store.cockroach.database"]
+        name = settings["store.postgres.database"]
         pair.execute_on(pair.standby, "UPDATE kvcore_store SET replaced_by = ''", database=name)
         with running_node(old) as started_node, make_client(started_node) as started:
             response = started.put("/kv/counter?ack=stored", json=300)

@@ -29,7 +29,7 @@ def test_new_connections_use_the_new_passwords(
     urls = {
         "cache.redis": f"redis://{user}:{{}}@{master.address}",
         "queue.rabbitmq": f"amqp://{user}:{{}}@{rabbitmq_cluster.hosts[0]}",
-        "store.cockroach": f"cockroachdb://{user}:{{}}@{database.hosts[0]}/{settings['store.cockroach.database']}",
+        "store.postgres": f"postgres://{user}:{{}}@{database.hosts[0]}/{settings['store.postgres.database']}",
     }
     for table in urls:
         del settings[f"{table}.password"]

@@ -56,6 +56,12 @@ def key() -> str:
     return f"key/{secrets.token_hex(8)}"
 
 
+def test_the_store_is_named_after_its_server(proxy: httpx.Client) -> None:
+    """The profile production defaults to cockroach, which must not label PostgreSQL."""
+    store = proxy.get("/health").json()["components"]["store"]
+    assert store["server"].lower().startswith(store["backend"])
+
+
 def test_the_documented_curl_commands_work(topology: Topology) -> None:
     """A value is accepted, read, deleted, and then missing."""
     required(lambda: find_executable("curl", package="curl"))

@@ -150,5 +150,5 @@ class LinkedTopology(Topology):
         return [
             f"--set=cache.redis.sentinels={cache.addresses(self.redis.sentinels)}",
             f"--set=queue.rabbitmq.hosts={queue.addresses(self.rabbit.nodes)}",
-            f"--set=store.cockroach.hosts={store.addresses(self.database.nodes)}",
+            f"--set=store.{self.database.backend}.hosts={store.addresses(self.database.nodes)}",
         ]
