@@ -15,7 +15,9 @@ from kvcore.cli._output import (
     ValueFile,
     escape_controls,
     escape_line,
+    format_duration,
     format_key,
+    format_percent,
     format_table,
     print_message,
     progress_bar,
@@ -48,7 +50,7 @@ def health(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
         state = client.health()
     heading = escape_line(f"{state.status}: node {state.node}, profile {state.profile}, kvcore {state.version}")
     rows = [
-        (kind, tier.status, tier.backend, f"{tier.ping_ms:g} ms", tier.detail)
+        (kind, tier.status, tier.backend, format_duration(tier.ping_ms / 1000), tier.detail)
         for kind, tier in state.components.items()
     ]
     remarks = [f"warning: {kind}: {text}" for kind, tier in state.components.items() for text in tier.warnings]
@@ -90,7 +92,7 @@ def _format_usage(used: int, limit: int | None) -> str:
 
 def _format_hit_rate(hits: int, misses: int, rate: float) -> str:
     reads = hits + misses
-    return f"{rate:g} % ({hits:,} of {reads:,} reads)" if reads else "no reads yet"
+    return f"{format_percent(rate / 100)} ({hits:,} of {reads:,} reads)" if reads else "no reads yet"
 
 
 @cache.command("clear")
@@ -124,7 +126,7 @@ def queue_stats(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJ
         (name, _format_count(channel.waiting), _format_count(channel.unacked), _format_count(channel.consumers))
         for name, channel in stats.channels.items()
     ]
-    lag = "unknown" if lag_s is None else f"{lag_s * 1000:,.1f} ms"
+    lag = "unknown" if lag_s is None else format_duration(lag_s)
     text = f"{format_table(rows)}\ndead letters: {_format_count(stats.dead_letters)}\nlag: {lag}"
     members = {"channels": stats.channels, "dead_letters": stats.dead_letters, "lag_s": lag_s}
     show(members, text, as_json=as_json)

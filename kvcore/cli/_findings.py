@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 
 from kvcore.backends import Finding
+from kvcore.cli._output import format_duration
 from kvcore.cli._snapshots import NodeSnapshot, find_processes
 from kvcore.client import Channel, ClusterProcess, Health, Plugins, ProcessMetrics, QueueStats
 from kvcore.environment import TOKEN_VARIABLE
@@ -159,7 +160,7 @@ def _check_metrics(metrics: ProcessMetrics, max_ahead_s: float) -> Iterator[Find
 
 def _check_lag(snapshot: NodeSnapshot) -> Iterator[Finding]:
     if isinstance(snapshot.lag_s, float):
-        summary = f"a write takes {snapshot.lag_s * 1000:,.1f} ms through the queue to the store"
+        summary = f"a write takes {format_duration(snapshot.lag_s)} through the queue to the store"
         yield Finding(level="ok", subject="lag", summary=summary)
     elif isinstance(snapshot.lag_s, UnavailableError):
         yield Finding(

@@ -26,8 +26,11 @@ __all__ = (
     "ValueFile",
     "escape_controls",
     "escape_line",
+    "format_duration",
     "format_json_line",
     "format_key",
+    "format_number",
+    "format_percent",
     "format_table",
     "format_text",
     "is_escaped_key",
@@ -139,6 +142,27 @@ def is_escaped_key(argument: str) -> bool:
 def format_text(text: str) -> str:
     """Return text as it is, or as a JSON string if it would break the line or look like one."""
     return json.dumps(text) if text.startswith('"') or _BREAKS_LINE.search(text) else text
+
+
+def format_number(number: float | None, unit: str = "") -> str:
+    """Return a number as the console shows it: with one decimal if it is below 10, and else with none."""
+    if number is None:
+        return "-"
+    if 0 < number < 0.05:
+        return f"<0.1{unit}"  # a rare error is not 0
+    return f"{number:,.{1 if number < 10 else 0}f}".removesuffix(".0") + unit
+
+
+def format_duration(seconds: float | None) -> str:
+    """Return a duration in milliseconds, or from one second on in seconds."""
+    if seconds is not None and seconds < 1:
+        return format_number(seconds * 1000, " ms")
+    return format_number(seconds, " s")
+
+
+def format_percent(ratio: float | None) -> str:
+    """Return a share from 0 to 1 in percent. It keeps a decimal, because a hit rate of 99.6% is not 100%."""
+    return "-" if ratio is None else f"{round(ratio * 100, 1):g}%"
 
 
 def format_table(rows: Sequence[tuple[str, ...]]) -> str:

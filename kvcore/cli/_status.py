@@ -7,7 +7,16 @@ from typing import TYPE_CHECKING
 import typer
 
 from kvcore.cli._connection import TokenFile, Url, open_client
-from kvcore.cli._output import AsJson, ExitCode, escape_line, format_table, show
+from kvcore.cli._output import (
+    AsJson,
+    ExitCode,
+    escape_line,
+    format_duration,
+    format_number,
+    format_percent,
+    format_table,
+    show,
+)
 from kvcore.environment import LOCAL_URL
 
 if TYPE_CHECKING:
@@ -38,17 +47,17 @@ def status(url: Url = LOCAL_URL, token_file: TokenFile = None, as_json: AsJson =
 def _format_figures(cluster: Cluster) -> str:
     metrics = cluster.metrics
     rows = [
-        ("requests", f"{sum(metrics.requests_per_s.values()):,.1f}/s"),
-        ("errors", f"{sum(metrics.errors_per_s.values()):,.1f}/s"),
-        ("latency, p99", _format_duration(metrics.latency_p99_s)),
+        ("requests", format_number(sum(metrics.requests_per_s.values()), "/s")),
+        ("errors", format_number(sum(metrics.errors_per_s.values()), "/s")),
+        ("latency, p99", format_duration(metrics.latency_p99_s)),
     ]
     if "cache" in cluster.tiers:
-        rows.append(("hit rate", "-" if metrics.hit_ratio is None else f"{metrics.hit_ratio:.1%}"))
-        rows.append(("cache staleness", _format_duration(metrics.cache_staleness_s)))
+        rows.append(("hit rate", format_percent(metrics.hit_ratio)))
+        rows.append(("cache staleness", format_duration(metrics.cache_staleness_s)))
     if "queue" in cluster.tiers:
         is_stuck = cluster.queue_waiting and not metrics.workers and metrics.queue_lag_s is None
-        rows.append(("queue lag", "no worker" if is_stuck else _format_duration(metrics.queue_lag_s)))
-        rows.append(("waiting messages", "-" if cluster.queue_waiting is None else f"{cluster.queue_waiting:,}"))
+        rows.append(("queue lag", "no worker" if is_stuck else format_duration(metrics.queue_lag_s)))
+        rows.append(("waiting messages", format_number(cluster.queue_waiting)))
     return format_table(rows)
 
 
@@ -69,10 +78,4 @@ def _format_members(cluster: Cluster) -> str:
 
 def _describe_process(process: ClusterProcess) -> str:
     rate, unit = (process.requests_per_s, "requests") if process.role == "node" else (process.applied_per_s, "writes")
-    return "; ".join(filter(None, ["" if rate is None else f"{rate:,.1f} {unit}/s", process.detail]))
-
-
-def _format_duration(seconds: float | None) -> str:
-    if seconds is None:
-        return "-"
-    return f"{seconds * 1000:,.1f} ms" if seconds < 1 else f"{seconds:,.1f} s"
+    return "; ".join(filter(None, ["" if rate is None else format_number(rate, f" {unit}/s"), process.detail]))

@@ -11,7 +11,16 @@ import msgspec
 import typer
 
 from kvcore.cli._connection import TokenFile, complete_urls, read_token
-from kvcore.cli._output import AsJson, ExitCode, format_table, print_message, show
+from kvcore.cli._output import (
+    AsJson,
+    ExitCode,
+    format_duration,
+    format_number,
+    format_percent,
+    format_table,
+    print_message,
+    show,
+)
 from kvcore.cli._tls import load_ssl_context
 from kvcore.environment import LOCAL_URL, URL_VARIABLE
 from kvcore.errors import KvcoreError, UnavailableError
@@ -31,7 +40,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
 
     `status` is "unreachable" without a response, and "refused" if the node does not show its health. `requests_per_s`
     and the latency are those of requests for keys. `writes_per_s` are writes that a node has accepted, or that a worker
-    has applied. `hit_ratio` is 0 to 1, and `cpu` is in cores.
+    has applied. `hit_ratio` is 0 to 1, and `cpu` is in cores. `tiers` is empty unless the process was asked directly.
     """
 
     url: str
@@ -39,6 +48,7 @@ class NodeStats(msgspec.Struct, frozen=True, kw_only=True):
     status: str
     detail: str = ""
     version: str | None = None
+    tiers: list[str] = []
     requests_per_s: float | None = None
     p50_s: float | None = None
     p99_s: float | None = None
@@ -89,8 +99,7 @@ def top(
     kvctl top --interval 10 --json | jq '.[].requests_per_s'
     """
     stats = asyncio.run(_collect(url, read_token(token_file), interval))
-    rows = [tuple(_COLUMNS), *(tuple(format_cell(node) for format_cell in _COLUMNS.values()) for node in stats)]
-    show(stats, format_table(rows), as_json=as_json)
+    show(stats, _format_stats(stats), as_json=as_json)
     for node in stats:
         if node.detail:
             print_message(f"{node.url}: {node.status}: {node.detail}")
@@ -150,7 +159,14 @@ def compute_stats(url: str, health: Health | KvcoreError, metrics: ProcessMetric
     if isinstance(metrics, KvcoreError):
         problems.append(f"no metrics: {metrics}")
     kind = "node" if health.limits else "worker"
-    stats = NodeStats(url=url, kind=kind, status=health.status, detail="; ".join(problems), version=health.version)
+    stats = NodeStats(
+        url=url,
+        kind=kind,
+        status=health.status,
+        detail="; ".join(problems),
+        version=health.version,
+        tiers=list(health.components),
+    )
     return stats if isinstance(metrics, KvcoreError) else _add_figures(stats, metrics)
 
 
@@ -181,24 +197,34 @@ def _add_figures(stats: NodeStats, metrics: ProcessMetrics) -> NodeStats:
     )
 
 
-def _format_number(template: str, number: float | None, factor: float = 1) -> str:
-    return "-" if number is None else template.format(number * factor)
+def _format_stats(stats: Sequence[NodeStats]) -> str:
+    """Return the table, without the columns of a tier that no process has."""
+    tiers = {tier for node in stats for tier in node.tiers}
+    absent = [name for tier, names in _TIER_COLUMNS.items() if tier not in tiers for name in names]
+    columns = {name: format_cell for name, format_cell in _COLUMNS.items() if name not in absent}
+    rows = [tuple(format_cell(node) for format_cell in columns.values()) for node in stats]
+    return format_table([tuple(columns), *rows])
+
+
+def _format_duration(seconds: float | None) -> str:
+    return format_duration(seconds).replace(" ", "")  # one word, for awk and sort
 
 
 _COLUMNS: Final[dict[str, Callable[[NodeStats], str]]] = {
     "NODE": lambda node: urlsplit(node.url).netloc,
     "STATUS": lambda node: node.status,
-    "REQ/S": lambda node: _format_number("{:,.1f}", node.requests_per_s),
-    "P50": lambda node: _format_number("{:,.1f}ms", node.p50_s, 1000),
-    "P99": lambda node: _format_number("{:,.1f}ms", node.p99_s, 1000),
-    "CONN": lambda node: _format_number("{:,.0f}", node.connections),
-    "HITS": lambda node: _format_number("{:.0%}", node.hit_ratio),
-    "WRITES/S": lambda node: _format_number("{:,.1f}", node.writes_per_s),
-    "LAG P99": lambda node: _format_number("{:,.1f}ms", node.lag_p99_s, 1000),
-    "OLDEST": lambda node: _format_number("{:,.1f}s", node.lag_oldest_s),
-    "QUEUE": lambda node: _format_number("{:,.0f}", node.queue_depth),
-    "DEAD": lambda node: _format_number("{:,.0f}", node.dead_letters),
+    "REQ/S": lambda node: format_number(node.requests_per_s),
+    "P50": lambda node: _format_duration(node.p50_s),
+    "P99": lambda node: _format_duration(node.p99_s),
+    "CONN": lambda node: format_number(node.connections),
+    "HITS": lambda node: format_percent(node.hit_ratio),
+    "WRITES/S": lambda node: format_number(node.writes_per_s),
+    "LAG P99": lambda node: _format_duration(node.lag_p99_s),
+    "OLDEST": lambda node: _format_duration(node.lag_oldest_s),
+    "QUEUE": lambda node: format_number(node.queue_depth),
+    "DEAD": lambda node: format_number(node.dead_letters),
     "OPEN": lambda node: ",".join(node.breakers_open) or "-",
-    "MEMORY": lambda node: _format_number("{:,.0f}MB", node.memory_bytes, 1e-6),
-    "CPU": lambda node: _format_number("{:.0%}", node.cpu),
+    "MEMORY": lambda node: format_number(node.memory_bytes and node.memory_bytes / 2**20, "MiB"),
+    "CPU": lambda node: format_number(node.cpu and node.cpu * 100, "%"),
 }
+_TIER_COLUMNS: Final = {"cache": ("HITS",), "queue": ("LAG P99", "OLDEST", "QUEUE", "DEAD")}

@@ -29,9 +29,9 @@ def quantile(buckets: Mapping[str, float], share: float) -> float | None:
 class ProcessMetrics(msgspec.Struct, frozen=True, kw_only=True):
     """What one node or worker counted in the last `duration_s` seconds, and its present state.
 
-    Counts: `requests` for keys by kind, their `errors` by status, `cache_reads` by result, the `writes` that a node
-    sent to the queue or the store, and the `cpu_s` used. `latency` counts the requests, and `lag` the writes that a
-    worker stored, by the upper bound of their bucket in seconds.
+    Counts: `requests` for keys by kind, their `errors` by status (5xx, except 501), `cache_reads` by result, the
+    `writes` that a node sent to the queue or the store, and the `cpu_s` used. `latency` counts the requests, and `lag`
+    the writes that a worker stored, by the upper bound of their bucket in seconds.
 
     State: `oldest_write_s` is the age of the oldest write that a worker holds. `clock_ahead_s` is how far versions are
     ahead of the clock. Only a process that runs a worker knows `queue_messages` and `dead_letters`.
@@ -80,11 +80,11 @@ class ClusterMetrics(msgspec.Struct, frozen=True, kw_only=True):
     """What all running nodes and workers did in the last ten seconds. Null: there was nothing to measure.
 
     `requests_per_s` has the requests for keys by kind: `reads`, `writes`, `deletes`, `listings` and `batches`. The
-    latency is theirs. `errors_per_s` has their errors and those of watchers by status, except 404, 412 and
-    cancellations. `hit_ratio` is the share of reads that the cache served, 0 to 1. `queue_lag_s` is the 99th percentile
-    of the time from accepting a write to storing it, or the age of the oldest write that a worker holds, if that is
-    more. `cache_staleness_s` is the longest time since a node has confirmed that the cache has no stale entries.
-    `detail` says why processes may be missing.
+    latency is theirs. `errors_per_s` has their failures and those of watchers, by status: 5xx, except 501. `hit_ratio`
+    is the share of reads that the cache served, 0 to 1. `queue_lag_s` is the 99th percentile of the time from accepting
+    a write to storing it, or the age of the oldest write that a worker holds, if that is more. `cache_staleness_s` is
+    the longest time since a node has confirmed that the cache has no stale entries. `detail` says why processes may be
+    missing.
     """
 
     nodes: int

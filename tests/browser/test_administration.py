@@ -30,7 +30,8 @@ def test_dead_letters_are_shown_replayed_and_discarded(
     """Reason and value are shown as text. A replay writes the value, and a discard has to be confirmed."""
     node.dead_letter(f"{key}/a", {"n": 1}, REASON)
     node.dead_letter(f"{key}/b", b"\x00\xff", REASON)
-    console = open_console(node.url, "dead-letters")
+    console = open_console(node.url)
+    console.page.get_by_role("link", name="Dead letters").click()
     first, second = get_row(console, f"{key}/a"), get_row(console, f"{key}/b")
     letter = console.page.get_by_role("region", name="Dead letter", exact=True)
     for row, value in ((first, '"n": 1'), (second, "00 ff")):
@@ -54,7 +55,7 @@ def test_dead_letters_are_shown_replayed_and_discarded(
 
 
 def test_a_node_without_a_queue_has_no_dead_letters(open_console: ConsoleFactory, tmp_path: Path) -> None:
-    """The view says so instead of showing an error."""
+    """A bookmark of the view says so instead of showing an error."""
     with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
         console = open_console(node.url, "dead-letters")
         expect(console.page.get_by_role("main")).to_contain_text("This node has no queue")

@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import Route, expect
 
 from tests.browser.console import ConsoleFactory
+from tests.support.cluster_views import RATES
 from tests.support.poison_node import PoisonNode
 
 pytestmark = pytest.mark.slow
@@ -38,6 +39,22 @@ def test_a_failover_is_shown_without_a_reload(open_console: ConsoleFactory, node
     page.route("**/admin/cluster", lambda route: route.abort())
     expect(page.get_by_role("main").get_by_role("status")).to_contain_text("last known state")
     expect(servers).to_have_count(2)
+
+
+def test_a_rate_has_few_digits(open_console: ConsoleFactory, node: PoisonNode) -> None:
+    """It looks the same as in kvctl."""
+    rates: dict[str, float] = {}
+
+    def with_rates(route: Route) -> None:
+        document: Any = route.fetch().json()
+        document["data"]["metrics"]["requests_per_s"] = rates
+        route.fulfill(json=document)
+
+    console = open_console(node.url, "health")
+    console.page.route("**/admin/cluster", with_rates)
+    console.open("cluster")
+    for rates["reads"], text in RATES:
+        expect(console.get_property("Requests", parent=console.page.get_by_role("main"))).to_have_text(text)
 
 
 def test_the_lag_is_not_blank_while_no_worker_runs(open_console: ConsoleFactory, node: PoisonNode) -> None:

@@ -10,7 +10,6 @@ import pytest
 from playwright.sync_api import Locator, Route, expect
 
 from deploy.servers.nodes import running_node
-from deploy.servers.process import wait_until
 from tests.browser.console import Console, ConsoleFactory
 from tests.support.poison_node import PoisonNode
 
@@ -20,7 +19,7 @@ VALUES = [
     ("Requests", "Writes"),
     ("Requests", "Reads"),
     ("Latency", "99th percentile"),
-    ("Errors", "Status 400"),
+    ("Errors", "Status 503"),
     ("Cache hits", "Hits"),
     ("Queue", "Writes"),
     ("Lag", "Lag"),
@@ -34,35 +33,31 @@ def chart(console: Console, name: str) -> Locator:
 
 
 def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: PoisonNode) -> None:
-    """A missing key and a failed condition do not count as errors."""
+    """A typo, a missing key and a failed condition do not count as errors."""
     console = open_console(node.url, "live")
     expect(chart(console, "Requests")).to_contain_text("Reads")  # there is a first reading
     with httpx.Client(base_url=node.url) as client:
+        assert client.get("/keys?limit=none").status_code == 400
         assert client.put("/kv/live", content=b"1").is_success
         assert client.get("/kv/live").is_success
         assert client.get("/kv/no-such-key").status_code == 404
         assert client.put("/kv/no-such-key", content=b"1", headers={"if-match": "*"}).status_code == 412
         expect(chart(console, "Requests")).to_contain_text(re.compile("Reads 0\\.[1-9]"))
         expect(chart(console, "Errors")).to_contain_text("None")
-        assert client.get("/keys?limit=none").status_code == 400
+        assert client.get("/kv/live", params={"min_version": "f" * 24, "wait": 0}).status_code == 503
     for name, line in VALUES:
         expect(chart(console, name)).to_contain_text(re.compile(rf"{line} \d"))
 
 
-def test_the_console_does_not_chart_its_own_requests_as_errors(open_console: ConsoleFactory, tmp_path: Path) -> None:
-    """It cancels its watch when it leaves the keys, and asks for dead letters on a node that has none."""
-    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
+def test_tiers_that_a_node_lacks_are_not_shown(open_console: ConsoleFactory, tmp_path: Path) -> None:
+    """Without a cache and a queue, there are no hits, lag, workers or dead letters."""
+    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db"), "cache.backend": "none"}) as node:
         console = open_console(node.url, "live")
-        expect(chart(console, "Errors")).to_contain_text("None")
-        with console.page.expect_request(lambda request: "wait=25" in request.url):
-            console.open("keys")
-        wait_until(lambda: "\nkvcore_watchers 1" in httpx.get(f"{node.url}/metrics").text, timeout_s=30, what="a watch")
-        console.open("dead-letters")
-        expect(console.page.get_by_role("main")).to_contain_text("This node has no queue")
-        wait_until(lambda: 'status="499"' in httpx.get(f"{node.url}/metrics").text, timeout_s=30, what="its end")
-        console.open("live")
-        assert httpx.get(f"{node.url}/keys?limit=none").status_code == 400
-        expect(chart(console, "Errors").get_by_role("listitem")).to_have_text([re.compile("Status 400")])
+        page = console.page
+        expect(page.get_by_role("figure").get_by_role("heading")).to_have_text(["Requests", "Latency", "Errors"])
+        expect(page.locator("#live-properties dt")).to_have_text(["Nodes", "Memory", "Connections"])
+        links = page.get_by_role("navigation").get_by_role("link")
+        expect(links).to_have_text(["Keys", "Cluster", "Live", "Health", "Settings"])
 
 
 def test_a_queue_without_workers_raises_an_alarm(open_console: ConsoleFactory, node: PoisonNode) -> None:

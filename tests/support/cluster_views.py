@@ -2,11 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from kvcore.client import Cluster, ClusterMetrics, ClusterProcess, ProcessMetrics
 
-__all__ = ("make_process", "make_view")
+__all__ = ("RATES", "make_process", "make_view")
+
+RATES: Final = (
+    (0, "0/s"),
+    (0.004, "<0.1/s"),
+    (0.0998, "0.1/s"),
+    (4.81, "4.8/s"),
+    (9.97, "10/s"),
+    (12345.6, "12,346/s"),
+)
+"""Rates, and how the console and kvctl show them."""
 
 
 def make_process(process_id: str, address: str, **members: Any) -> ClusterProcess:

@@ -38,8 +38,6 @@ REQUEST_KINDS: Final = {
 }
 """The operations of each kind of request for keys."""
 _KIND_OF: Final = {operation: kind for kind, operations in REQUEST_KINDS.items() for operation in operations}
-_EXPECTED_STATUSES: Final = ("404", "412", "499")
-"""The key does not exist, it has another version, or the client has cancelled its request."""
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True):
@@ -98,10 +96,12 @@ def _name_buckets(buckets: Mapping[float, float]) -> dict[str, int]:
 
 
 def _is_error(operation: str, status: str) -> bool:
-    """Return True for a failed request for keys or changes. What a console asks about the node does not count."""
-    is_watch = operation == "listChanges" and status != "501"  # the console tries the feed of any store
-    is_for_keys = operation in _KIND_OF or operation == "none" or is_watch
-    return is_for_keys and status >= "400" and status not in _EXPECTED_STATUSES
+    """Return True if the node has failed a request for keys or changes.
+
+    As in the alerts, 4xx and 501 do not count: the client has asked for something that it cannot have.
+    """
+    is_for_keys = operation in _KIND_OF or operation in ("listChanges", "none")
+    return is_for_keys and status >= "500" and status != "501"
 
 
 def add_up(tables: Iterable[Mapping[K, N]]) -> dict[K, N]:

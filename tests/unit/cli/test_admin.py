@@ -13,7 +13,7 @@ import pytest
 
 from kvcore.cli._top import compute_stats
 from kvcore.client import Health, Limits, ProcessMetrics
-from tests.support.cluster_views import make_process, make_view
+from tests.support.cluster_views import RATES, make_process, make_view
 from tests.support.fake_node import FakeNode, connect_kvctl, data_response, failed_result, kvctl, problem, stored_result
 from tests.unit.transfer.memory_node import MemoryNode
 
@@ -97,6 +97,25 @@ def test_purge_continues_until_nothing_is_left(node: FakeNode) -> None:
     """It prints the sum of all batches."""
     node.respond_with(data_response({"removed": 1000, "more": True}), data_response({"removed": 200, "more": False}))
     assert json.loads(kvctl("purge", "--json").stdout) == {"removed": 1200}
+
+
+@pytest.mark.parametrize(
+    ("tiers", "columns"), [(["store"], set()), (["cache", "store"], {"HITS"}), (["queue", "store"], {"LAG", "DEAD"})]
+)
+def test_top_shows_only_the_tiers_that_exist(node: FakeNode, tiers: list[str], columns: set[str]) -> None:
+    """A node without a queue has no lag and no dead letters, and one without a cache has no hits."""
+    components = {tier: {"status": "up", "backend": "memory", "ping_ms": 1} for tier in tiers}
+    node.respond_with(httpx.Response(200, json=HEALTH | {"components": components}))
+    assert set(kvctl("top", "--interval", "0.1").stdout.split()) & {"HITS", "LAG", "DEAD"} == columns
+
+
+@pytest.mark.parametrize(("rate", "text"), RATES)
+def test_a_rate_has_few_digits(node: FakeNode, rate: float, text: str) -> None:
+    """One decimal below 10, and none above."""
+    view = msgspec.to_builtins(make_view(make_process("a1", "a:1")))
+    view["metrics"]["requests_per_s"] = {"reads": rate}
+    node.respond_with(data_response(view))
+    assert ["requests", text] in map(str.split, kvctl("status").stdout.splitlines())
 
 
 def test_top_computes_the_statistics_of_an_interval() -> None:

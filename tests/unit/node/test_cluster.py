@@ -110,7 +110,10 @@ async def test_the_figures_are_those_of_all_nodes() -> None:
         third.metrics.worker.lag.observe(0.09)
         for operation, status in (
             ("putValue", "503"),
+            ("putValue", "400"),
+            ("none", "401"),
             ("getValue", "404"),
+            ("listKeys", "501"),
             ("listChanges", "499"),
             ("getHealth", "503"),
         ):

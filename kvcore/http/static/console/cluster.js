@@ -4,7 +4,7 @@
 
 import { requestJson } from "./api.js";
 import { byId, element, setText } from "./elements.js";
-import { formatBytes, formatCount, formatNumber } from "./format.js";
+import { formatBytes, formatCount, formatDuration, formatNumber, formatPercent } from "./format.js";
 import { formatProblem } from "./notices.js";
 import { startPolling } from "./polling.js";
 
@@ -142,7 +142,7 @@ function createFigures({ metrics, tiers, queue_waiting: waiting }) {
     ["Requests", `${formatNumber(sum(metrics.requests_per_s))}/s`],
     ["Errors", `${formatNumber(sum(metrics.errors_per_s))}/s`],
     ["Latency, p99", formatDuration(metrics.latency_p99_s)],
-    tiers.cache && ["Hit rate", metrics.hit_ratio === null ? "–" : `${formatNumber(metrics.hit_ratio * 100)}%`],
+    tiers.cache && ["Hit rate", formatPercent(metrics.hit_ratio)],
     tiers.cache && ["Cache staleness", formatDuration(metrics.cache_staleness_s)],
     tiers.queue && ["Queue lag", isStuck ? "no worker" : formatDuration(metrics.queue_lag_s)],
     tiers.queue && ["Waiting messages", formatNumber(waiting)],
@@ -256,12 +256,6 @@ function recordChanges({ processes, tiers }) {
   while (rows.children.length > MAX_CHANGES) rows.lastElementChild.remove();
   byId("cluster-changes").hidden = rows.children.length === 0;
   byId("no-cluster-changes").hidden = rows.children.length > 0;
-}
-
-/** @param {number | null} seconds */
-function formatDuration(seconds) {
-  if (seconds === null) return "–";
-  return seconds < 1 ? `${formatNumber(seconds * 1000)} ms` : `${formatNumber(seconds)} s`;
 }
 
 /** @param {string} text */

@@ -103,7 +103,7 @@ export function renderAddresses(text) {
  */
 export function formatBytes(size) {
   if (size < 1024) return `${size} B`;
-  return size < 1024 ** 2 ? `${(size / 1024).toFixed(1)} KiB` : `${(size / 1024 ** 2).toFixed(1)} MiB`;
+  return size < 1024 ** 2 ? `${formatNumber(size / 1024)} KiB` : `${formatNumber(size / 1024 ** 2)} MiB`;
 }
 
 /**
@@ -149,12 +149,29 @@ export function formatDateTime(date) {
 }
 
 /**
- * Return a number with three significant digits, or "–" if there is none.
+ * Return a number with one decimal if it is below 10, and else with none. "–" if there is no number.
  *
  * @param {number | null | undefined} value
  */
 export function formatNumber(value) {
-  return Number.isFinite(value) ? Number(value).toLocaleString("en", { maximumSignificantDigits: 3 }) : "–";
+  if (typeof value !== "number") return "–";
+  if (value > 0 && value < 0.05) return "<0.1"; // a rare error is not 0
+  return value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 1 : 0 });
+}
+
+/** @param {number | null | undefined} seconds */
+export function formatDuration(seconds) {
+  if (typeof seconds !== "number") return "–";
+  return seconds < 1 ? `${formatNumber(seconds * 1000)} ms` : `${formatNumber(seconds)} s`;
+}
+
+/**
+ * Return a share in percent. It keeps a decimal, because a hit rate of 99.6% is not 100%.
+ *
+ * @param {number | null | undefined} ratio 0 to 1
+ */
+export function formatPercent(ratio) {
+  return typeof ratio === "number" ? ratio.toLocaleString("en", { style: "percent", maximumFractionDigits: 1 }) : "–";
 }
 
 /**

@@ -4,7 +4,7 @@
 
 import { Problem, requestJson } from "./api.js";
 import { byId, element, setChildren, setProperties, setText } from "./elements.js";
-import { formatBytes, formatNumber, renderAddresses } from "./format.js";
+import { formatBytes, formatDuration, renderAddresses } from "./format.js";
 import { startPolling } from "./polling.js";
 
 /** @typedef {"cache" | "queue" | "store"} Kind */
@@ -100,6 +100,7 @@ function show(latest) {
   showStatus(STATUS[status], formatSummary(tiers) + (latest.detail ? ` The node says: ${latest.detail}` : ""));
   for (const [kind, tier] of tiers)
     recordState(kind, tier.breaker === "closed" ? tier.status : `${tier.status}, circuit breaker ${tier.breaker}`);
+  byId("dead-letters-link").hidden = !components.queue;
   setChildren(byId("tiers"), ...tiers.map(([kind, tier]) => createCard(kind, tier, components)));
   setProperties(byId("node-properties"), [
     ["Version", version],
@@ -136,7 +137,7 @@ function createCard(kind, { status, backend, server, breaker, ping_ms: ping, det
     ["Status", element("span", { class: status }, status)],
     ["Backend", backend],
     ["Server", ...renderAddresses(server || "–")],
-    ["Ping", `${formatNumber(ping)} ms`],
+    ["Ping", formatDuration(ping / 1000)],
     ["Circuit breaker", breaker],
   ]);
   return element(

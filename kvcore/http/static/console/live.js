@@ -5,7 +5,7 @@
 import { Problem, requestJson } from "./api.js";
 import { Chart } from "./chart.js";
 import { byId, setChildren, setProperties, setText } from "./elements.js";
-import { formatBytes, formatCount, formatNumber } from "./format.js";
+import { formatBytes, formatCount, formatDuration, formatNumber, formatPercent } from "./format.js";
 import { currentHealth, healthLoaded } from "./health.js";
 import { formatProblem } from "./notices.js";
 import { startPolling } from "./polling.js";
@@ -19,11 +19,11 @@ const CHANNELS = { writes: "Writes", refreshes: "Cache refreshes" };
 
 const charts = {
   requests: new Chart("Requests", "Requests for keys per second", 1),
-  latency: new Chart("Latency", "Response time of requests for keys", 0.001, formatMilliseconds),
-  errors: new Chart("Errors", "Errors per second, except 404 and 412", 1),
+  latency: new Chart("Latency", "Response time of requests for keys", 0.001, formatDuration),
+  errors: new Chart("Errors", "Requests per second that the nodes fail to serve", 1),
   hits: new Chart("Cache hits", "Reads that the cache serves", 1, formatPercent),
   queue: new Chart("Queue", "Messages that wait for a worker", 10),
-  lag: new Chart("Lag", "Time for a write to pass through the queue", 0.001, formatMilliseconds),
+  lag: new Chart("Lag", "Time for a write to pass through the queue", 0.001, formatDuration),
 };
 
 /** @typedef {import("./cluster.js").Metrics} Metrics */
@@ -61,7 +61,7 @@ async function pollMetrics() {
 function showProcesses({ nodes, workers, memory_bytes: memory, connections }) {
   setProperties(byId("live-properties"), [
     ["Nodes", nodes],
-    ["Workers", workers],
+    ...(hasTier("queue") ? [["Workers", workers]] : []),
     ["Memory", memory === null ? "–" : formatBytes(memory)],
     ["Connections", formatNumber(connections)],
   ]);
@@ -87,7 +87,8 @@ function showRates(metrics) {
 
 async function pollQueue() {
   await healthLoaded;
-  const hasQueue = currentHealth()?.components.queue !== undefined;
+  const hasQueue = hasTier("queue");
+  charts.hits.figure.hidden = !hasTier("cache");
   charts.queue.figure.hidden = charts.lag.figure.hidden = !hasQueue;
   const queue = hasQueue && !byId("view-live").hidden ? await fetchAdminData("/admin/queue", charts.queue) : null;
   if (queue === null) return true;
@@ -120,12 +121,7 @@ async function fetchAdminData(path, chart) {
   }
 }
 
-/** @param {number | null | undefined} ratio */
-function formatPercent(ratio) {
-  return typeof ratio === "number" ? `${formatNumber(ratio * 100)}%` : "–";
-}
-
-/** @param {number | null | undefined} seconds */
-function formatMilliseconds(seconds) {
-  return typeof seconds === "number" ? `${formatNumber(seconds * 1000)} ms` : "–";
+/** @param {import("./health.js").Kind} kind */
+function hasTier(kind) {
+  return currentHealth()?.components[kind] !== undefined;
 }
