@@ -9,7 +9,7 @@ from typing import Final
 
 import jinja2
 
-from deploy.nginx.error_pages import ERROR_PAGES, too_large
+from deploy.nginx.error_pages import ERROR_PAGES, EXPLANATIONS, too_large
 from deploy.nginx.proxy import Proxy
 from kvcore.backends import Limits
 from kvcore.config.settings import HttpSettings, LimitSettings
@@ -37,6 +37,7 @@ def render(proxy: Proxy) -> str:
         proxy=proxy,
         max_retries=min(len(proxy.nodes), _MAX_ATTEMPTS) - 1,
         error_pages=ERROR_PAGES,
+        explanations=EXPLANATIONS,
         preflight_headers=PREFLIGHT_HEADERS,
         **_sizes(proxy.limits),
         **_timeouts(proxy.limits),

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any, Final, NamedTuple
 
-from kvcore.http.problems import problem_body
+from kvcore.http.problems import explain, problem_body
 from kvcore.http.server.protocol import MAX_HEAD_BYTES
 from kvcore.wire.problems import PROBLEMS
 
-__all__ = ("ERROR_PAGES", "ErrorPage", "too_large")
+__all__ = ("ERROR_PAGES", "EXPLANATIONS", "ErrorPage", "too_large")
 
 _RETRY_SOON: Final = "Retry-After 1"
 _RETRY_LATER: Final = "Retry-After 30"
@@ -100,6 +100,8 @@ ERROR_PAGES: Final = (
         ('Allow "GET, HEAD, PUT, PATCH, POST, DELETE, OPTIONS"',),
     ),
 )
+EXPLANATIONS: Final = {PROBLEMS[page.name].uri: explain(page.name) for page in ERROR_PAGES if page.is_temporary}
+"""The texts that NGINX serves itself, by path: while it responds with these problems, a client reaches no node."""
 
 
 def too_large(name: str, limit_bytes: int, setting: str) -> bytes:

@@ -35,7 +35,7 @@ from kvcore.http.routes.health import CacheStatsController, ClusterMetricsContro
 from kvcore.http.routes.history import HistoryController
 from kvcore.http.routes.keys import KeysController
 from kvcore.http.routes.kv import JsonValueController, RawValueController
-from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, page_handlers
+from kvcore.http.routes.pages import OpenApiJson, SwaggerUi, explain_problem, page_handlers
 from kvcore.http.routing import RouteTable
 from kvcore.node.runtime import Instance, Node, WorkerInstance
 from kvcore.registry import PluginRegistry
@@ -106,8 +106,8 @@ def build_routes(plugins: PluginRegistry, resolved: ResolvedSettings) -> Litesta
 
 
 def build_worker_app(worker: WorkerInstance) -> Middleware:
-    """Return the application of a worker: its health and its metrics."""
-    app = _build_litestar([HealthController], None)
+    """Return the application of a worker: its health, its metrics, and the explanations of its problems."""
+    app = _build_litestar([HealthController, explain_problem], None)
     return _add_middleware(app, RouteTable(app), worker, {})
 
 

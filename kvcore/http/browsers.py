@@ -17,6 +17,7 @@ from typing import Final
 from kvcore.errors import ForbiddenError
 from kvcore.http.routing import ANY_METHOD, RouteTable
 from kvcore.validation.errors import InvalidRequestError
+from kvcore.wire.problems import PROBLEMS
 
 __all__ = ("PageGuard", "get_page_headers", "is_from_browser", "may_be_cross_origin")
 
@@ -85,6 +86,8 @@ class PageGuard:
             InvalidRequestError: `Host` is not a name of this node.
             ForbiddenError: the request may come from a page of another origin.
         """
+        if path == PROBLEMS["unknown-host"].uri:
+            return  # a constant text, for exactly those who use an unknown name
         is_browser = is_from_browser(headers)
         if is_browser or not self._programs_use_any_host:
             host = headers.get(b"host", b"localhost")  # only HTTP/1.0 has none

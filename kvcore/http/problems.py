@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import textwrap
 from typing import Any, Final
 
 import msgspec
@@ -25,6 +26,7 @@ __all__ = (
     "KEY_NOT_FOUND",
     "BodyTooLargeError",
     "ProgramUnauthenticatedError",
+    "explain",
     "problem",
     "problem_body",
     "problem_response",
@@ -54,6 +56,17 @@ def problem_body(name: str, detail: str, **members: Any) -> bytes:
     type_ = PROBLEMS[name]
     document = {"type": type_.uri, "title": type_.title, "status": type_.status, "detail": detail, **members}
     return msgspec.json.encode(document)
+
+
+def explain(name: str) -> bytes:
+    """Return the text that the `type` of a problem opens."""
+    type_ = PROBLEMS[name]
+    paragraphs = (
+        f"{type_.title} (HTTP {type_.status})",
+        type_.meaning,
+        f"Programs recognize this error of kvcore by its `type`, {type_.uri}. Its `detail` describes the single case.",
+    )
+    return "\n".join(f"{textwrap.fill(text, 80, break_on_hyphens=False)}\n" for text in paragraphs).encode()
 
 
 def problem(name: str, detail: str, headers: bytes = b"", **members: Any) -> Response:

@@ -55,7 +55,7 @@ class ProblemType(msgspec.Struct, frozen=True):
 
     @property
     def uri(self) -> str:
-        """The `type` of the problem document."""
+        """The `type` of the problem document, and the path of its explanation. It is the same on every node."""
         return f"/problems/{self.name}"
 
 
@@ -348,7 +348,7 @@ ProblemName = Literal[
 
 
 class Problem(msgspec.Struct, frozen=True, kw_only=True):
-    """An error (RFC 9457). Branch by `type`. `detail` says what is wrong and what to do."""
+    """An error (RFC 9457). Branch by `type`, which is also the path of an explanation. `detail` says what is wrong."""
 
     type: str
     title: str

@@ -146,7 +146,12 @@ Every error is a problem document (RFC 9457, `application/problem+json`):
  "detail": "the key has 70000 bytes, and at most 65536 are allowed", "limit_bytes": 65536}
 ```
 
-Branch by `type`, which never changes. `detail` says what is wrong and what to do. Responses with the status 503 also have:
+Branch by `type`, which never changes. `detail` says what is wrong and what to do.
+
+`type` is also the path of an explanation, which needs no token: `curl http://127.0.0.1:8000/problems/key-too-long`.
+If a route of a plugin raises an HTTP error that has no type here, its `type` is `about:blank`.
+
+Responses with the status 503 also have:
 
 * `Retry-After`, the number of seconds to wait before you send the request again;
 * `outcome`, which says whether a write happened: `not-applied` or `unknown`.

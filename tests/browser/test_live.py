@@ -44,7 +44,8 @@ def test_the_charts_show_the_requests(open_console: ConsoleFactory, node: Poison
         assert client.put("/kv/no-such-key", content=b"1", headers={"if-match": "*"}).status_code == 412
         expect(chart(console, "Requests")).to_contain_text(re.compile("Reads 0\\.[1-9]"))
         expect(chart(console, "Errors")).to_contain_text("None")
-        assert client.get("/kv/live", params={"min_version": "f" * 24, "wait": 0}).status_code == 503
+        later = client.put("/kv/later", content=b"1").json()["data"]["version"]
+        assert client.get("/kv/live", params={"min_version": later, "wait": 1}).status_code == 503
     for name, line in VALUES:
         expect(chart(console, name)).to_contain_text(re.compile(rf"{line} \d"))
 

@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
+import httpx
 import pytest
 from playwright.sync_api import Browser, expect
 
@@ -41,7 +42,7 @@ def proxy(node: PoisonNode) -> Iterator[NginxProxy]:
     """Provide NGINX with the documented lines for a path. Like Traefik, it also serves `/bare` without a redirect."""
     (location,) = re.findall(r"```nginx\n(location /kvcore/.*?)```", NGINX_PAGE.read_text(), re.DOTALL)
     location, port = location.replace("http://127.0.0.1:8000", node.url), free_port()
-    bare = f"{location.replace('/kvcore/', '/bare/')} location = /bare {{ proxy_pass {node.url}/; }}"
+    bare = f"{location.partition('location /problems/')[0].replace('/kvcore/', '/bare/')} location = /bare {{ proxy_pass {node.url}/; }}"
     configuration = f"server {{ listen {HOST}:{port}; location / {{ return 404; }} {location} {bare} }}"
     with required(lambda: NginxProxy(configuration, port=port)) as proxy:
         yield proxy
@@ -72,6 +73,19 @@ def test_the_pages_work_behind_a_proxy_that_removes_a_prefix(open_console: Conso
         console.read(key, "4711")
         console.delete()
         expect(console.result).to_contain_text("Deleted")
+
+
+@pytest.mark.slow
+def test_a_problem_opens_its_explanation_below_a_path(open_console: ConsoleFactory, proxy: NginxProxy) -> None:
+    """Its type does, as a URL that is relative to the request, and so does its title in the console."""
+    response = httpx.get(f"{proxy.url}/kvcore/kv?key=missing")
+    assert httpx.get(response.url.join(response.json()["type"])).text.startswith("Key not found")
+    console = open_console(f"{proxy.url}/kvcore")
+    console.open_key("a\0")
+    expect(console.alert).to_contain_text("Invalid key")
+    with console.page.expect_popup() as popup:
+        console.alert.get_by_role("link").click()
+    expect(popup.value.locator("body")).to_contain_text("must be valid UTF-8")
 
 
 @pytest.mark.slow

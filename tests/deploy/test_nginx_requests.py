@@ -12,6 +12,7 @@ from deploy.servers import NginxProxy
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import wait_until
 from kvcore.config.settings import LimitSettings
+from kvcore.http.problems import explain
 from kvcore.http.server.protocol import MAX_HEAD_BYTES
 from tests.deploy.fake_node import FakeNode
 from tests.deploy.proxy import request_head, running_proxy, send_raw
@@ -311,6 +312,8 @@ def test_during_maintenance_no_request_reaches_a_node() -> None:
             assert (response.status, response.problem, response.headers["retry-after"]) == (503, "unavailable", "30")
             assert b'"outcome":"not-applied"' in response.body
         assert send_raw(proxy.port, request_head(b"GET /nginx/alive HTTP/1.1")).status == 200
+        explanation = send_raw(proxy.port, request_head(b"GET /problems/unavailable HTTP/1.1"))
+        assert (explanation.status, explanation.body) == (200, explain("unavailable"))
         assert not node.requests
         file.unlink()
         assert send_raw(proxy.port, GET).status == 200

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import runpy
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -59,6 +60,15 @@ def http(url: str) -> Iterator[httpx.Client]:
     """Provide an HTTP client without a token."""
     with httpx.Client(base_url=url, trust_env=False, timeout=60) as http:
         yield http
+
+
+def test_the_type_of_a_problem_opens_in_the_documented_application(tmp_path: Path) -> None:
+    """The type is the same as without a prefix, so the application redirects it."""
+    page = (Path(__file__).parents[2] / "docs/use/embedding.md").read_text(encoding="utf-8")
+    program = tmp_path / "example.py"
+    program.write_text(re.findall(r"```python\n(from litestar .*?)```", page, re.DOTALL)[0])
+    with TestClient(runpy.run_path(str(program))["app"], base_url="http://127.0.0.1") as client:
+        assert client.get(client.get("/store/kv/missing").json()["type"]).text.startswith("Key not found")
 
 
 @pytest.mark.parametrize("key", ["a", "a/", "/a", "a//b", "/", "%2F", "ü ?#+&", "docs/kv/a"])

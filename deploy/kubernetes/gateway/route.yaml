@@ -23,6 +23,7 @@ spec:
         - path: {type: PathPrefix, value: /console}
         - path: {type: PathPrefix, value: /docs}
         - path: {type: PathPrefix, value: /health}
+        - path: {type: PathPrefix, value: /problems}
       timeouts: {request: 30s}
       backendRefs:
         - {name: kvcore, port: 80}

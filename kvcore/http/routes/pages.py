@@ -1,4 +1,4 @@
-"""The web console at `/`, and Swagger UI at `/docs`.
+"""The web console at `/`, Swagger UI at `/docs`, and the explanations of problems at `/problems/…`.
 
 The pages load nothing from other hosts. Their URLs are relative, so they also work below a path.
 
@@ -24,9 +24,11 @@ from litestar.static_files import create_static_files_router
 from litestar.types import ASGIApp
 
 from kvcore.http.openapi import DOCS_ACCESS
-from kvcore.http.responses import Response, make_response
+from kvcore.http.problems import explain
+from kvcore.http.responses import NO_CACHE, Response, make_response
+from kvcore.wire.problems import PROBLEMS
 
-__all__ = ("OpenApiJson", "SwaggerUi", "page_handlers")
+__all__ = ("OpenApiJson", "SwaggerUi", "explain_problem", "page_handlers")
 
 _STATIC: Final = resources.files("kvcore.http") / "static"
 _SWAGGER_FILES: Final = frozenset(file.name for file in (_STATIC / "swagger-ui").iterdir())
@@ -85,7 +87,16 @@ def page_handlers() -> list[HTTPRouteHandler | Router]:
         opt=DOCS_ACCESS,
         include_in_schema=False,
     )
-    return [*_console_handlers(), assets]
+    return [*_console_handlers(), assets, explain_problem]
+
+
+@get("/problems/{name:str}", include_in_schema=False, opt={"access": "open"})
+async def explain_problem(request: Request[Any, Any, Any]) -> ASGIApp:
+    """Explain a type of problem. It needs no token, because a missing token is one of them."""
+    name = request.path_params["name"]
+    if name not in PROBLEMS:
+        raise NotFoundException
+    return make_response(explain(name), b"text/plain; charset=utf-8", NO_CACHE)
 
 
 def _refuse_unknown_asset(connection: ASGIConnection[Any, Any, Any, Any], _: BaseRouteHandler) -> None:

@@ -17,6 +17,7 @@ import pytest
 
 from kvcore.auth.tokens import hash_token, new_token
 from kvcore.errors import SettingsError
+from kvcore.wire.problems import PROBLEMS
 from tests.plugins.auth_jwt.test_jwt import CLAIMS, Key, Provider
 from tests.unit.http.test_web_pages import BROWSER, FOREIGN, FRIEND, PUBLIC, build_plugin, serve
 
@@ -160,6 +161,20 @@ async def test_what_needs_no_token(mode: Mode, kind: str) -> None:
                 assert (await client.get(path)).status_code == expected, (closed, path)
             assert (await client.get("/health/live")).status_code == 200
             assert (await client.get("/health/ready")).json().get("type") != "/problems/unauthenticated"
+
+
+@only(["tokens", "not set"])
+@pytest.mark.parametrize("kind", ["node", "worker"])
+async def test_the_type_of_each_problem_opens_its_explanation(mode: Mode, kind: str) -> None:
+    """It needs no token, whatever is closed. A name that the node refuses still shows why."""
+    closed = {f"auth.{name}": "false" for name in OPEN_PATHS.values() if mode.has_tokens}
+    async with serve(kind, mode.settings | closed) as client:
+        for type_ in PROBLEMS.values():
+            assert type_.meaning in " ".join((await client.get(type_.uri)).text.split())
+        assert (await client.get("/problems/typo")).status_code == 404
+        client.headers["Host"] = "any.example"
+        refusal = (await client.get("/health")).json()
+        assert (await client.get(refusal["type"])).text.startswith(refusal["title"])
 
 
 async def test_passwords_and_cookies(mode: Mode) -> None:

@@ -2,7 +2,7 @@
  * Results and errors of the last action. The next action removes them.
  */
 
-import { Problem } from "./api.js";
+import { Problem, resolveUrl } from "./api.js";
 import { byId, element, setChildren } from "./elements.js";
 import { renderAddresses } from "./format.js";
 
@@ -40,7 +40,7 @@ export function showError(alertId, error, ...paragraphs) {
   const alert = byId(alertId);
   const parts =
     error instanceof Problem
-      ? [element("strong", {}, error.title), ...renderAddresses(error.detail ? `: ${error.detail}` : "")]
+      ? [element("strong", {}, renderTitle(error)), ...renderAddresses(error.detail ? `: ${error.detail}` : "")]
       : [String(error)];
   const advice = error instanceof Problem ? getAdvice(error) : null;
   const requestId =
@@ -55,6 +55,15 @@ export function showError(alertId, error, ...paragraphs) {
   );
   alert.hidden = false;
   alert.scrollIntoView({ block: "nearest" });
+}
+
+/**
+ * Return the title of a problem, as a link to its explanation if it is from kvcore.
+ *
+ * @param {Problem} problem
+ */
+function renderTitle({ type, title }) {
+  return /^\/problems\/[a-z-]+$/.test(type) ? element("a", { href: resolveUrl(type), target: "_blank" }, title) : title;
 }
 
 /**
