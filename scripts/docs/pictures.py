@@ -1,0 +1,205 @@
+"""Takes the pictures of the console in docs/images.
+
+python -m scripts.docs.pictures           all of them, in about three minutes
+python -m scripts.docs.pictures embedded  only those of one group: embedded, dead-letters or cluster
+
+It needs Chromium, and for the cluster the servers of deploy.local. Run nothing else meanwhile: the figures are real.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import random
+import re
+import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from pathlib import Path
+from threading import Event
+from typing import Any, Final
+
+from playwright.sync_api import Browser, expect
+
+from deploy.local.topology import Topology
+from deploy.servers.nodes import running_node
+from kvcore.auth.tokens import hash_token, new_token
+from kvcore.client import Client, Put
+from tests.browser.console import Console
+from tests.support.chromium import TIMEOUT_MS, running_chromium
+from tests.support.poison_node import poison_node
+
+IMAGES: Final = Path(__file__).parents[2] / "docs" / "images"
+DESKTOP: Final[dict[str, Any]] = {"viewport": {"width": 1200, "height": 750}}
+PHONE: Final[dict[str, Any]] = {"viewport": {"width": 390, "height": 780}, "is_mobile": True, "color_scheme": "dark"}
+KEY: Final = "config/checkout/payments"
+PAYMENTS: Final = {"provider": "card", "currencies": ["EUR", "USD"], "retry": {"attempts": 3, "backoff_ms": 250}}
+VERSIONS: Final = (
+    ("deploy", PAYMENTS | {"currencies": ["EUR"]}),
+    ("checkout-team", PAYMENTS),
+    ("on-call", None),
+    ("deploy", PAYMENTS),
+    ("checkout-team", PAYMENTS | {"currencies": ["EUR", "USD", "GBP"], "retry": {"attempts": 10, "backoff_ms": 250}}),
+    ("on-call", PAYMENTS | {"currencies": ["EUR", "USD", "GBP"]}),
+)
+"""The token and the value of each write to `KEY`. None deletes it."""
+OTHER_KEYS: Final = (
+    Put("config/checkout/shipping", {"free_above": 50, "days": 3}),
+    Put("config/search/synonyms", {"sofa": ["couch"]}),
+    Put("flags/dark-mode", value=True),
+    Put("flags/new-checkout", {"enabled": True, "percent": 25}, ttl_s=15 * 86_400),
+    Put("locks/nightly-report", "worker-2", ttl_s=600),
+    Put("session:3f9a1c7e", {"user": 17, "cart": [4711]}, ttl_s=1800),
+    Put("session:8b27d04f", {"user": 42, "cart": [815, 4712]}, ttl_s=10_800),
+    Put("session:c51e66a2", {"user": 99, "cart": []}, ttl_s=86_400),
+    Put("user:17", {"language": "en"}),
+    *(Put(f"orders/{2025 + number % 2}/{number:04}", {"total": number}) for number in range(1200)),
+)
+
+
+@contextmanager
+def open_console(browser: Browser, url: str, window: dict[str, Any], token: str = "") -> Iterator[Console]:
+    """Open the console in a new window, and log in if there is a token."""
+    with browser.new_context(reduced_motion="reduce", **window) as context:
+        context.set_default_timeout(TIMEOUT_MS)
+        console = Console(context.new_page(), url)
+        console.open("keys")
+        if token:
+            console.dialog("Token").get_by_label("Token").fill(token)
+            console.press("Use token")
+        expect(console.watch_status).to_have_text("Live")
+        yield console
+
+
+@contextmanager
+def send_traffic(url: str, token: str | None = None) -> Iterator[None]:
+    """Read and write keys in a thread."""
+    is_done = Event()
+
+    def run() -> None:
+        choices = random.Random(0)
+        with Client(url, token=token) as client:
+            while not is_done.wait(0.005):
+                key = f"products/{int(choices.paretovariate(0.5))}"
+                if choices.random() < 0.15:
+                    client.put(key, {"stock": choices.randrange(100)})
+                else:
+                    client.get(key)
+
+    with ThreadPoolExecutor() as pool:
+        traffic = pool.submit(run)
+        try:
+            yield
+        finally:
+            is_done.set()
+        traffic.result()
+
+
+def save(console: Console, name: str, *, full_page: bool = False) -> None:
+    """Save what the console shows."""
+    console.page.mouse.move(0, 0)
+    console.page.screenshot(path=IMAGES / f"console-{name}.png", full_page=full_page)
+    print(f"console-{name}.png", flush=True)
+
+
+def show_cluster(console: Console) -> None:
+    """Open the cluster, and wait until it is healthy."""
+    console.open("cluster")
+    expect(console.page.locator("#cluster-summary")).to_have_text("The cluster is healthy.")
+
+
+def embedded(browser: Browser, folder: Path) -> None:
+    """Show the keys, the history, the undo, the cluster and the settings of a node on SQLite."""
+    tokens = {name: new_token() for name, _ in VERSIONS}
+    scopes = ["read", "write", "admin"]
+    entries = [{"name": name, "sha256": hash_token(token).hex(), "scopes": scopes} for name, token in tokens.items()]
+    settings = {"auth.tokens": json.dumps(entries), "history.prefixes": '["config/"]'}
+    with running_node(settings | {"store.sqlite.path": str(folder / "kvcore.db")}) as node:
+        for name, value in VERSIONS:
+            with Client(node.url, token=tokens[name]) as client:
+                client.delete(KEY) if value is None else client.put(KEY, value)
+        token = tokens["on-call"]
+        with Client(node.url, token=token) as client:
+            client.batch(OTHER_KEYS)
+        for suffix, window in (("", DESKTOP), ("-phone", PHONE)):
+            with open_console(browser, node.url, window, token) as console:
+                for name in ("flags/", "locks/", "session:"):
+                    console.item(name).click()
+                expect(console.item("c51e66a2")).to_be_visible()
+                console.open_key(KEY)
+                expect(console.value).to_contain_text("GBP")
+                if window is DESKTOP:
+                    expect(console.item("payments")).to_be_visible()
+                    save(console, "keys")
+                console.press("History")
+                console.page.get_by_role("radio").nth(1).check()
+                expect(console.page.get_by_role("insertion").last).to_contain_text("10")
+                save(console, f"history{suffix}")
+                console.press("Close")
+                console.open("keys")
+                console.check("orders/")
+                console.press("Delete selected")
+                console.confirm("Delete")
+                expect(console.button("Undo")).to_be_visible()
+                expect(console.item("orders/")).to_have_count(0)
+                save(console, f"undo{suffix}")
+                console.press("Undo")
+                expect(console.result).to_contain_text("Restored")
+        with open_console(browser, node.url, DESKTOP, token) as console, send_traffic(node.url, token):
+            console.open("settings")
+            console.page.get_by_role("searchbox", name="Filter").fill("history")
+            save(console, "settings")
+            console.page.wait_for_timeout(12_000)  # the figures cover ten seconds
+            show_cluster(console)
+            save(console, "cluster-embedded")
+
+
+def dead_letters(browser: Browser, folder: Path) -> None:
+    """Show writes that a store has refused."""
+    with poison_node(folder) as node, open_console(browser, node.url, DESKTOP) as console:
+        for number in (1041, 1057, 1102):
+            order = {"items": [4711], "total": 1000 - number}
+            node.dead_letter(f"orders/2026/{number}", order, "the value violates the constraint total_is_positive")
+        console.open("dead-letters")
+        console.button("Show").first.click()
+        expect(console.page.locator("#letter-value")).to_contain_text("total")
+        save(console, "dead-letters")
+
+
+def cluster(browser: Browser, folder: Path) -> None:
+    """Show the production topology under load, and a failover of Redis."""
+    with Topology(folder=folder) as topology, send_traffic(url := topology.proxy.url):
+        with open_console(browser, url, PHONE) as console:
+            console.page.wait_for_timeout(12_000)  # the figures cover ten seconds
+            show_cluster(console)
+            save(console, "cluster-phone", full_page=True)
+        with open_console(browser, url, DESKTOP) as console:
+            console.open("live")
+            console.page.wait_for_timeout(62_000)  # the charts cover a minute
+            save(console, "live", full_page=True)
+            console.open("health")
+            save(console, "health")
+            show_cluster(console)
+            save(console, "cluster", full_page=True)
+            topology.redis.current_master().kill()
+            expect(console.page.locator("#cluster-changes")).to_contain_text(re.compile("replica .* → master up"))
+            console.page.wait_for_timeout(5000)  # the nodes and the other replica follow
+            save(console, "cluster-failover", full_page=True)
+
+
+def main() -> None:
+    """Take the pictures that the command line asks for."""
+    groups = {"embedded": embedded, "dead-letters": dead_letters, "cluster": cluster}
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("group", nargs="?", choices=groups)
+    chosen = parser.parse_args().group
+    expect.set_options(timeout=TIMEOUT_MS)
+    with running_chromium() as browser:
+        for name in [chosen] if chosen else groups:
+            with tempfile.TemporaryDirectory(prefix="kvcore-pictures-") as folder:
+                groups[name](browser, Path(folder))
+
+
+if __name__ == "__main__":
+    main()
