@@ -101,6 +101,7 @@ nav:
       - docs/deploy/zones.md
   - Operate:
       - docs/operate/operations.md
+      - docs/operate/alerts.md
       - docs/operate/security.md
       - docs/operate/logs.md
       - deploy/monitoring/README.md

@@ -1,4 +1,4 @@
-# Alerts for kvcore. docs/operate/operations.md has a section for each of them.
+# Alerts for kvcore. docs/operate/alerts.md has a section for each of them.
 #
 #   severity: critical   requests fail or will fail soon: wake someone up
 #   severity: warning    have a look within the working day
@@ -15,7 +15,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Prometheus cannot reach any API node
-          runbook_url: docs/operate/operations.md#kvcorenonode
+          runbook_url: docs/operate/alerts.md#kvcorenonode
 
       - alert: KvcoreNodeDown
         expr: up{job="kvcore-node"} == 0
@@ -23,7 +23,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The node {{ $labels.instance }} has not responded for two minutes
-          runbook_url: docs/operate/operations.md#kvcorenodedown
+          runbook_url: docs/operate/alerts.md#kvcorenodedown
 
       - alert: KvcoreWorkerDown
         expr: up{job="kvcore-worker"} == 0
@@ -31,7 +31,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The worker {{ $labels.instance }} has not responded for two minutes
-          runbook_url: docs/operate/operations.md#kvcoreworkerdown
+          runbook_url: docs/operate/alerts.md#kvcoreworkerdown
 
       - alert: KvcoreMetricsMissing
         expr: up{job=~"kvcore-.*"} == 1 unless on (job, instance) kvcore_build_info
@@ -39,7 +39,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} responds to Prometheus, but not with metrics of kvcore"
-          runbook_url: docs/operate/operations.md#kvcoremetricsmissing
+          runbook_url: docs/operate/alerts.md#kvcoremetricsmissing
 
       - alert: KvcoreNotReady
         expr: kvcore_ready == 0
@@ -47,21 +47,21 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has been starting or stopping for five minutes"
-          runbook_url: docs/operate/operations.md#kvcorenotready
+          runbook_url: docs/operate/alerts.md#kvcorenotready
 
       - alert: KvcoreRestarting
         expr: changes(process_start_time_seconds{job=~"kvcore-.*"}[30m]) > 2
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} started {{ $value }} times within half an hour"
-          runbook_url: docs/operate/operations.md#kvcorerestarting
+          runbook_url: docs/operate/alerts.md#kvcorerestarting
 
       - alert: KvcoreTaskCrashed
         expr: increase(kvcore_task_crashes_total[15m]) > 0
         labels: {severity: warning}
         annotations:
           summary: The background task {{ $labels.task }} of {{ $labels.instance }} has crashed
-          runbook_url: docs/operate/operations.md#kvcoretaskcrashed
+          runbook_url: docs/operate/alerts.md#kvcoretaskcrashed
 
       - alert: KvcoreBuildsDiffer
         expr: count(count by (version) (kvcore_build_info)) > 1
@@ -69,7 +69,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} versions of kvcore have been running side by side for an hour"
-          runbook_url: docs/operate/operations.md#kvcorebuildsdiffer
+          runbook_url: docs/operate/alerts.md#kvcorebuildsdiffer
 
       - alert: KvcoreMemory
         # More than a process can use with the default limits: docs/deploy/capacity.md
@@ -78,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has been using {{ $value | humanize1024 }}B of memory for 15 minutes"
-          runbook_url: docs/operate/operations.md#kvcorememory
+          runbook_url: docs/operate/alerts.md#kvcorememory
 
       - alert: KvcoreFilesRunningOut
         expr: process_open_fds{job=~"kvcore-.*"} / process_max_fds{job=~"kvcore-.*"} > 0.8
@@ -86,7 +86,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of the files that it may open"
-          runbook_url: docs/operate/operations.md#kvcorefilesrunningout
+          runbook_url: docs/operate/alerts.md#kvcorefilesrunningout
 
       - alert: KvcoreClockAhead
         # Nodes refuse writes above clock.max_ahead_s, 60 s by default.
@@ -95,7 +95,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Versions are {{ $value | humanizeDuration }} ahead of the clock of {{ $labels.instance }}
-          runbook_url: docs/operate/operations.md#kvcoreclockahead
+          runbook_url: docs/operate/alerts.md#kvcoreclockahead
 
       - alert: KvcoreFileBroken
         expr: kvcore_broken_files > 0
@@ -103,14 +103,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot use a replaced certificate or secret, and still uses the old one"
-          runbook_url: docs/operate/operations.md#kvcorefilebroken
+          runbook_url: docs/operate/alerts.md#kvcorefilebroken
 
       - alert: KvcoreAuthFileBroken
         expr: increase(kvcore_auth_file_errors_total[1h]) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} cannot read its changed file of tokens or keys, and still uses the old content"
-          runbook_url: docs/operate/operations.md#kvcoreauthfilebroken
+          runbook_url: docs/operate/alerts.md#kvcoreauthfilebroken
 
   - name: kvcore-requests
     rules:
@@ -136,7 +136,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of all operations failed in the last hour, and they still fail"
-          runbook_url: docs/operate/operations.md#kvcorerequestsfailing
+          runbook_url: docs/operate/alerts.md#kvcorerequestsfailing
       - alert: KvcoreRequestsFailingForHours
         expr: >-
           sum_over_time(kvcore:failed_operations:rate5m[6h]) / sum_over_time(kvcore:operations:rate5m[6h]) > 6 * 0.001
@@ -146,7 +146,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of all operations failed in the last six hours, and they still fail"
-          runbook_url: docs/operate/operations.md#kvcorerequestsfailingforhours
+          runbook_url: docs/operate/alerts.md#kvcorerequestsfailingforhours
       - alert: KvcoreRequestsFailingForDays
         expr: >-
           sum_over_time(kvcore:failed_operations:rate5m[3d]) / sum_over_time(kvcore:operations:rate5m[3d]) > 0.001
@@ -156,7 +156,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of all operations failed in the last three days, and some still fail"
-          runbook_url: docs/operate/operations.md#kvcorerequestsfailingfordays
+          runbook_url: docs/operate/alerts.md#kvcorerequestsfailingfordays
 
       - alert: KvcoreSlow
         expr: >-
@@ -166,7 +166,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "1 % of the {{ $labels.operation }} requests take longer than {{ $value | humanizeDuration }}"
-          runbook_url: docs/operate/operations.md#kvcoreslow
+          runbook_url: docs/operate/alerts.md#kvcoreslow
 
       - alert: KvcoreChangesLate
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(kvcore_change_delay_seconds_bucket[5m]))) > 5
@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "1 % of the changes took longer than {{ $value | humanizeDuration }} to reach {{ $labels.instance }}"
-          runbook_url: docs/operate/operations.md#kvcorechangeslate
+          runbook_url: docs/operate/alerts.md#kvcorechangeslate
 
       - alert: KvcoreAtLimit
         expr: sum by (job, instance, limit) (rate(kvcore_http_limited_total{limit=~"connections|concurrent-requests|waiting-readers|watchers|buffered-bytes"}[5m])) > 0
@@ -182,7 +182,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $labels.instance }} refuses {{ $value | printf "%.2f" }} requests per second because of its limit {{ $labels.limit }}'
-          runbook_url: docs/operate/operations.md#kvcoreatlimit
+          runbook_url: docs/operate/alerts.md#kvcoreatlimit
 
       - alert: KvcoreRateLimited
         expr: sum by (limit) (rate(kvcore_http_limited_total{limit=~"address-rate|token-rate|token-watchers"}[5m])) > 1
@@ -190,7 +190,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | printf "%.2f" }} requests per second are refused because of the limit {{ $labels.limit }}'
-          runbook_url: docs/operate/operations.md#kvcoreratelimited
+          runbook_url: docs/operate/alerts.md#kvcoreratelimited
 
       - alert: KvcoreHitRatioCollapsed
         expr: >-
@@ -201,7 +201,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The cache hit ratio has fallen to {{ $value | humanizePercentage }}, less than half of the last day's
-          runbook_url: docs/operate/operations.md#kvcorehitratiocollapsed
+          runbook_url: docs/operate/alerts.md#kvcorehitratiocollapsed
 
   - name: kvcore-tiers
     rules:
@@ -212,7 +212,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Processes that cannot reach the cache: {{ $value }}. Reads come from the store"
-          runbook_url: docs/operate/operations.md#kvcorecachedown
+          runbook_url: docs/operate/alerts.md#kvcorecachedown
 
       - alert: KvcoreInvalidationLag
         # Above cache.max_staleness_s, 5 s by default, a node reads every key from the store.
@@ -221,7 +221,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} last confirmed {{ $value | humanizeDuration }} ago that the cache is up to date"
-          runbook_url: docs/operate/operations.md#kvcoreinvalidationlag
+          runbook_url: docs/operate/alerts.md#kvcoreinvalidationlag
 
       - alert: KvcoreCacheRepairs
         # A single crash causes a burst of repairs, which needs no attention.
@@ -230,7 +230,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | printf "%.2f" }} stale cache entries per second need a repair'
-          runbook_url: docs/operate/operations.md#kvcorecacherepairs
+          runbook_url: docs/operate/alerts.md#kvcorecacherepairs
 
       - alert: KvcoreCacheCleared
         # After a restart of the cache, each process may clear it once.
@@ -238,7 +238,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'A process has cleared the cache about {{ $value | printf "%.0f" }} times within half an hour'
-          runbook_url: docs/operate/operations.md#kvcorecachecleared
+          runbook_url: docs/operate/alerts.md#kvcorecachecleared
 
       - alert: KvcoreQueueDown
         expr: count by (tier) (kvcore_breaker_open{tier="queue"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0) > 0
@@ -246,7 +246,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Processes that cannot reach the queue: {{ $value }}. Writes go directly to the store"
-          runbook_url: docs/operate/operations.md#kvcorequeuedown
+          runbook_url: docs/operate/alerts.md#kvcorequeuedown
 
       - alert: KvcoreStoreDown
         expr: count by (tier) (kvcore_breaker_open{tier="store"} == 1 and on (job, instance, tier) increase(kvcore_breaker_transitions_total{state="half-open"}[5m]) > 0) > 0
@@ -254,7 +254,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Processes that cannot reach the store: {{ $value }}. Only cached keys can be read; accepted writes wait in the queue"
-          runbook_url: docs/operate/operations.md#kvcorestoredown
+          runbook_url: docs/operate/alerts.md#kvcorestoredown
 
       - alert: KvcoreServerDanger
         expr: count by (tier) (kvcore_backend_warnings > 0) > 0
@@ -262,7 +262,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.tier }} has a second primary, or a setting that can lose data"
-          runbook_url: docs/operate/operations.md#kvcoreserverdanger
+          runbook_url: docs/operate/alerts.md#kvcoreserverdanger
 
       - alert: KvcoreBackendErrors
         expr: >-
@@ -273,7 +273,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the {{ $labels.operation }} calls to the {{ $labels.tier }} fail"
-          runbook_url: docs/operate/operations.md#kvcorebackenderrors
+          runbook_url: docs/operate/alerts.md#kvcorebackenderrors
 
       - alert: KvcorePoolExhausted
         expr: kvcore_backend_connections{state="in-use"} >= ignoring (state) kvcore_backend_connections_limit
@@ -281,7 +281,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is using all of its {{ $value }} connections to the {{ $labels.tier }}"
-          runbook_url: docs/operate/operations.md#kvcorepoolexhausted
+          runbook_url: docs/operate/alerts.md#kvcorepoolexhausted
 
   - name: kvcore-queue
     rules:
@@ -294,7 +294,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: No worker reads from the queue, so accepted writes do not reach the store
-          runbook_url: docs/operate/operations.md#kvcorenoworker
+          runbook_url: docs/operate/alerts.md#kvcorenoworker
 
       - alert: KvcoreLagOldest
         expr: max(kvcore_lag_oldest_seconds) > 60
@@ -302,7 +302,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A write that was accepted {{ $value | humanizeDuration }} ago has not reached the store
-          runbook_url: docs/operate/operations.md#kvcorelagoldest
+          runbook_url: docs/operate/alerts.md#kvcorelagoldest
 
       - alert: KvcoreLagHigh
         expr: histogram_quantile(0.99, sum by (le) (rate(kvcore_lag_seconds_bucket[5m]))) > 10
@@ -310,7 +310,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "1 % of the accepted writes took longer than {{ $value | humanizeDuration }} to reach the store"
-          runbook_url: docs/operate/operations.md#kvcorelaghigh
+          runbook_url: docs/operate/alerts.md#kvcorelaghigh
 
       - alert: KvcoreQueueGrowing
         expr: >-
@@ -320,7 +320,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} messages wait in the queue, and the number is growing"
-          runbook_url: docs/operate/operations.md#kvcorequeuegrowing
+          runbook_url: docs/operate/alerts.md#kvcorequeuegrowing
 
       - alert: KvcoreQueueNearlyFull
         # queue.rabbitmq.max_length is 1,000,000 by default.
@@ -329,7 +329,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} messages wait in the channel {{ $labels.channel }}. At queue.rabbitmq.max_length, writes are refused"
-          runbook_url: docs/operate/operations.md#kvcorequeuenearlyfull
+          runbook_url: docs/operate/alerts.md#kvcorequeuenearlyfull
 
       - alert: KvcoreDeadLetters
         expr: max(kvcore_queue_dead_letters) > 0
@@ -337,14 +337,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} accepted writes are dead letters"
-          runbook_url: docs/operate/operations.md#kvcoredeadletters
+          runbook_url: docs/operate/alerts.md#kvcoredeadletters
 
       - alert: KvcoreMutationsRejected
         expr: sum(increase(kvcore_mutations_total{apply_status="rejected"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: 'The store rejected about {{ $value | printf "%.0f" }} writes in the last 15 minutes'
-          runbook_url: docs/operate/operations.md#kvcoremutationsrejected
+          runbook_url: docs/operate/alerts.md#kvcoremutationsrejected
 
       - alert: KvcoreWritesPastQueue
         expr: sum(rate(kvcore_writes_queue_bypassed_total[5m])) > 0
@@ -352,7 +352,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value | printf "%.2f" }} writes per second bypass the queue, because it does not respond'
-          runbook_url: docs/operate/operations.md#kvcorewritespastqueue
+          runbook_url: docs/operate/alerts.md#kvcorewritespastqueue
 
       - alert: KvcoreRefreshesDeferred
         expr: sum(increase(kvcore_refreshes_deferred_total[10m])) > 0
@@ -360,4 +360,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Workers could not update the cache about {{ $value | printf "%.0f" }} times in the last ten minutes'
-          runbook_url: docs/operate/operations.md#kvcorerefreshesdeferred
+          runbook_url: docs/operate/alerts.md#kvcorerefreshesdeferred

@@ -20,4 +20,4 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "0.1038% of all operations failed in the last three days, and some still fail"
-              runbook_url: docs/operate/operations.md#kvcorerequestsfailingfordays
+              runbook_url: docs/operate/alerts.md#kvcorerequestsfailingfordays

@@ -20,7 +20,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: Prometheus cannot reach any API node
-              runbook_url: docs/operate/operations.md#kvcorenonode
+              runbook_url: docs/operate/alerts.md#kvcorenonode
 
   # Also fires without any target.
   - interval: 1m
@@ -33,7 +33,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: Prometheus cannot reach any API node
-              runbook_url: docs/operate/operations.md#kvcorenonode
+              runbook_url: docs/operate/alerts.md#kvcorenonode
 
   # Does not fire for a node that responds to every other scrape.
   - interval: 1m
@@ -49,7 +49,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: The node node-1:8000 has not responded for two minutes
-              runbook_url: docs/operate/operations.md#kvcorenodedown
+              runbook_url: docs/operate/alerts.md#kvcorenodedown
 
   - interval: 1m
     input_series:
@@ -64,7 +64,7 @@ tests:
           - exp_labels: {instance: "worker-1:8001", job: kvcore-worker, severity: warning}
             exp_annotations:
               summary: The worker worker-1:8001 has not responded for two minutes
-              runbook_url: docs/operate/operations.md#kvcoreworkerdown
+              runbook_url: docs/operate/alerts.md#kvcoreworkerdown
 
   # Does not fire for a target with metrics of kvcore.
   - interval: 1m
@@ -82,7 +82,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 responds to Prometheus, but not with metrics of kvcore
-              runbook_url: docs/operate/operations.md#kvcoremetricsmissing
+              runbook_url: docs/operate/alerts.md#kvcoremetricsmissing
 
   - interval: 1m
     input_series:
@@ -97,7 +97,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 has been starting or stopping for five minutes
-              runbook_url: docs/operate/operations.md#kvcorenotready
+              runbook_url: docs/operate/alerts.md#kvcorenotready
 
   # Allows two restarts.
   - interval: 1m
@@ -113,7 +113,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 started 3 times within half an hour
-              runbook_url: docs/operate/operations.md#kvcorerestarting
+              runbook_url: docs/operate/alerts.md#kvcorerestarting
 
   # Allows an update that takes up to an hour.
   - interval: 5m
@@ -133,7 +133,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "2 versions of kvcore have been running side by side for an hour"
-              runbook_url: docs/operate/operations.md#kvcorebuildsdiffer
+              runbook_url: docs/operate/alerts.md#kvcorebuildsdiffer
 
   - interval: 5m
     input_series:
@@ -148,7 +148,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 has been using 2GiB of memory for 15 minutes
-              runbook_url: docs/operate/operations.md#kvcorememory
+              runbook_url: docs/operate/alerts.md#kvcorememory
 
   - interval: 1m
     input_series:
@@ -165,7 +165,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 uses 80.1% of the files that it may open
-              runbook_url: docs/operate/operations.md#kvcorefilesrunningout
+              runbook_url: docs/operate/alerts.md#kvcorefilesrunningout
 
   - interval: 1m
     input_series:
@@ -180,7 +180,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: Versions are 5.5s ahead of the clock of node-1:8000
-              runbook_url: docs/operate/operations.md#kvcoreclockahead
+              runbook_url: docs/operate/alerts.md#kvcoreclockahead
 
   # A certificate and its key are not replaced at the same moment.
   - interval: 1m
@@ -195,7 +195,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 cannot use a replaced certificate or secret, and still uses the old one
-              runbook_url: docs/operate/operations.md#kvcorefilebroken
+              runbook_url: docs/operate/alerts.md#kvcorefilebroken
       - {eval_time: 23m, alertname: KvcoreFileBroken, exp_alerts: []}
 
   # Ends when the warning is gone.
@@ -211,7 +211,7 @@ tests:
           - exp_labels: {tier: store, severity: warning}
             exp_annotations:
               summary: The store has a second primary, or a setting that can lose data
-              runbook_url: docs/operate/operations.md#kvcoreserverdanger
+              runbook_url: docs/operate/alerts.md#kvcoreserverdanger
       - {eval_time: 18m, alertname: KvcoreServerDanger, exp_alerts: []}
 
   # Ends an hour after the last error.
@@ -227,7 +227,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 cannot read its changed file of tokens or keys, and still uses the old content
-              runbook_url: docs/operate/operations.md#kvcoreauthfilebroken
+              runbook_url: docs/operate/alerts.md#kvcoreauthfilebroken
       - {eval_time: 72m, alertname: KvcoreAuthFileBroken, exp_alerts: []}
 
   # Fires at 1.5 %, not at 1.4 %, and ends when requests succeed again.
@@ -246,7 +246,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "1.445% of all operations failed in the last hour, and they still fail"
-              runbook_url: docs/operate/operations.md#kvcorerequestsfailing
+              runbook_url: docs/operate/alerts.md#kvcorerequestsfailing
       - {eval_time: 162m, alertname: KvcoreRequestsFailing, exp_alerts: []}
 
   # Counts operations of batches, but not status 501.
@@ -269,7 +269,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "2.33% of all operations failed in the last hour, and they still fail"
-              runbook_url: docs/operate/operations.md#kvcorerequestsfailing
+              runbook_url: docs/operate/alerts.md#kvcorerequestsfailing
 
   # Does not fire with very few requests.
   - interval: 1m
@@ -298,7 +298,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: "0.6167% of all operations failed in the last six hours, and they still fail"
-              runbook_url: docs/operate/operations.md#kvcorerequestsfailingforhours
+              runbook_url: docs/operate/alerts.md#kvcorerequestsfailingforhours
 
   # Does not fire if all requests take less than a second.
   - interval: 1m
@@ -322,7 +322,7 @@ tests:
           - exp_labels: {operation: getValue, severity: warning}
             exp_annotations:
               summary: "1 % of the getValue requests take longer than 2.35s"
-              runbook_url: docs/operate/operations.md#kvcoreslow
+              runbook_url: docs/operate/alerts.md#kvcoreslow
 
   # Ignores rate limits, which have another alert.
   - interval: 1m
@@ -340,7 +340,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, limit: connections, severity: warning}
             exp_annotations:
               summary: node-1:8000 refuses 0.10 requests per second because of its limit connections
-              runbook_url: docs/operate/operations.md#kvcoreatlimit
+              runbook_url: docs/operate/alerts.md#kvcoreatlimit
       - {eval_time: 30m, alertname: KvcoreRateLimited, exp_alerts: []}
 
   # Allows one refused request per second.
@@ -357,7 +357,7 @@ tests:
           - exp_labels: {limit: token-rate, severity: warning}
             exp_annotations:
               summary: "2.00 requests per second are refused because of the limit token-rate"
-              runbook_url: docs/operate/operations.md#kvcoreratelimited
+              runbook_url: docs/operate/alerts.md#kvcoreratelimited
 
   # Fires below half of the usual ratio.
   - interval: 5m
@@ -375,7 +375,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The cache hit ratio has fallen to 20%, less than half of the last day's
-              runbook_url: docs/operate/operations.md#kvcorehitratiocollapsed
+              runbook_url: docs/operate/alerts.md#kvcorehitratiocollapsed
 
   # Ignores an open breaker without requests.
   - interval: 1m
@@ -393,7 +393,7 @@ tests:
           - exp_labels: {severity: warning, tier: cache}
             exp_annotations:
               summary: "Processes that cannot reach the cache: 1. Reads come from the store"
-              runbook_url: docs/operate/operations.md#kvcorecachedown
+              runbook_url: docs/operate/alerts.md#kvcorecachedown
 
   - interval: 1m
     input_series:
@@ -429,7 +429,7 @@ tests:
           - exp_labels: {severity: warning, tier: queue}
             exp_annotations:
               summary: "Processes that cannot reach the queue: 1. Writes go directly to the store"
-              runbook_url: docs/operate/operations.md#kvcorequeuedown
+              runbook_url: docs/operate/alerts.md#kvcorequeuedown
 
   - interval: 1m
     input_series:
@@ -446,7 +446,7 @@ tests:
           - exp_labels: {severity: critical, tier: store}
             exp_annotations:
               summary: "Processes that cannot reach the store: 1. Only cached keys can be read; accepted writes wait in the queue"
-              runbook_url: docs/operate/operations.md#kvcorestoredown
+              runbook_url: docs/operate/alerts.md#kvcorestoredown
 
   # Fires above 5 %, and does not count calls that were refused because the tier was busy.
   - interval: 1m
@@ -468,7 +468,7 @@ tests:
           - exp_labels: {operation: apply, severity: warning, tier: store}
             exp_annotations:
               summary: "10% of the apply calls to the store fail"
-              runbook_url: docs/operate/operations.md#kvcorebackenderrors
+              runbook_url: docs/operate/alerts.md#kvcorebackenderrors
 
   - interval: 1m
     input_series:
@@ -487,7 +487,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning, tier: store}
             exp_annotations:
               summary: node-1:8000 is using all of its 8 connections to the store
-              runbook_url: docs/operate/operations.md#kvcorepoolexhausted
+              runbook_url: docs/operate/alerts.md#kvcorepoolexhausted
 
   # Fires only without any worker.
   - interval: 1m
@@ -507,7 +507,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: No worker reads from the queue, so accepted writes do not reach the store
-              runbook_url: docs/operate/operations.md#kvcorenoworker
+              runbook_url: docs/operate/alerts.md#kvcorenoworker
 
   # Does not fire if the queue is down, or if there is no queue.
   - interval: 1m
@@ -534,7 +534,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: A write that was accepted 1m 10s ago has not reached the store
-              runbook_url: docs/operate/operations.md#kvcorelagoldest
+              runbook_url: docs/operate/alerts.md#kvcorelagoldest
 
   - interval: 1m
     input_series:
@@ -555,7 +555,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "1 % of the accepted writes took longer than 20s to reach the store"
-              runbook_url: docs/operate/operations.md#kvcorelaghigh
+              runbook_url: docs/operate/alerts.md#kvcorelaghigh
 
   - interval: 1m
     input_series:
@@ -573,7 +573,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: "1 % of the changes took longer than 7.5s to reach node-1:8000"
-              runbook_url: docs/operate/operations.md#kvcorechangeslate
+              runbook_url: docs/operate/alerts.md#kvcorechangeslate
 
   # Does not fire while the number of messages falls.
   - interval: 1m
@@ -589,7 +589,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "25800 messages wait in the queue, and the number is growing"
-              runbook_url: docs/operate/operations.md#kvcorequeuegrowing
+              runbook_url: docs/operate/alerts.md#kvcorequeuegrowing
 
   # Does not fire with few messages.
   - interval: 1m
@@ -613,7 +613,7 @@ tests:
           - exp_labels: {channel: writes, severity: critical}
             exp_annotations:
               summary: "800001 messages wait in the channel writes. At queue.rabbitmq.max_length, writes are refused"
-              runbook_url: docs/operate/operations.md#kvcorequeuenearlyfull
+              runbook_url: docs/operate/alerts.md#kvcorequeuenearlyfull
 
   # NaN comes from a worker that cannot ask the queue.
   - interval: 1m
@@ -629,7 +629,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "2 accepted writes are dead letters"
-              runbook_url: docs/operate/operations.md#kvcoredeadletters
+              runbook_url: docs/operate/alerts.md#kvcoredeadletters
 
   - interval: 1m
     input_series:
@@ -645,7 +645,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: The store rejected about 1 writes in the last 15 minutes
-              runbook_url: docs/operate/operations.md#kvcoremutationsrejected
+              runbook_url: docs/operate/alerts.md#kvcoremutationsrejected
       - {eval_time: 27m, alertname: KvcoreMutationsRejected, exp_alerts: []}
 
   - interval: 1m
@@ -661,7 +661,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "1.00 writes per second bypass the queue, because it does not respond"
-              runbook_url: docs/operate/operations.md#kvcorewritespastqueue
+              runbook_url: docs/operate/alerts.md#kvcorewritespastqueue
 
   - interval: 1m
     input_series:
@@ -676,7 +676,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, task: connections, severity: warning}
             exp_annotations:
               summary: The background task connections of node-1:8000 has crashed
-              runbook_url: docs/operate/operations.md#kvcoretaskcrashed
+              runbook_url: docs/operate/alerts.md#kvcoretaskcrashed
 
   - interval: 1m
     input_series:
@@ -691,7 +691,7 @@ tests:
           - exp_labels: {instance: "node-1:8000", job: kvcore-node, severity: warning}
             exp_annotations:
               summary: node-1:8000 last confirmed 30s ago that the cache is up to date
-              runbook_url: docs/operate/operations.md#kvcoreinvalidationlag
+              runbook_url: docs/operate/alerts.md#kvcoreinvalidationlag
 
   - interval: 1m
     input_series:
@@ -706,7 +706,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: 1.00 stale cache entries per second need a repair
-              runbook_url: docs/operate/operations.md#kvcorecacherepairs
+              runbook_url: docs/operate/alerts.md#kvcorecacherepairs
 
   - interval: 1m
     input_series:
@@ -721,7 +721,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: A process has cleared the cache about 5 times within half an hour
-              runbook_url: docs/operate/operations.md#kvcorecachecleared
+              runbook_url: docs/operate/alerts.md#kvcorecachecleared
 
   - interval: 1m
     input_series:
@@ -736,4 +736,4 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: Workers could not update the cache about 500 times in the last ten minutes
-              runbook_url: docs/operate/operations.md#kvcorerefreshesdeferred
+              runbook_url: docs/operate/alerts.md#kvcorerefreshesdeferred

@@ -4,24 +4,20 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
+from kvcore.client import Client
+from kvcore.errors import RefusedError
+from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[2]
-README = (ROOT / "README.md").read_text(encoding="utf-8")
-COMMANDS = [
-    line
-    for block in re.findall(r"```console\n(.*?)```", README, re.DOTALL)
-    for line in block.splitlines()
-    if line.startswith(("curl ", ".venv/bin/kvctl "))
-]
-PROGRAMS = re.findall(r"```python\n(.*?)```", README + (ROOT / "docs/use/client.md").read_text("utf-8"), re.DOTALL)
+PROGRAMS = re.findall(r"```python\n(.*?)```", (ROOT / "docs/use/client.md").read_text("utf-8"), re.DOTALL)
 ADDRESS = "http://127.0.0.1:8000"
 
 pytestmark = pytest.mark.slow
@@ -38,14 +34,30 @@ def run_command(node: NodeProcess, command: list[str]) -> str:
     return result.stdout
 
 
-def test_the_commands_of_the_readme_work_in_their_order(embedded: NodeProcess) -> None:
-    """Each command succeeds, with curl and with kvctl, and the values written by one are read by another."""
-    output = ""
-    for command in COMMANDS:
-        arguments = shlex.split(command.replace(ADDRESS, embedded.url))
-        arguments[:1] = ["curl", "--fail-with-body"] if arguments[0] == "curl" else [sys.executable, "-m", "kvcore.cli"]
-        output += run_command(embedded, arguments)
-    assert "hello" in output
+def test_the_tour_of_the_readme_works(tmp_path: Path) -> None:
+    """The undo brings the value back, and each program runs. tests/project/install does this after `./start.sh`."""
+    with running_node({"store.sqlite.path": str(tmp_path / "kvcore.db")}) as node:
+        script, programs, _ = read_tour(node.url)
+        output = run_command(node, ["sh", "-ec", script.replace(".venv/bin", str(Path(sys.executable).parent))])
+        assert output.rstrip().endswith("hello")
+        for program in programs:
+            assert int(run_command(node, [sys.executable, "-W", "error", "-c", program]).split()[0]) > 0
+
+
+@pytest.fixture
+def kvcore_plugins() -> dict[str, ModuleType]:
+    """Provide the plugin of the README."""
+    module = ModuleType("kvcore_sessions")
+    exec(read_tour(ADDRESS)[2], vars(module))  # noqa: S102 - our own text
+    return {"sessions": module}
+
+
+def test_the_plugin_of_the_readme_works(kvcore_client: Client) -> None:
+    """It refuses only a session without a TTL."""
+    kvcore_client.put("sessions/1", 1, ttl_s=60)
+    kvcore_client.delete("sessions/1")
+    with pytest.raises(RefusedError):
+        kvcore_client.put("sessions/1", 1)
 
 
 def test_the_commands_of_the_transaction_guide_work(embedded: NodeProcess) -> None:

@@ -93,7 +93,7 @@ def test_metrics_and_alerts_exist() -> None:
         "kvcore_store",
         *alerts(),
     }  # the first three are tables of the store
-    matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operate/operations.md")
+    matches = find_mentions(r"\b(kvcore_[a-z_]+[a-z]\b(?!\*)|Kvcore[A-Z]\w+)", prefix="docs/operate/")
     assert [match for match in matches if match[1] not in names] == []
 
 
@@ -118,6 +118,16 @@ def test_commands_exist(program: str, app: typer.Typer) -> None:
         if command is None or not options <= known_options | {"--help"}:
             invalid.append((name, line))
     assert invalid == []
+
+
+def test_the_readme_needs_only_what_start_sh_installs() -> None:
+    """`start.sh` puts nothing on PATH, and installs neither the drivers of the servers nor the tools for developers."""
+    readme = DOCUMENTS["README.md"]
+    lines = "".join(re.findall(r"```(?:console|sh)\n(.*?)```", readme, re.DOTALL)).splitlines()
+    spans = re.findall(r"`([^`]+)`", re.sub(r"```.*?```", "", readme, flags=re.DOTALL))
+    commands = [*lines, *(span for span in spans if " " in span)]
+    programs = {"./start.sh", "./test.sh", ".venv/bin/kvctl", "curl", "docker"}
+    assert [command for command in commands if command.split()[0] not in programs] == []
 
 
 def test_modules_exist() -> None:

@@ -13,7 +13,7 @@ from tests.deploy.monitoring.monitoring import MONITORING, alerts, read
 
 @pytest.mark.parametrize("alert", alerts())
 def test_an_alert_is_tested_and_described(alert: str) -> None:
-    """Each alert has a test in which it fires, one in which it does not, and a section in docs/operate/operations.md."""
+    """Each alert has a test in which it fires, one in which it does not, and a section in docs/operate/alerts.md."""
     expected = [
         bool(check["exp_alerts"])
         for file in MONITORING.glob("*_test.yml")
@@ -24,9 +24,9 @@ def test_an_alert_is_tested_and_described(alert: str) -> None:
     assert set(expected) == {True, False}
     rule = alerts()[alert]
     assert rule["labels"]["severity"] in ("critical", "warning")
-    assert rule["annotations"]["runbook_url"] == f"docs/operate/operations.md#{alert.lower()}"
-    runbook = (MONITORING.parents[1] / "docs/operate/operations.md").read_text(encoding="utf-8")
-    assert re.search(rf"^### {alert}$", runbook, re.MULTILINE)
+    assert rule["annotations"]["runbook_url"] == f"docs/operate/alerts.md#{alert.lower()}"
+    runbook = (MONITORING.parents[1] / "docs/operate/alerts.md").read_text(encoding="utf-8")
+    assert re.search(rf"^## {alert}$", runbook, re.MULTILINE)
 
 
 @pytest.mark.parametrize(

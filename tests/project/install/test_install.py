@@ -17,6 +17,7 @@ import httpx
 import pytest
 
 from tests.support.adapters import read_configuration
+from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[3]
 PINNED = f"--constraint={ROOT / 'constraints.txt'}"
@@ -198,8 +199,12 @@ def running_node(*command: str) -> Iterator[str]:
 
 @pytest.mark.slow
 def test_start_sh_installs_serves_and_keeps_the_data(checkout: Path) -> None:
-    """It works in a clean checkout, started from any folder, and the data is there the next time."""
+    """It works in a clean checkout, from any folder. The README's tour needs nothing else, and the data stays."""
     with running_node(str(checkout / "start.sh")) as url:
+        script, programs, plugin = read_tour(url)
+        run("sh", "-ec", script, cwd=checkout, KVCORE_URL=url)
+        for program in (*programs, plugin):
+            run(".venv/bin/python", "-c", program, cwd=checkout)
         assert httpx.put(f"{url}/kv/greeting", json="hello", timeout=60).is_success
     assert (checkout / "data" / "kvcore.db").exists()
     with running_node(str(checkout / "start.sh")) as url:

@@ -1,4 +1,4 @@
-"""What docs/operate/security.md says, in each `auth.mode`. `test_web_pages.py` has the rules for host names and origins."""
+"""What docs/operate/security.md says, in each `auth.mode`. `test_web_pages.py` covers host names and origins."""
 
 from __future__ import annotations
 
