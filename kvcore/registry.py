@@ -7,8 +7,8 @@ import logging
 import re
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager, contextmanager
-from functools import partial
-from importlib.metadata import EntryPoint, entry_points
+from functools import cache, partial
+from importlib.metadata import Distribution, EntryPoint, entry_points
 from pkgutil import resolve_name
 from typing import Any, Literal, Protocol, get_args, overload
 
@@ -92,7 +92,7 @@ class PluginRegistry:
         self._get_own_arguments: Callable[[str], Mapping[str, object] | None] = _no_arguments
         self._is_logging = False
         for point in sorted(points, key=lambda point: point.name):
-            self._register(point.name, f"{point.dist.name} {point.dist.version}" if point.dist else point.value, point)
+            self._register(point.name, _describe_distribution(point.dist) if point.dist else point.value, point)
         for name, plugin in extra:
             self._register(name, "passed by the caller", plugin)
         self.factories = {section: self._collect_factories(section) for section in _FACTORY_HOOKS}
@@ -385,6 +385,11 @@ class PluginRegistry:
 
     def _describe_broken(self) -> str:
         return "".join(f"; {broken}" for broken in self.broken)
+
+
+@cache  # each access to a name or version parses all metadata, with the README
+def _describe_distribution(distribution: Distribution) -> str:
+    return f"{distribution.name} {distribution.version}"
 
 
 def _get_table(plugin: str) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from types import UnionType
 from typing import Annotated, Any, Final, Union, get_args, get_origin
 
@@ -26,6 +27,7 @@ __all__ = (
 SettingPath = tuple[str, ...]
 """The path of a setting as a tuple of names."""
 _FILE_SUFFIX: Final = "_file"
+_list_fields = cache(msgspec.structs.fields)  # each call evaluates all annotations
 
 
 class SettingDescription(msgspec.Struct, frozen=True):
@@ -117,7 +119,7 @@ def _is_struct(type_: Any) -> bool:
 
 def _table(struct: type[msgspec.Struct]) -> dict[str, Any]:
     table: dict[str, Any] = {}
-    for field in msgspec.structs.fields(struct):
+    for field in _list_fields(struct):
         table[field.name] = _table(field.type) if _is_struct(field.type) else field
         if allows_type(Secret, field.type):
             name = field.name + _FILE_SUFFIX
