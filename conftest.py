@@ -5,9 +5,11 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 import sysconfig
 from collections.abc import Iterator
 from functools import lru_cache
+from importlib.metadata import entry_points
 from typing import Any
 
 import hypothesis
@@ -17,6 +19,8 @@ import typer.main
 from kvcore import secret
 
 pytest_plugins = ["tests.support.encrypted_nodes", "tests.support.fixtures", "tests.support.short_suite"]
+
+gc.set_threshold(10_000)  # as in a node; with the default, collections take a tenth of the unit tests' time
 
 # No test depends on the speed of the machine.
 hypothesis.settings.register_profile("kvcore", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow])
@@ -43,6 +47,13 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     session.config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed an object")
 
 
+def pytest_exception_interact(node: pytest.Item | pytest.Collector, report: pytest.TestReport) -> None:
+    """With --verbose, show a failure at once. A part of the long run may go on for an hour."""
+    terminal = node.config.pluginmanager.get_plugin("terminalreporter")
+    if terminal is not None and node.config.get_verbosity() > 0:
+        terminal.write_line(report.longreprtext)
+
+
 def pytest_keyboard_interrupt() -> None:
     """Ignore the second SIGINT that tox sends after Ctrl-C. It would interrupt stopping the servers."""
     if "TOX_ENV_NAME" in os.environ:
@@ -67,6 +78,15 @@ def _build_commands_once() -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("typer.testing._get_command", get_command)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _find_plugins_once() -> Iterator[None]:
+    """Keep each node from reading the entry points of all installed packages. A test adds its own to `sys.path`."""
+    find = lru_cache(lambda group, path: entry_points(group=group))
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("kvcore.registry.entry_points", lambda group: find(group, tuple(sys.path)))
         yield
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -36,8 +36,8 @@ OTHER_TRACEPARENT = f"00-{'c3' * 16}-{'d4' * 8}-01"
 
 
 @pytest.fixture
-def log_lines(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
-    """Return a list that receives the lines of the log, formatted when they are logged."""
+def log_lines(caplog: pytest.LogCaptureFixture) -> Iterator[list[dict[str, Any]]]:
+    """Yield a list that receives the lines of the log, formatted when they are logged."""
     records: list[dict[str, Any]] = []
     caplog.set_level(logging.INFO)
 
@@ -46,7 +46,8 @@ def log_lines(caplog: pytest.LogCaptureFixture) -> list[dict[str, Any]]:
         return True
 
     caplog.handler.addFilter(capture)
-    return records
+    yield records
+    caplog.handler.removeFilter(capture)  # all tests share the handler
 
 
 async def test_requests_are_not_logged_by_default(log_lines: list[dict[str, Any]]) -> None:
