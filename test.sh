@@ -2,6 +2,7 @@
 # Runs the tests.
 #   ./test.sh                 the short run, before each commit
 #   ./test.sh all             the long run: all interpreters, all faults, all slow tests
+#   ./test.sh all api lowest  only these environments of the long run
 #   ./test.sh -e unit         one part, or one environment of tox.ini
 #   ./test.sh -e unit -- -x   arguments after -- go to pytest
 set -eu
@@ -41,17 +42,10 @@ parallel=$((cores > 2 ? cores : 2))
 exec </dev/null
 
 case "${1:-} ${2:-}" in
-" ") exec tox run-parallel --parallel "$parallel" ;;
-"all ")
-    trap 'exit 130' INT
-    failed=
-    tox run-parallel --parallel "$parallel" -- --slow || failed="$failed parts"
-    tox run -e newest-servers & # it mostly waits for servers
-    tox run-parallel --parallel "$parallel" -m matrix || failed="$failed matrix"
-    wait $! || failed="$failed newest-servers"
-    tox run -e encrypted || failed="$failed encrypted"
-    tox run -e speed || failed="$failed speed"
-    [ -z "$failed" ] || fail "failed:$failed"
+" ") exec tox run-parallel --parallel $((parallel + 1)) ;; # one more for the parts with a low priority
+"all "*)
+    shift
+    exec python scripts/long_run.py "$@"
     ;;
 "-e all") exec tox run-parallel --parallel "$parallel" -- --slow ;;
 "-e unit" | "-e api" | "-e servers" | "-e browser" | "-e deployment" | "-e install")
