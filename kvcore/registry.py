@@ -84,11 +84,13 @@ class PluginRegistry:
         self.broken: list[BrokenPlugin] = []
         self._manager = _create_manager()
         self._distributions: dict[str, str] = {}
-        self._providers: list[tuple[object, str]] = []  # each item that a hook has returned, and its plugin
+        self._factory_plugins: dict[tuple[Section, str], str] = {}
         self._conflicts: dict[tuple[Section, str], str] = {}
         self._auth_wrappers: set[str] = set()
         self._hooks: dict[str, set[str]] = {}  # by plugin, also if it was refused
-        self._failures: list[BrokenPlugin] = []  # of the running call of `collect`
+        # These three belong to the running call of `collect`.
+        self._failures: list[BrokenPlugin] = []
+        self._providers: list[tuple[object, str]] = []  # each item that the hook has returned, and its plugin
         self._get_own_arguments: Callable[[str], Mapping[str, object] | None] = _no_arguments
         self._is_logging = False
         for point in sorted(points, key=lambda point: point.name):
@@ -98,14 +100,13 @@ class PluginRegistry:
         self.factories = {section: self._collect_factories(section) for section in _FACTORY_HOOKS}
         self.settings_classes = self._collect_settings_classes()
 
-    def results(self, hook: str, **arguments: object) -> list[Any]:
-        """Call a hook. Return the result of each implementation in pluggy's order, without None and failed ones."""
-        return list(getattr(self._manager.hook, hook)(**arguments))
+    def collect(
+        self, hook: str, resolved: _Resolved | None = None, **own: Callable[[str], object]
+    ) -> list[tuple[str, Any]]:
+        """Call a hook. Return each item of the results with its plugin, in pluggy's order. Failed ones are left out.
 
-    def collect(self, hook: str, resolved: _Resolved, **own: Callable[[str], object]) -> list[tuple[str, Any]]:
-        """Call a hook that takes settings. Return each item of the results with its plugin, in pluggy's order.
-
-        Plugins that are off are left out. `own` has further arguments, as functions of the name of the plugin.
+        A hook that takes settings needs `resolved`, and skips the plugins that are off. `own` has further arguments, as
+        functions of the name of the plugin.
 
         Raises:
             PluginError: the hook protects data, and a plugin that implements it is broken.
@@ -113,9 +114,10 @@ class PluginRegistry:
 
         def get_own_arguments(plugin: str) -> Mapping[str, object] | None:
             table = _get_table(plugin)
-            if table in self.settings_classes and table not in resolved.plugins:
+            if resolved and table in self.settings_classes and table not in resolved.plugins:
                 return None
-            return {"plugin_settings": resolved.plugins.get(table)} | {name: get(plugin) for name, get in own.items()}
+            plugin_settings = resolved and resolved.plugins.get(table)
+            return {"plugin_settings": plugin_settings} | {name: get(plugin) for name, get in own.items()}
 
         self._get_own_arguments = get_own_arguments
         self._failures = [
@@ -124,11 +126,18 @@ class PluginRegistry:
             if hook in self._hooks.get(broken.name, ()) and not self._manager.has_plugin(broken.name)
         ]
         try:
-            pairs = self._call(hook, settings=resolved.settings, plugin_settings=None, **own)
+            results = getattr(self._manager.hook, hook)(
+                settings=resolved and resolved.settings, plugin_settings=None, **own
+            )
         finally:
             self._get_own_arguments = _no_arguments
+            providers, self._providers = self._providers, []  # the items belong to a node, which this may outlive
         if hook in _FUNCTION_HOOKS:
             self._raise_failure(hook)
+        pairs = []
+        for item in [item for result in results for item in result] if hook in _ITEM_TYPES else results:
+            index = next(index for index, (candidate, _) in enumerate(providers) if candidate is item)
+            pairs.append((providers.pop(index)[1], item))  # two plugins may return the same object
         return pairs
 
     def wrap_store(self, store: Store, resolved: _Resolved) -> Store:
@@ -209,7 +218,7 @@ class PluginRegistry:
                     Backend(kind, factory.name, sorted(factory.capabilities))
                     for kind in KINDS
                     for factory in self.factories[kind].values()
-                    if self._get_provider(factory) == name
+                    if self._factory_plugins[kind, factory.name] == name
                 ],
                 sorted({hook.name for hook in self._manager.get_hookcallers(plugin) or () if hook.has_spec()}),
             )
@@ -229,9 +238,10 @@ class PluginRegistry:
         """Return True if a loaded plugin implements a hook."""
         return bool(getattr(self._manager.hook, hook).get_hookimpls())
 
-    def mark_broken(self, item: object, reason: str) -> None:
-        """List the plugin that provided a factory or a command group as broken."""
-        self.add_broken(self._get_provider(item), reason)
+    def reject_factory(self, section: Section, name: str, reason: str) -> None:
+        """Remove a factory, and list its plugin as broken."""
+        del self.factories[section][name]
+        self.add_broken(self._factory_plugins[section, name], reason)
 
     def add_broken(self, plugin: str, reason: str) -> None:
         """List a plugin as broken."""
@@ -333,37 +343,21 @@ class PluginRegistry:
         self._providers += [(item, plugin) for item in items]
         return items
 
-    def _call(self, hook: str, **arguments: object) -> list[tuple[str, Any]]:
-        """Call a hook. Return each item of the results with its plugin."""
-        known_count = len(self._providers)
-        results = self.results(hook, **arguments)
-        providers = self._providers[known_count:]
-        del self._providers[known_count:]  # the items belong to a node, which the registry may outlive
-        pairs = []
-        for item in [item for result in results for item in result] if hook in _ITEM_TYPES else results:
-            index = next(index for index, (candidate, _) in enumerate(providers) if candidate is item)
-            pairs.append((providers.pop(index)[1], item))  # two plugins may return the same object
-        return pairs
-
-    def _get_provider(self, item: object) -> str:
-        return next(plugin for candidate, plugin in self._providers if candidate is item)
-
     def _collect_factories(self, section: Section) -> dict[str, Any]:
         factories: dict[str, Any] = {}
-        for result in self.results(_FACTORY_HOOKS[section]):
-            for factory in result:
-                first = factories.setdefault(factory.name, factory)
-                if first is not factory:
-                    plugins = " and ".join(sorted(repr(self._get_provider(item)) for item in (first, factory)))
-                    reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
-                    self._conflicts[section, factory.name] = reason
-                    self.mark_broken(first, reason)
-                    self.mark_broken(factory, reason)
+        for plugin, factory in self.collect(_FACTORY_HOOKS[section]):
+            first_plugin = self._factory_plugins.setdefault((section, factory.name), plugin)
+            if factories.setdefault(factory.name, factory) is not factory:
+                plugins = " and ".join(sorted(map(repr, (first_plugin, plugin))))
+                reason = f"two plugins provide the {section} name {factory.name!r}: {plugins}; remove one of them"
+                self._conflicts[section, factory.name] = reason
+                self.add_broken(first_plugin, reason)
+                self.add_broken(plugin, reason)
         return factories
 
     def _collect_settings_classes(self) -> dict[str, type[msgspec.Struct]]:
         classes: dict[str, type[msgspec.Struct]] = {}
-        for plugin, struct in self._call("kvcore_settings"):
+        for plugin, struct in self.collect("kvcore_settings"):
             if (table := _get_table(plugin)) in classes:
                 self.add_broken(plugin, f"another plugin has the table [plugins.{table}]; remove one of them")
             classes.setdefault(table, struct)

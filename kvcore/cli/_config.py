@@ -173,17 +173,16 @@ def format_toml(value: Any) -> str:
 def build_plugin_commands(registry: PluginRegistry, reserved: Container[str]) -> dict[str, TyperGroup]:
     """Return the command groups of plugins by name. Invalid ones are marked as broken and left out."""
     commands: dict[str, TyperGroup] = {}
-    for groups in registry.results("kvcore_commands"):
-        for group in groups:
-            name = group.info.name
-            if name in reserved or name in commands:
-                registry.mark_broken(group, f"the command {name!r} exists already")
-                continue
-            try:
-                commands[name] = get_group(group)
-                add_tls_options(commands[name])
-            except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
-                registry.mark_broken(group, f"the command {name!r} is invalid: {error}")
+    for plugin, group in registry.collect("kvcore_commands"):
+        name = group.info.name
+        if name in reserved or name in commands:
+            registry.add_broken(plugin, f"the command {name!r} exists already")
+            continue
+        try:
+            commands[name] = get_group(group)
+            add_tls_options(commands[name])
+        except Exception as error:  # noqa: BLE001 - Typer evaluates the plugin's annotations
+            registry.add_broken(plugin, f"the command {name!r} is invalid: {error}")
     return commands
 
 

@@ -62,12 +62,12 @@ def build_schema(plugins: PluginRegistry) -> dict[str, Any]:
     for section, factories in plugins.factories.items():
         for name, factory in sorted(factories.items()):
             if name in tree[section] or (section, name) in built_in:
-                plugins.mark_broken(factories.pop(name), f"the name {name!r} is reserved in [{section}]")
+                plugins.reject_factory(section, name, f"the name {name!r} is reserved in [{section}]")
                 continue
             try:
                 tree[section][name] = _table(factory.settings)
             except Exception as error:  # noqa: BLE001 - evaluating a plugin's annotations can raise anything
-                plugins.mark_broken(factories.pop(name), f"the settings class of {name!r} is invalid: {error}")
+                plugins.reject_factory(section, name, f"the settings class of {name!r} is invalid: {error}")
     tree["plugins"] = {name: _table(struct) for name, struct in sorted(plugins.settings_classes.items())}
     return tree
 

@@ -93,6 +93,16 @@ def load(**plugins: object) -> PluginRegistry:
     return load_plugins((), extra=plugins.items())
 
 
+def call(plugins: PluginRegistry, hook: str) -> list[tuple[str, Any]]:
+    """Call any hook."""
+    return plugins.collect(hook, context=lambda plugin: None)
+
+
+def get_items(plugin: str, result: object) -> list[tuple[str, Any]]:
+    """Return what `call` makes of the result of a plugin."""
+    return [(plugin, item) for item in (result if isinstance(result, list) else [result])]
+
+
 @every_hook
 @pytest.mark.parametrize("style", ["wrapper", "hookwrapper"])
 def test_a_wrapper_sees_all_results_in_order_and_can_change_them(hook: str, style: str) -> None:
@@ -115,7 +125,7 @@ def test_a_wrapper_sees_all_results_in_order_and_can_change_them(hook: str, styl
         last=implement(hook, lambda: last, trylast=True),
     )
     seen.clear()
-    assert plugins.results(hook, settings=None, plugin_settings=None, context=None) == [last, added]
+    assert call(plugins, hook) == [*get_items("last", last), *get_items("wrapper", added)]
     assert len(plugins.listing()) == 5
     assert (seen, plugins.broken) == ([[first, middle, last]], [])
 
@@ -166,7 +176,11 @@ def test_a_faulty_implementation_is_named_and_the_other_results_stay(hook: str) 
     result = RESULTS[hook]("a")
     for function, options in [*faults, (_returns_nothing, {"wrapper": True})]:
         plugins = load(good=implement(hook, lambda: result), bad=implement(hook, function, **options))
-        assert plugins.results(hook, settings=None, plugin_settings=None, context=None) == [result], function
+        if hook == "kvcore_check_write":  # no process runs without it
+            with pytest.raises(PluginError, match="'bad'"):
+                call(plugins, hook)
+        else:
+            assert call(plugins, hook) == get_items("good", result), function
         assert [(broken.name, hook in broken.reason) for broken in plugins.broken] == [("bad", True)], function
 
 
