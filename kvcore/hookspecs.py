@@ -68,7 +68,7 @@ def kvcore_wrap_store(settings: Any, plugin_settings: Any) -> Callable[[Store], 
 
 
 @hookspec
-def kvcore_authenticate() -> Iterable[AuthenticatorFactory]:  # type: ignore[empty-body]  # a specification has no body
+def kvcore_authenticators() -> Iterable[AuthenticatorFactory]:  # type: ignore[empty-body]  # a specification has no body
     """Return authenticator factories. `auth.mode` chooses one by name."""
 
 

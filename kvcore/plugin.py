@@ -37,7 +37,6 @@ from kvcore.backends import (
     InstallRequest,
     KeyMetadata,
     KeyRange,
-    Kind,
     LazyImport,
     Listing,
     Message,
@@ -76,7 +75,6 @@ from kvcore.certificates import load_tls_context
 from kvcore.decoding import convert, json_decoder, msgpack_decoder
 from kvcore.environment import LOCAL_URL
 from kvcore.errors import (
-    BackendError,
     ClockSkewError,
     ConditionFailedError,
     DiskFullError,
@@ -147,7 +145,6 @@ __all__ = (
     "AsJson",
     "Authenticator",
     "AuthenticatorFactory",
-    "BackendError",
     "BackendFactory",
     "Cache",
     "CachePage",
@@ -183,7 +180,6 @@ __all__ = (
     "KeyNotFoundError",
     "KeyRange",
     "KeyValueService",
-    "Kind",
     "KvcoreError",
     "LazyImport",
     "Limits",

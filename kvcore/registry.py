@@ -37,7 +37,7 @@ _FACTORY_HOOKS: dict[Section, str] = {
     "cache": "kvcore_caches",
     "queue": "kvcore_queues",
     "store": "kvcore_stores",
-    "auth": "kvcore_authenticate",
+    "auth": "kvcore_authenticators",
     "tracing": "kvcore_tracers",
 }
 # By name, so that Litestar and Typer are imported only for a plugin that uses them.
@@ -45,7 +45,7 @@ _ITEM_TYPES = {
     "kvcore_caches": ["kvcore.backends:BackendFactory"],
     "kvcore_queues": ["kvcore.backends:BackendFactory"],
     "kvcore_stores": ["kvcore.backends:BackendFactory"],
-    "kvcore_authenticate": ["kvcore.access:AuthenticatorFactory"],
+    "kvcore_authenticators": ["kvcore.access:AuthenticatorFactory"],
     "kvcore_tracers": ["kvcore.tracing:TracerFactory"],
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
@@ -270,7 +270,7 @@ class PluginRegistry:
                 trial.register(plugin, name)
             finally:
                 self._hooks[name] = set(_list_hook_names(plugin)).intersection(_FUNCTION_HOOKS)
-            if any(impl.wrapper or impl.hookwrapper for impl in trial.hook.kvcore_authenticate.get_hookimpls()):
+            if any(impl.wrapper or impl.hookwrapper for impl in trial.hook.kvcore_authenticators.get_hookimpls()):
                 self._auth_wrappers.add(name)
             trial.check_pending()
             for hook, impl in _get_implementations(trial, plugin):

@@ -11,11 +11,11 @@ import jinja2
 
 from deploy.nginx.error_pages import ERROR_PAGES, EXPLANATIONS, too_large
 from deploy.nginx.proxy import Proxy
-from kvcore.backends import Limits
 from kvcore.config.settings import HttpSettings, LimitSettings
 from kvcore.http.cors import PREFLIGHT_HEADERS
 from kvcore.http.requests import body_limit
 from kvcore.http.server.protocol import MAX_HEAD_BYTES
+from kvcore.model import Limits
 
 __all__ = ("render",)
 

@@ -21,7 +21,7 @@ def kvcore_plugins(monkeypatch: pytest.MonkeyPatch) -> dict[str, object]:
 
 
 @pytest.fixture
-def kvcore_settings() -> dict[str, Any]:
+def kvcore_config() -> dict[str, Any]:
     """Record the changes of all keys."""
     return {"plugins": {"audit": {"prefix": ""}}}
 

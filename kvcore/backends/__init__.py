@@ -66,7 +66,6 @@ from kvcore.backends.store import (
 )
 from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
 from kvcore.backends.wrapper import StoreWrapper
-from kvcore.model import Limits
 
 __all__ = (
     "MAX_KEY_BYTES",
@@ -97,7 +96,6 @@ __all__ = (
     "KeyRange",
     "Kind",
     "LazyImport",
-    "Limits",
     "Listing",
     "Message",
     "PoolStats",

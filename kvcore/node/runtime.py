@@ -13,10 +13,11 @@ import msgspec
 from kvcore import __version__
 from kvcore.access import Authenticator
 from kvcore.auth.authentication import check_exposure, open_authenticator
-from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Limits, Queue, Store
+from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Queue, Store
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
+from kvcore.model import Limits
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
 from kvcore.node.background import BackgroundTasks

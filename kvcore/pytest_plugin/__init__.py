@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from kvcore.client import AsyncClient, Client
     from kvcore.pytest_plugin._server import BackgroundServer
 
-__all__ = ("kvcore_async_client", "kvcore_client", "kvcore_plugins", "kvcore_settings", "kvcore_url")
+__all__ = ("kvcore_async_client", "kvcore_client", "kvcore_config", "kvcore_plugins", "kvcore_url")
 
 
 @pytest.fixture(scope="session")
@@ -31,7 +31,7 @@ def _kvcore_server() -> Iterator[BackgroundServer]:
 
 
 @pytest.fixture
-def kvcore_settings() -> dict[str, Any]:
+def kvcore_config() -> dict[str, Any]:
     """Provide more settings for the node, as the tables of a configuration file. Override this fixture to set some."""
     return {}
 
@@ -44,11 +44,11 @@ def kvcore_plugins() -> dict[str, object]:
 
 @pytest.fixture
 def kvcore_url(
-    _kvcore_server: BackgroundServer, kvcore_settings: dict[str, Any], kvcore_plugins: dict[str, object]
+    _kvcore_server: BackgroundServer, kvcore_config: dict[str, Any], kvcore_plugins: dict[str, object]
 ) -> Iterator[str]:
     """Provide the URL of an empty node that only this test uses."""
-    store = {"backend": "memory", **kvcore_settings.get("store", {})}
-    with _kvcore_server.open_node(kvcore_settings | {"store": store}, kvcore_plugins) as url:
+    store = {"backend": "memory", **kvcore_config.get("store", {})}
+    with _kvcore_server.open_node(kvcore_config | {"store": store}, kvcore_plugins) as url:
         yield url
 
 

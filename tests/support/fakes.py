@@ -27,7 +27,6 @@ from kvcore.backends import (
     InstallRequest,
     KeyMetadata,
     KeyRange,
-    Limits,
     Listing,
     Message,
     Probes,
@@ -48,7 +47,7 @@ from kvcore.backends import (
 )
 from kvcore.backends.slots import Reservation, Slot
 from kvcore.errors import OverloadedError, RejectedError, UnavailableError
-from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, evaluate_mutation
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
 __all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
 

@@ -72,7 +72,7 @@ RESULTS: dict[str, Callable[[str], Any]] = {
     "kvcore_caches": backends,
     "kvcore_queues": backends,
     "kvcore_stores": backends,
-    "kvcore_authenticate": lambda name: [AuthenticatorFactory(name=name, settings=FakeSettings, open=OPEN)],
+    "kvcore_authenticators": lambda name: [AuthenticatorFactory(name=name, settings=FakeSettings, open=OPEN)],
     "kvcore_tracers": lambda name: [TracerFactory(name=name, settings=FakeSettings, open=OPEN)],
     "kvcore_routes": lambda name: [Router(name, route_handlers=[])],
     "kvcore_commands": lambda name: [typer.Typer(name=name)],
@@ -214,7 +214,7 @@ def test_a_duplicate_name_or_scheme_fails_only_when_chosen() -> None:
 @pytest.mark.parametrize("fault", ["raises", "duplicate", "wrapper"])
 def test_a_node_does_not_start_with_a_broken_authenticator(fault: str) -> None:
     """It never falls back to open access, or to an authenticator without its wrapper."""
-    hook = "kvcore_authenticate"
+    hook = "kvcore_authenticators"
     bad = {
         "raises": implement(hook, bug),
         "duplicate": implement(hook, lambda: RESULTS[hook]("a")),

@@ -48,7 +48,7 @@ def test_old_urls_are_gone(kvcore_url):
     assert httpx.put(urls[-1] + "/kv/a", json=1, trust_env=False).status_code == 404
 
 @pytest.mark.RUNNER
-@pytest.mark.parametrize("kvcore_settings", [{}, {"profile": "memory"}])
+@pytest.mark.parametrize("kvcore_config", [{}, {"profile": "memory"}])
 async def test_watch(kvcore_async_client, kvcore_client):
     pages = kvcore_async_client.watch_pages()
     await anext(pages)

@@ -8,7 +8,7 @@ from typing import Final
 from kvcore.plugin import AuthenticatorFactory, LazyImport, hookimpl
 from kvcore_auth_jwt.settings import JwtSettings
 
-__all__ = ("FACTORY", "JwtSettings", "kvcore_authenticate")
+__all__ = ("FACTORY", "JwtSettings", "kvcore_authenticators")
 
 FACTORY: Final = AuthenticatorFactory(
     name="jwt", settings=JwtSettings, open=LazyImport("kvcore_auth_jwt.authenticator:open_jwt", extra="jwt")
@@ -16,6 +16,6 @@ FACTORY: Final = AuthenticatorFactory(
 
 
 @hookimpl
-def kvcore_authenticate() -> Iterable[AuthenticatorFactory]:
+def kvcore_authenticators() -> Iterable[AuthenticatorFactory]:
     """Register the authentication mode "jwt"."""
     return [FACTORY]

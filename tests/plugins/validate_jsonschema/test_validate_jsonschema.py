@@ -30,7 +30,7 @@ def save(folder: Path, schema: object, name: str = "schema") -> str:
 
 
 @pytest.fixture
-def kvcore_settings(tmp_path: Path) -> dict[str, Any]:
+def kvcore_config(tmp_path: Path) -> dict[str, Any]:
     """Configure two nested prefixes, on a node with a queue."""
     schemas = {"users/": save(tmp_path, USER), "users/count": save(tmp_path, {"maximum": 1}, "count")}
     return {"profile": "memory", "plugins": {"validate_jsonschema": {"schemas": schemas}}}

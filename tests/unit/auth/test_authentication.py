@@ -47,7 +47,7 @@ class BadgePlugin(FakePlugin):
         self.opened_with = ""
 
     @hookimpl
-    def kvcore_authenticate(self) -> Iterable[AuthenticatorFactory]:
+    def kvcore_authenticators(self) -> Iterable[AuthenticatorFactory]:
         return [AuthenticatorFactory(name=self.name, settings=FakeSettings, open=self._open)]
 
 
