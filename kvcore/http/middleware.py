@@ -28,7 +28,7 @@ from kvcore.http.routing import ANY_METHOD, DIRECT, MAX_PATH_CHARS, RouteTable
 from kvcore.http.sse import adapt_for_event_source
 from kvcore.logs import log_fields
 from kvcore.node.memory import MemoryReservation
-from kvcore.node.requester import REQUESTER
+from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Instance
 from kvcore.tracing import (
     REQUEST_CONTEXT,
@@ -41,11 +41,11 @@ from kvcore.tracing import (
 )
 
 __all__ = (
-    "CLIENT",
     "DROP_PIPELINED",
     "EVICT",
     "LONG_LIVED",
     "ORIGINAL_METHOD",
+    "REQUESTER",
     "SAMPLED",
     "SEND_RESPONSE",
     "LongLivedResponse",
@@ -63,7 +63,7 @@ EVICT: Final = "kvcore.evict"
 """In the scope: a function of our server that ends the connection, and drops what the client has not read."""
 DROP_PIPELINED: Final = "kvcore.drop_pipelined"
 """In the scope: a function of our server that drops the requests that wait behind this one."""
-CLIENT: Final = "kvcore.client"
+REQUESTER: Final = "kvcore.requester"
 """In the scope: the `Requester`, which tells whether the client has gone."""
 SAMPLED: Final = "kvcore.sampled"
 """In the scope: whether the request gets spans, if the fast path has decided that already."""
@@ -175,8 +175,8 @@ class Middleware:
         request_id, traceparent = self._get_request_ids(scope)
         span, traceparent = (None, traceparent) if self._tracer is None else _trace(self._tracer, scope, traceparent)
         REQUEST_CONTEXT.set(RequestContext(request_id.decode(), (traceparent,) if traceparent else ()))
-        status, waited_s, requester = 0, 0.0, scope.get(CLIENT)
-        REQUESTER.set(lambda: None if status else requester)
+        status, waited_s, requester = 0, 0.0, scope.get(REQUESTER)
+        CURRENT_REQUESTER.set(lambda: None if status else requester)
 
         async def send_with_id(message: Message) -> None:
             nonlocal status

@@ -8,7 +8,7 @@ from urllib.parse import quote, unquote
 
 from litestar.types import ASGIApp, Message, Receive, Send
 
-from kvcore.http.middleware import CLIENT
+from kvcore.http.middleware import REQUESTER
 from kvcore.http.problems import problem
 from kvcore.http.responses import Response
 from kvcore.node.requester import Requester
@@ -97,7 +97,7 @@ async def serve_mounted(app: ASGIApp, scope: Any, receive: Receive, send: Send) 
             "app_root_path": quote(prefix),
             "client": scope.get("client"),
             "headers": list(scope["headers"]),  # ASGI allows any iterable
-            CLIENT: watcher.requester,
+            REQUESTER: watcher.requester,
         }
         try:
             if scope["method"] == "DELETE":  # its handler reads no body

@@ -3,6 +3,9 @@
 A client that gives up sends the write again, and then its next one. If the first attempt got a version after that, it
 would undo them. So a writer reads the clock, calls `poll_requesters`, and stamps with the time that it has read. The
 version is then from before the client left, wherever the process pauses, and loses against the client's later writes.
+
+A task that serves one request has its client in `CURRENT_REQUESTER`. A group of the fast path shares one task, so each
+of its writes names its own.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import msgspec
 
 from kvcore.errors import UnavailableError
 
-__all__ = ("REQUESTER", "Requester", "abandoned_error", "get_requester", "poll_requesters")
+__all__ = ("CURRENT_REQUESTER", "Requester", "abandoned_error", "check_requester", "get_requester", "poll_requesters")
 
 _HANG_UP: Final = 0x2000 if sys.platform == "linux" else 0x10
 """POLLRDHUP of poll(2), which reports a FIN even behind bytes that were not read. Elsewhere, POLLHUP.
@@ -40,13 +43,13 @@ class Requester(msgspec.Struct, eq=False, gc=False):
 
 _NOBODY: Final = Requester()
 
-REQUESTER: Final[ContextVar[Callable[[], Requester | None]]] = ContextVar("requester", default=lambda: None)
+CURRENT_REQUESTER: Final[ContextVar[Callable[[], Requester | None]]] = ContextVar("requester", default=lambda: None)
 """Returns the client of the current request. None once it has its response: a task can outlive its request."""
 
 
 def get_requester() -> Requester:
     """Return the client that waits for the current task. If there is none, return one that never leaves."""
-    return REQUESTER.get()() or _NOBODY
+    return CURRENT_REQUESTER.get()() or _NOBODY
 
 
 def poll_requesters(requesters: Sequence[Requester]) -> None:
@@ -63,6 +66,13 @@ def poll_requesters(requesters: Sequence[Requester]) -> None:
         for requester in requesters:
             if requester.fileno in closed:
                 requester.is_gone = True
+
+
+def check_requester(requester: Requester) -> None:
+    """Raise `abandoned_error` if a client has left. Any thread may call this."""
+    poll_requesters([requester])
+    if requester.is_gone:
+        raise abandoned_error()
 
 
 def abandoned_error() -> UnavailableError:

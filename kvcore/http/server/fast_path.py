@@ -62,7 +62,7 @@ from kvcore.node.memory import (
     get_reservation,
     response_bytes,
 )
-from kvcore.node.requester import REQUESTER, Requester
+from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
@@ -717,9 +717,9 @@ def _request_context(request: FastRequest) -> Iterator[None]:
     """Make a request the current one: log lines get its id and trace, and writes get its client."""
     traceparent = request.traceparent()
     token = REQUEST_CONTEXT.set(RequestContext(request.id.decode(), (traceparent,) if traceparent else ()))
-    requester_token = REQUESTER.set(lambda: None if request.response_started else request.connection.requester)
+    requester_token = CURRENT_REQUESTER.set(lambda: None if request.response_started else request.connection.requester)
     try:
         yield
     finally:
-        REQUESTER.reset(requester_token)
+        CURRENT_REQUESTER.reset(requester_token)
         REQUEST_CONTEXT.reset(token)

@@ -12,7 +12,7 @@ from httptools import HttpParserCallbackError, HttpParserError, HttpParserUpgrad
 
 from kvcore.errors import OverloadedError
 from kvcore.http.headers import http_date
-from kvcore.http.middleware import CLIENT, DROP_PIPELINED, EVICT, LONG_LIVED, SAMPLED, SEND_RESPONSE
+from kvcore.http.middleware import DROP_PIPELINED, EVICT, LONG_LIVED, REQUESTER, SAMPLED, SEND_RESPONSE
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.requests import RAW_PREFIX
 from kvcore.http.responses import Response
@@ -228,7 +228,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         scope = self.build_scope(self.parser.get_method().decode(), version, self.headers)
         scope["path"], scope["raw_path"], scope["query_string"] = _split_target(self.url)
         scope[SEND_RESPONSE], scope[EVICT] = self._send_handler_response, self.evict_for_memory
-        scope[DROP_PIPELINED], scope[CLIENT] = self.drop_pipelined, self.requester
+        scope[DROP_PIPELINED], scope[REQUESTER] = self.drop_pipelined, self.requester
         if is_sampled is not None:
             scope[SAMPLED] = is_sampled
         expects_continue = version == "1.1" and any(  # RFC 9110, section 10.1.1

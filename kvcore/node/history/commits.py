@@ -22,7 +22,7 @@ from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.rows import MAX_NAME_BYTES, Draft, list_name, record_versions, version_rows
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
+from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.apply import WriteObserver
 
@@ -148,9 +148,7 @@ class HistoryStore:
             draft = Draft(snapshot, clock)
             try:
                 if keys and not is_dry_run:
-                    poll_requesters([requester])
-                    if requester.is_gone:
-                        raise abandoned_error()
+                    check_requester(requester)
                 result = decide(draft)
                 writes = [(write, author or "") for write in draft.writes if write.key in recorded]
                 record_versions(draft, writes, self.settings, transaction.value_keys)

@@ -16,7 +16,7 @@ from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.deletions import Deletions, UndoResult
 from kvcore.node.listing.folders import FolderPage, FolderRequest, scan_folder
 from kvcore.node.memory import RESERVATION
-from kvcore.node.requester import abandoned_error, get_requester, poll_requesters
+from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
@@ -169,7 +169,7 @@ class PrefixOperations:
 
         async def before_page() -> None:
             await take_turn()
-            _check_requester()
+            check_requester(get_requester())
 
         if keeps_values:
             await self._deletions.check_size(_CLIENT_KEYS.with_prefix(prefix).after(after and after.key), before_page)
@@ -251,13 +251,6 @@ class PrefixOperations:
     async def _fence(self, prefix: str, version: Version) -> None:
         """Fence off the accepted writes that the cache lost. The fence of a deletion that can be undone is its id."""
         fences = require(self._store.backend, Capability.FENCES)
-        _check_requester()  # a late fence would stop the writes that the client has queued since it left
+        # A late fence would stop the writes that the client has queued since it left.
+        check_requester(get_requester())
         await self._store.guarded_slow("fence", _PREFIX_TIMEOUT_S, fences.fence)(prefix, version)
-
-
-def _check_requester() -> None:
-    """Raise `UnavailableError` if the client has left."""
-    requester = get_requester()
-    poll_requesters([requester])
-    if requester.is_gone:
-        raise abandoned_error()

@@ -21,7 +21,7 @@ from kvcore.http.large_bodies import Throttle
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.history.rows import row_bytes
-from kvcore.node.requester import REQUESTER, Requester
+from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import PRESENT, Patch, Write
 from kvcore_store_memory.store import MemoryStore
@@ -447,7 +447,7 @@ class TestLimits:
                 requester.is_gone = True
             return await scan(key_range, limit)
 
-        REQUESTER.set(lambda: requester)
+        CURRENT_REQUESTER.set(lambda: requester)
         with patch.object(api.store, "scan", scan_and_leave), pytest.raises(UnavailableError) as raised:
             await api.service.delete_prefix("k", limit=1)
         assert (len(scans), raised.value.outcome) == (1, "not-applied")
