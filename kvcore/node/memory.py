@@ -71,9 +71,9 @@ def get_reservation() -> MemoryReservation:
 
 
 async def acquire_room(size_bytes: int) -> None:
-    """Wait until the current request has room for more bytes, and count them. Raises the errors of `reserve`."""
-    reservation = get_reservation()
-    if not reservation.take(size_bytes):
+    """Wait until the current request, if any, has room for more bytes, and count them. May raise `NoRoomError`."""
+    reservation = RESERVATION.get()
+    if reservation is not None and not reservation.take(size_bytes):
         await reservation.reserve(size_bytes)
         reservation.add(size_bytes)
 

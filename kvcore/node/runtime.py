@@ -15,7 +15,7 @@ from kvcore.access import Authenticator
 from kvcore.auth.authentication import check_exposure, open_authenticator
 from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Queue, Store
 from kvcore.config import ResolvedSettings
-from kvcore.config.settings import NO_QUEUE, TierSettings
+from kvcore.config.settings import NO_QUEUE, Settings, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Limits
 from kvcore.node.admin.migrations import Migration
@@ -64,7 +64,6 @@ class Components(NamedTuple):
     authenticator: Authenticator | None
     tracer: Tracer | None
     tasks: BackgroundTasks
-    invalidator: Invalidator
     migration: Migration
     cache: CacheCoordinator
 
@@ -81,9 +80,8 @@ class Instance:
         self.resolved = resolved
         self.settings = resolved.settings
         self.tag = tag
-        self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self.invalidator, self._migration, _ = (
-            components
-        )
+        self.tiers, self.metrics, self.authenticator, self.tracer, self.tasks, self._migration, cache = components
+        self.invalidator = cache.invalidator
         self.memory = MemoryBudget(self.settings.limits, self.metrics)
         self.phase: Phase = "starting"
         self.lifespans: Sequence[Lifespan] = ()
@@ -234,19 +232,9 @@ async def open_node(
     async with AsyncExitStack() as stack:
         components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
         tiers, metrics, run_task = components.tiers, components.metrics, components.tasks.running
-        cache, queue, store = components.cache, tiers.get("queue"), tiers["store"]
         service, feed = await _open_service(stack, resolved, components, clock, checks)
-        if queue is not None and (settings.worker.in_node or "cache" in tiers):
-            worker = Worker(
-                settings,
-                clock=clock,
-                cache=cache,
-                queue=queue,
-                store=store,
-                metrics=metrics,
-                tuning=tuning,
-                on_write=_build_waker(feed),
-            )
+        if "queue" in tiers and (settings.worker.in_node or "cache" in tiers):
+            worker = _build_worker(settings, components, clock, tuning, feed)
             consume = worker.run if settings.worker.in_node else worker.consume_refreshes
             await stack.enter_async_context(run_task("worker", consume))
         administration = Administration(tiers, metrics, checks)
@@ -256,7 +244,7 @@ async def open_node(
         retention = Retention(settings, tiers=tiers, metrics=metrics, tuning=tuning, now_ms=clock.now_ms)
         await stack.enter_async_context(run_task("change log", retention.run_trims))
         await stack.enter_async_context(run_task("purge", retention.run_purges))
-        if Capability.LISTING in store.backend.capabilities:
+        if Capability.LISTING in tiers["store"].backend.capabilities:
             await stack.enter_async_context(run_task("history", service.cleanup.run))
         node = Node(
             resolved,
@@ -290,17 +278,7 @@ async def open_worker(
     async with AsyncExitStack() as stack:
         clock = clock or _build_clock(resolved, plugins)
         components = await _open_components(stack, resolved, plugins, clock.tag, tuning)
-        tiers = components.tiers
-        worker = Worker(
-            settings,
-            clock=clock,
-            cache=components.cache,
-            queue=tiers["queue"],
-            store=tiers["store"],
-            metrics=components.metrics,
-            tuning=tuning,
-        )
-        instance = WorkerInstance(resolved, clock.tag, components, worker)
+        instance = WorkerInstance(resolved, clock.tag, components, _build_worker(settings, components, clock, tuning))
         await _start_reporting(stack, instance)
         if plugins.implements("kvcore_lifespan"):  # nothing else in a worker needs the service
             service, feed = await _open_service(stack, resolved, components, clock, _build_checks(resolved, plugins))
@@ -312,6 +290,21 @@ def _build_clock(resolved: ResolvedSettings, plugins: PluginRegistry) -> HybridC
     settings = resolved.settings
     is_shared = Capability.SHARED in plugins.choose("store", settings.store.backend).capabilities
     return HybridClock(max_ahead_ms=int(settings.clock.max_ahead_s * 1000) if is_shared else _CENTURY_MS)
+
+
+def _build_worker(
+    settings: Settings, components: Components, clock: HybridClock, tuning: Tuning, feed: Feed | None = None
+) -> Worker:
+    return Worker(
+        settings,
+        clock=clock,
+        cache=components.cache,
+        queue=components.tiers["queue"],
+        store=components.tiers["store"],
+        metrics=components.metrics,
+        tuning=tuning,
+        on_write=_build_waker(feed),
+    )
 
 
 async def _open_service(
@@ -414,7 +407,7 @@ async def _open_components(
         TtlPolicy(settings, tuning=tuning), cache, invalidator=invalidator, metrics=metrics, tag=tag
     )
     stack.push_async_callback(coordinator.aclose)
-    return Components(tiers, metrics, authenticator, tracer, tasks, invalidator, migration, coordinator)
+    return Components(tiers, metrics, authenticator, tracer, tasks, migration, coordinator)
 
 
 async def _try_to_connect(store: Tier[Store]) -> None:

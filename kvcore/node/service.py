@@ -77,16 +77,14 @@ class KeyValueService:
     Results have the order of the keys. An error that concerns one key is the result of that key; an error that concerns
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
 
-    Attributes:
-        store: The open store, for a plugin that looks after its own wrapper. Calls to it have no deadline, and bypass
-            the cache, the queue and all checks.
-
     `caller` names who writes, usually a token. It owns the idempotency keys, and the `checks` of plugins see it. A
     write that they refuse gets `RefusedError`, which is a `RequestError`.
 
     A write whose client has gone gets `UnavailableError`: see `kvcore.node.requester`.
 
     Attributes:
+        store: The open store, for a plugin that looks after its own wrapper. Calls to it have no deadline, and bypass
+            the cache, the queue and all checks.
         versions: Reads the versions of keys.
         deletions: Lists the deletions that `undo` can restore.
         cleanup: Erases versions and deletions.

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from operator import attrgetter
@@ -94,11 +93,10 @@ class Worker:
         metrics: Metrics,
         tuning: Tuning = TUNING,
         on_write: Callable[[], None] = lambda: None,
-        now_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
     ) -> None:
         self._settings = settings.worker
         self._batch = tuning.worker_batch
-        self._now_ms = now_ms
+        self._now_ms = clock.now_ms
         self._queue = queue.backend
         self._cache = cache
         self._metrics = metrics.worker

@@ -124,8 +124,7 @@ class HistoryController(Controller):
         The token must be allowed to read or write its prefix.
         """
         parse_read_headers(request.scope["headers"])
-        if not _DELETION_ID.fullmatch(path.id):
-            raise NotInHistoryError("the id of a deletion has 24 hex digits")
+        _check_deletion_id(path.id)
         record = await service.deletions.get(path.id)
         grant.check("read" if "read" in grant.scopes else "write", record.prefix)
         return Data(_build_deletion(Version(path.id), record, grant))
@@ -149,8 +148,7 @@ class HistoryController(Controller):
         check_json_headers(request.scope["headers"], "an undo")
         grant.check_scope("write")
         data = await body.parse(limits)
-        if not _DELETION_ID.fullmatch(data.id):  # the pattern of the schema allows a final line break
-            raise NotInHistoryError("the id of a deletion has 24 hex digits")
+        _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
         grant.check("write", (await service.deletions.get(data.id)).prefix)
         await throttle.wait_for_keys(_PAGE_KEYS)
@@ -169,6 +167,11 @@ def _check_read(request: AnyRequest, grant: Grant, key: str) -> None:
     parse_read_headers(request.scope["headers"])
     set_request_key(request.scope, key)
     grant.check("read", key)
+
+
+def _check_deletion_id(text: str) -> None:
+    if not _DELETION_ID.fullmatch(text):
+        raise NotInHistoryError("the id of a deletion has 24 hex digits")
 
 
 def _build_version(record: VersionRecord) -> wire.KeptVersion:

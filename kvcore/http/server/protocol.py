@@ -142,8 +142,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
             try:
                 self.parser.feed_data(data)
             except HttpParserUpgrade as upgrade:
-                # The parser stops after a head that offers another protocol, as Java's HttpClient and `curl --http2`
-                # do.
+                # The parser stops after a head that offers another protocol, as that of `curl --http2` does.
                 # A server may ignore the offer (RFC 9110, section 7.8): another parser reads the same head without it.
                 data = self._head_without_upgrade() + data[upgrade.args[0] :]
                 self.parser = self._create_parser()

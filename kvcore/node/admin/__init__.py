@@ -1,4 +1,1 @@
-"""What administrators use: operations on the tiers, statistics of the cache, the doctor and migrations.
-
-It may import `tiers` and `metrics`.
-"""
+"""What administrators use: operations on the tiers, statistics of the cache, the doctor and migrations."""

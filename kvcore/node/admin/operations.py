@@ -23,6 +23,7 @@ from kvcore.backends import (
 )
 from kvcore.errors import UnavailableError, UnsupportedError, read_only_call
 from kvcore.node.admin.cache_stats import CacheStatistics
+from kvcore.node.clock import now_ms
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.poison import PROBE
 from kvcore.node.tiers.shared_call import SharedCall
@@ -143,10 +144,10 @@ class Administration:
         """
         queue, letters = self._require_dead_letters()
         if self._checks is not None:  # they passed the checks once, but the rules may have changed
-            wanted, now_ms = set(ids), time.time_ns() // 1_000_000
+            wanted, now = set(ids), now_ms()
             found = [letter for letter in await self.dead_letters(MAX_DEAD_LETTERS) if letter.id in wanted]
             refusals = await self._checks.find_refusals(
-                ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now_ms) for letter in found
+                ProposedWrite.from_entry(letter.mutation.key, letter.mutation.entry, caller, now) for letter in found
             )
             for letter, refusal in zip(found, refusals, strict=True):
                 if refusal is not None:

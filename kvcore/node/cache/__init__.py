@@ -1,4 +1,1 @@
-"""The cache protocol. `coordinator` makes every call that reads or changes a slot, and `invalidator` repairs slots.
-
-It may import `tiers`, `metrics` and `changes`.
-"""
+"""The cache protocol. `coordinator` makes every call that reads or changes a slot, and `invalidator` repairs slots."""

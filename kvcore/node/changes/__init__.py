@@ -1,4 +1,1 @@
-"""The store's change log: `log` reads it by cursors, and `feed` serves it to watchers.
-
-It may import `tiers` and `metrics`.
-"""
+"""The store's change log: `log` reads it by cursors, and `feed` serves it to watchers."""

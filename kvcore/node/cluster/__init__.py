@@ -1,4 +1,1 @@
-"""The cluster view. Each process saves reports in the shared servers (`reporter`), and any node adds them up (`view`).
-
-It may import `tiers` and `metrics`.
-"""
+"""The cluster view. Each process saves reports (`reporter`), and any node adds them up (`view`)."""

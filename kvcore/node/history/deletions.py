@@ -50,7 +50,7 @@ from kvcore.node.history.rows import (
     page_stamp_of,
     stem,
 )
-from kvcore.node.memory import RESERVATION, acquire_room
+from kvcore.node.memory import acquire_room
 
 __all__ = ("KEPT_SHARE", "Deletions", "UndoResult")
 
@@ -162,7 +162,7 @@ class Deletions:
         listed = listed.first(self._count_fitting(map(_listed_bytes, listed.items)))
         keys, page = [item.key for item in listed.items], self._new_page(deletion_id)
         size_bytes = sum(map(_listed_bytes, listed.items))
-        await _hold(2 * size_bytes)
+        await acquire_room(2 * size_bytes)
 
         def decide(draft: Draft) -> ScanPage:
             record = draft.read(DELETIONS + deletion_id, DeletionRecord)
@@ -288,7 +288,7 @@ class Deletions:
         names = [item.key for item in page.items] + ([page.after] if page.after else [])
         ids = sorted(set(map(deletion_id_of, names)), reverse=True)
         has_more, ids = page.after is not None or len(ids) > limit, ids[:limit]
-        await _hold(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
+        await acquire_room(2 * len(ids) * MAX_KEY_BYTES)  # a record is mostly its prefix
         found = await self._read([DELETIONS + deletion_id for deletion_id in ids])
         return [pair for pair in found if pair[1].keys], ids[-1] if has_more else None
 
@@ -324,7 +324,7 @@ class Deletions:
             return UndoResult(listed.after and page_stamp_of(listed.after))
         page = listed.items[0].key[:-1]
         next_after = page_stamp_of(page) if listed.after or len(listed.items) > 2 else None
-        await _hold(3 * sum(item.size_bytes for item in listed.items if item.key.startswith(page)))
+        await acquire_room(3 * sum(item.size_bytes for item in listed.items if item.key.startswith(page)))
         keys, refusals = await self._check_page(page, check)
         await catch_up(keys)
 
@@ -498,12 +498,6 @@ def _listed_bytes(item: KeyMetadata) -> int:
 
 def _entry_bytes(key: str, entry: Entry) -> int:
     return _kept_bytes(key, entry.media_type, len(entry.value or b""))
-
-
-async def _hold(size_bytes: int) -> None:
-    """Count memory in the reservation of the request, if there is one."""
-    if RESERVATION.get() is not None:
-        await acquire_room(size_bytes)
 
 
 @contextmanager

@@ -243,6 +243,8 @@ def record_versions(
 
     The snapshot has the `version_rows` of these keys. If it also has their values, the history gets the entries that
     the writes replace, unless it has them already.
+
+    Both kinds of commit call this: a group of transactions, and `HistoryStore.commit` for imports, deletions and undos.
     """
     by_key: dict[str, list[tuple[Entry, str | None, int]]] = {}
     for write, author in writes:

@@ -1,4 +1,4 @@
-"""Reads the versions of a key, and records imports. `TransactionPath` records all other writes."""
+"""Reads the versions of a key, and stores imported entries with their history."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError,
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import Draft, VersionList, VersionRecord, list_name, slot_name, version_rows
-from kvcore.node.memory import RESERVATION, acquire_room
+from kvcore.node.memory import acquire_room
 from kvcore.validation.entries import EntryValidator
 
 __all__ = ("Versions",)
@@ -58,8 +58,7 @@ class Versions:
         if record is not None and record.media_type is None:
             return Entry(record.version)
         if record is not None:
-            if RESERVATION.get() is not None:
-                await acquire_room(record.size_bytes)
+            await acquire_room(record.size_bytes)
             if record.slot is None:
                 draft = await self._store.read([key])
                 entry = draft.snapshot.entries.get(key)

@@ -1,4 +1,1 @@
-"""Listing keys and folders, and deleting by prefix.
-
-It may import `tiers`, `cache`, `reads`, `writes` and `history`.
-"""
+"""Listing keys and folders, and deleting by prefix."""

@@ -1,4 +1,1 @@
-"""The metrics of a process: `families` declares them, and `types` has counters, gauges and histograms.
-
-It may import `tiers`.
-"""
+"""The metrics of a process: `families` declares them, and `types` has counters, gauges and histograms."""

@@ -1,4 +1,1 @@
-"""Reads: from the cache, or else from the store, which then fills the cache.
-
-It may import `tiers`, `metrics` and `cache`.
-"""
+"""Reads: from the cache, or else from the store, which then fills the cache."""

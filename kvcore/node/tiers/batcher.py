@@ -210,13 +210,6 @@ class Batcher(Generic[Item, Result]):
             raise caller.error
         return caller.results
 
-    async def __call__(self, item: Item) -> Result:
-        """Return the result of one item, or raise its error."""
-        (result,) = await self.many([item])
-        if isinstance(result, KvcoreError):
-            raise result
-        return result
-
     async def aclose(self) -> None:
         """Wait until all items have a result."""
         while self._running:

@@ -266,8 +266,7 @@ class Evaluation:
         self.saved_results: dict[bytes, SavedResult] = {}
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
-        # A deletion by prefix does not find a key that has expired. A renewal that began earlier must not bring it
-        # back.
+        # A deletion by prefix does not find an expired key. A renewal that began earlier must not bring it back.
         for key, fence in snapshot.fences.items():
             if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(clock.now_ms()):
                 self._entries[key] = Entry(entry.version)

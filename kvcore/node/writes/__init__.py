@@ -1,5 +1,4 @@
 """Unconditional writes. `path` gives them versions, and sends them through `queued` or `direct`.
 
 `requests` defines a write and its condition. `backlog` stores accepted writes that a transaction or a deletion needs.
-It may import `tiers`, `metrics`, `cache` and `reads`.
 """

@@ -87,8 +87,7 @@ class QueuedWriter:
         the store is overloaded.
         """
         installed = await self._cache.install_accepted(writes)
-        # A cache that is not trusted may be about to be cleared. After a long pause, a worker may have discarded the
-        # write.
+        # A cache that is not trusted may be cleared soon. After a long pause, a worker may have discarded the write.
         now_s = asyncio.get_running_loop().time()
         cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
         remaining = [

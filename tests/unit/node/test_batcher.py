@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import pytest
 
-from kvcore.errors import BackendError, OverloadedError, UnavailableError
+from kvcore.errors import BackendError, OverloadedError, UnavailableError, unwrap
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated
 
@@ -43,9 +44,15 @@ class Echo:
             await asyncio.sleep(0)
 
 
+async def call(batcher: Batcher[Any, Any], item: object) -> Any:
+    """Return the result of one item, or raise its error."""
+    (result,) = await batcher.many([item])
+    return unwrap(result)
+
+
 async def start_calls(batcher: Batcher[str, str], items: str) -> list[asyncio.Task[str]]:
     """Return a task for each item, when all of them wait."""
-    tasks = [asyncio.create_task(batcher(item)) for item in items]
+    tasks = [asyncio.create_task(call(batcher, item)) for item in items]
     await asyncio.sleep(0)  # the tasks start
     return tasks
 
@@ -70,10 +77,10 @@ async def test_a_deadline_keeps_the_results_that_came_in_time() -> None:
 async def test_items_go_together_in_order_within_the_limits() -> None:
     """Items of one turn of the loop share a call, up to a number of items, and no more calls run than allowed."""
     echo = Echo()
-    assert await asyncio.gather(*map(echo.batcher(), "abc")) == ["A", "B", "C"]
+    assert await asyncio.gather(*map(partial(call, echo.batcher()), "abc")) == ["A", "B", "C"]
     assert echo.calls == ["abc"]
     echo = Echo()
-    assert await asyncio.gather(*map(echo.batcher(batch=2, in_flight=2), "abcdefg")) == [*"ABCDEFG"]
+    assert await asyncio.gather(*map(partial(call, echo.batcher(batch=2, in_flight=2)), "abcdefg")) == [*"ABCDEFG"]
     assert (echo.calls, echo.max_running) == (["ab", "cd", "ef", "g"], 2)
 
 
@@ -85,7 +92,7 @@ async def test_calls_and_waiting_items_are_limited_in_bytes() -> None:
     assert results == list("923441")
     assert isinstance(error, OverloadedError)
     assert echo.calls == ["9", "23", "4", "41"]
-    assert await batcher("1") == "1"
+    assert await call(batcher, "1") == "1"
 
 
 async def test_equal_items_that_wait_together_are_sent_once() -> None:
@@ -98,7 +105,7 @@ async def test_equal_items_that_wait_together_are_sent_once() -> None:
     cancelled.cancel()
     echo.gate.set()
     assert await asyncio.gather(first, *others) == ["A"] * 50
-    await asyncio.gather(*(batcher("b") for _ in range(50)))
+    await asyncio.gather(*(call(batcher, "b") for _ in range(50)))
     assert echo.calls == ["a", "a", "b"]
 
 
@@ -122,11 +129,11 @@ async def test_too_many_waiting_items_are_refused_at_once() -> None:
     batcher = echo.batcher(waiting=2)
     waiting = await start_calls(batcher, "ab")
     with pytest.raises(OverloadedError) as exc_info:
-        await batcher("c")
+        await call(batcher, "c")
     assert exc_info.value.outcome == "not-applied"
     echo.gate.set()
     await asyncio.gather(*waiting)
-    assert await batcher("d") == "D"
+    assert await call(batcher, "d") == "D"
     assert echo.calls == ["ab", "d"]
 
 
@@ -167,7 +174,7 @@ async def test_a_failed_call_fails_for_all_its_callers(error: Exception | None) 
 
     batcher = Batcher(failing_call, name="the test", in_flight=1, batch=10, waiting=10)
     async with asyncio.timeout(60):
-        first, second = await asyncio.gather(batcher("a"), batcher("b"), return_exceptions=True)
+        first, second = await asyncio.gather(call(batcher, "a"), call(batcher, "b"), return_exceptions=True)
     assert type(first) is type(second) is type(error or BackendError(""))
     assert first is not second or isinstance(error, UncopyableError)
 
@@ -185,7 +192,7 @@ async def test_a_call_may_return_the_first_items_only() -> None:
 
     batcher = Batcher(return_first_two, name="the test", in_flight=1, batch=10, waiting=10, coalesce=True)
     async with asyncio.timeout(60):
-        assert await asyncio.gather(*map(batcher, "abcde")) == list("ABCDE")
+        assert await asyncio.gather(*map(partial(call, batcher), "abcde")) == list("ABCDE")
         assert await asyncio.gather(*later) == ["X", "D"]
     assert calls == ["abcde", "cdex", "ex"]
 
@@ -204,7 +211,7 @@ async def test_items_that_make_the_backend_fail_fail_alone(bad: set[int]) -> Non
 
     batcher: Batcher[int, int] = Batcher(isolated(buggy_call), name="the test", in_flight=1, batch=1000, waiting=1000)
     async with asyncio.timeout(60):
-        results = await asyncio.gather(*map(batcher, range(1000)), return_exceptions=True)
+        results = await asyncio.gather(*map(partial(call, batcher), range(1000)), return_exceptions=True)
     assert {n for n, result in enumerate(results) if isinstance(result, BackendError)} == bad
     assert calls <= 40
 

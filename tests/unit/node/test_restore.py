@@ -139,7 +139,7 @@ async def test_an_old_version_is_not_counted_as_lag() -> None:
     """Only ordinary writes count."""
     cluster = FakeCluster()
     metrics = Metrics()
-    async with cluster.run_worker(metrics=metrics, now_ms=loop_ms):
+    async with cluster.run_worker(metrics=metrics):
         restore = cluster.service.restore("old", Entry(OLD, b"value"))
         await asyncio.gather(restore, cluster.service.put("new", b"value"))
         await cluster.wait_until_drained()

@@ -115,7 +115,7 @@ async def test_a_bulk_call_is_a_span_of_all_its_requests() -> None:
 
     async def read(*traceparents: str) -> None:
         REQUEST_CONTEXT.set(RequestContext("", traceparents))
-        await get("key")
+        await get.many(["key"])
 
     await asyncio.gather(read())
     await asyncio.gather(read(SECOND_TRACE))
