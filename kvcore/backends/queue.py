@@ -42,7 +42,7 @@ class Delivery(Protocol):
 class QueueStats(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     """By channel: waiting messages, messages that consumers have received, and consumers. None: not known.
 
-    A queue may count the mutations of one `publish` as one message.
+    `waiting` has both channels. A queue may count the mutations of one `publish` as one message.
 
     `oldest_unacked_ms` is at most the `oldest_write_ms` of the writes that consumers hold. None: they hold none, or the
     queue never knows. 0: a consumer has not told. It keeps the store's horizon from passing the writes of a worker that

@@ -9,8 +9,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import sys
+import threading
 import time
-from collections.abc import Callable, Iterable, Sequence
+import traceback
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Final, Self
 
 import msgspec
@@ -24,6 +28,8 @@ logger = logging.getLogger(__name__)
 
 _TURN_S: Final = 0.005
 """After checking for this long, pause for as long."""
+_SLOW_S: Final = 1.0
+"""The log names a check that takes longer."""
 _LOG_INTERVAL_S: Final = 10.0
 _MAX_REASON_CHARACTERS: Final = 300
 
@@ -59,11 +65,44 @@ class WriteChecks:
 
     def __init__(self, checks: Sequence[tuple[str, Callable[[ProposedWrite], object]]]) -> None:
         self._checks = checks
-        self._logged_at: dict[str, float] = {}
+        self._running: dict[int, tuple[str, float]] = {}  # by thread: the plugin, and when its check began
+        self._logged_at: dict[tuple[str, str], float] = {}
+
+    @contextmanager
+    def log_slow(self) -> Iterator[None]:
+        """Log slow checks inside the context. That takes a thread, because a check that hangs stops the event loop."""
+        stopped = threading.Event()
+        threading.Thread(target=self._watch, args=(stopped,), name="write checks", daemon=True).start()
+        try:
+            yield
+        finally:
+            stopped.set()
+
+    def _watch(self, stopped: threading.Event) -> None:
+        while not stopped.wait(_SLOW_S / 2):
+            for thread, (plugin, started_at) in self._running.copy().items():
+                if (busy_s := time.monotonic() - started_at) > _SLOW_S and self._may_log(plugin, "slow"):
+                    frame = sys._current_frames().get(thread)  # noqa: SLF001 - documented, despite its name
+                    stack = reversed(traceback.extract_stack(frame, limit=5))
+                    where = ", from ".join(f"{call.filename}:{call.lineno} in {call.name}" for call in stack)
+                    logger.warning(
+                        "the plugin %r has not returned from kvcore_check_write for %.0f s: it is at %s",
+                        plugin,
+                        busy_s,
+                        where,
+                    )
+
+    def _may_log(self, plugin: str, problem: str) -> bool:
+        if time.monotonic() < self._logged_at.get((plugin, problem), -math.inf) + _LOG_INTERVAL_S:
+            return False
+        self._logged_at[plugin, problem] = time.monotonic()
+        return True
 
     def find_refusal(self, write: ProposedWrite) -> RefusedError | None:
         """Return the error of the first plugin that refuses a write, or None. Any thread may call this."""
+        thread = threading.get_ident()
         for plugin, check in self._checks:
+            self._running[thread] = plugin, time.monotonic()
             try:
                 if (result := check(write)) is not None:  # `return False` must not let the write pass
                     raise TypeError(f"a check returns None or raises RefusedError, but it returned {type(result)}")
@@ -73,10 +112,11 @@ class WriteChecks:
             except KeyboardInterrupt:
                 raise
             except BaseException:  # a plugin can raise anything, even SystemExit
-                if time.monotonic() >= self._logged_at.get(plugin, -math.inf) + _LOG_INTERVAL_S:
-                    self._logged_at[plugin] = time.monotonic()
+                if self._may_log(plugin, "crash"):
                     logger.exception("the plugin %r crashed in kvcore_check_write, so the write was refused", plugin)
                 return RefusedError(f"the plugin {plugin!r} crashed while it checked this write: see the node's log")
+            finally:
+                del self._running[thread]
         return None
 
     async def find_refusals(self, writes: Iterable[ProposedWrite]) -> list[RefusedError | None]:

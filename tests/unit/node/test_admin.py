@@ -46,7 +46,7 @@ class DeadLetterQueue(FakeQueue):
         self.letters = {str(n): DeadLetter(str(n), mutation, "refused") for n in range(count)}
 
     async def stats(self) -> QueueStats:
-        return await self.faults.call("stats", lambda: QueueStats(waiting={}, consumers={}))
+        return await self.faults.call("stats", lambda: QueueStats(waiting={"writes": 0, "refreshes": 0}, consumers={}))
 
     async def dead_letters(self, limit: int) -> Sequence[DeadLetter]:
         return await self.faults.call("dead-letters", lambda: list(self.letters.values())[:limit])
