@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 
 import pytest
 
 from kvcore.errors import BackendError, OverloadedError, UnavailableError, unwrap
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated
+
+T = TypeVar("T")
 
 
 class Echo:
@@ -44,7 +46,7 @@ class Echo:
             await asyncio.sleep(0)
 
 
-async def call(batcher: Batcher[Any, Any], item: object) -> Any:
+async def call(batcher: Batcher[T, T], item: T) -> T:
     """Return the result of one item, or raise its error."""
     (result,) = await batcher.many([item])
     return unwrap(result)
