@@ -109,13 +109,16 @@ def show_cluster(console: Console) -> None:
     expect(console.page.locator("#cluster-summary")).to_have_text("The cluster is healthy.")
 
 
-def embedded(browser: Browser, folder: Path) -> None:
+def embedded(folder: Path) -> None:
     """Show the keys, the history, the undo, the cluster and the settings of a node on SQLite."""
     tokens = {name: new_token() for name, _ in VERSIONS}
     scopes = ["read", "write", "admin"]
     entries = [{"name": name, "sha256": hash_token(token).hex(), "scopes": scopes} for name, token in tokens.items()]
     settings = {"auth.tokens": json.dumps(entries), "history.prefixes": '["config/"]'}
-    with running_node(settings | {"store.sqlite.path": str(folder / "kvcore.db")}) as node:
+    with (
+        running_node(settings | {"store.sqlite.path": str(folder / "kvcore.db")}) as node,
+        running_chromium() as browser,
+    ):
         for name, value in VERSIONS:
             with Client(node.url, token=tokens[name]) as client:
                 client.delete(KEY) if value is None else client.put(KEY, value)
@@ -155,9 +158,13 @@ def embedded(browser: Browser, folder: Path) -> None:
             save(console, "cluster-embedded")
 
 
-def dead_letters(browser: Browser, folder: Path) -> None:
+def dead_letters(folder: Path) -> None:
     """Show writes that a store has refused."""
-    with poison_node(folder) as node, open_console(browser, node.url, DESKTOP) as console:
+    with (
+        poison_node(folder) as node,
+        running_chromium() as browser,
+        open_console(browser, node.url, DESKTOP) as console,
+    ):
         for number in (1041, 1057, 1102):
             order = {"items": [4711], "total": 1000 - number}
             node.dead_letter(f"orders/2026/{number}", order, "the value violates the constraint total_is_positive")
@@ -167,9 +174,10 @@ def dead_letters(browser: Browser, folder: Path) -> None:
         save(console, "dead-letters")
 
 
-def cluster(browser: Browser, folder: Path) -> None:
+def cluster(folder: Path) -> None:
     """Show the production topology under load, and a failover of Redis."""
-    with Topology(folder=folder) as topology, send_traffic(url := topology.proxy.url):
+    # The browser comes second: its event loop would keep the topology from migrating the database.
+    with Topology(folder=folder) as topology, running_chromium() as browser, send_traffic(url := topology.proxy.url):
         with open_console(browser, url, PHONE) as console:
             console.page.wait_for_timeout(12_000)  # the figures cover ten seconds
             show_cluster(console)
@@ -195,10 +203,9 @@ def main() -> None:
     parser.add_argument("group", nargs="?", choices=groups)
     chosen = parser.parse_args().group
     expect.set_options(timeout=TIMEOUT_MS)
-    with running_chromium() as browser:
-        for name in [chosen] if chosen else groups:
-            with tempfile.TemporaryDirectory(prefix="kvcore-pictures-") as folder:
-                groups[name](browser, Path(folder))
+    for name in [chosen] if chosen else groups:
+        with tempfile.TemporaryDirectory(prefix="kvcore-pictures-") as folder:
+            groups[name](Path(folder))
 
 
 if __name__ == "__main__":
