@@ -202,13 +202,18 @@ def near_cache(context: BenchContext, stack: ExitStack, runs: range) -> Iterator
             yield from compare(node, runs, partial(measure, direct.get), {_NEAR: partial(measure, client.get)})
         context.versions.add(f"Django {django.__version__}")
         near = _open_django_cache("kvcore.contrib.django.KvcoreCache", node.url, {"cache_prefixes": [""]})
+        stack.callback(near._client.close)  # Django never closes it, and it would retry its feed during later parts
         rival = _open_django_cache("django.core.cache.backends.redis.RedisCache", redis_url, {})
-        yield from compare(node, runs, partial(measure, rival), {_DJANGO: partial(measure, near)})
+        yield from compare(node, runs, partial(measure, _get_from(rival)), {_DJANGO: partial(measure, _get_from(near))})
 
 
-def _open_django_cache(backend: str, location: str, options: dict[str, Any]) -> Callable[[str], object]:
-    """Fill a cache, and return its `get`. Each call passes the same kind of proxy as `django.core.cache.cache`."""
+def _open_django_cache(backend: str, location: str, options: dict[str, Any]) -> Any:
+    """Fill a cache, and return the same kind of proxy for it as `django.core.cache.cache`."""
     caches = CacheHandler({"default": {"BACKEND": backend, "LOCATION": location, "OPTIONS": options}})
     cache: Any = ConnectionProxy(caches, "default")
     cache.set_many(dict.fromkeys(KEYS, json.loads(make_value())))
+    return cache
+
+
+def _get_from(cache: Any) -> Callable[[str], object]:
     return lambda key: cache.get(key)  # a bound method would skip the proxy
