@@ -87,21 +87,6 @@ def _missed_goals(results: Results) -> str:
     return f"kvcore misses {len(missed)} of its {len(goals)} goals:\n\n{format_table(rows)}"
 
 
-def _gains(results: Results) -> str:
-    systems, bulk = results["systems"], results["bulk"]
-    near = PARTS["near-cache"].goals[0].case
-    rows = [["operations/s", "embedded", "production"]]
-    for title, result, case, name, x in (
-        ("writes on one connection", results["connections"], "PUT", "per_s", 1),
-        (f"writes on {CONNECTIONS} connections", systems, "PUT", "per_s", 0),
-        ("writes in batches", bulk, "/batch", "keys_per_s", 0),
-        ("reads on one connection", results["connections"], "GET", "per_s", 1),
-        ("reads of one thread from the near cache", results["near-cache"], near, "per_s", 0),
-    ):
-        rows.append([title, *(_figure(result, case, name, kind.name, x) for kind in (Embedded, Production))])
-    return format_table(rows)
-
-
 def _capacity(results: Results) -> str:
     systems = results["systems"]
     mixed = f"{100 * READ_SHARES['B']:.0f} % reads and the rest writes, with values of {RECORD_BYTES:,} bytes"
@@ -135,7 +120,6 @@ _SUMMARIES: Final = {
     "throughput": _throughput,
     "requirements": _requirements,
     "missed-goals": _missed_goals,
-    "gains": _gains,
     "capacity": _capacity,
     "queue-benefit": _queue_benefit,
 }
