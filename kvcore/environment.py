@@ -38,12 +38,13 @@ CLIENT_KEY_VARIABLE: Final = "KVCORE_CLIENT_KEY_FILE"
 _COMPOSE_VARIABLES: Final = (
     "ADDRESS",
     "DATABASE",
+    "MAX_MEMORY",
     "NETWORK",
     "NGINX_OPTIONS",
     "TLS_NAME",
     "TLS_PORT",
     "TRANSPORT",
-    "VERSION",
+    "WORKERS",
 )
 """The variables of deploy/compose. KVCORE_PORT stays an error, since it is a likely mistake for `http.port`."""
 NOT_SETTINGS: Final = (

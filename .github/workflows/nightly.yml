@@ -47,8 +47,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - name: Test the containers, but not their imitation in namespaces, which needs root
-        run: ./test.sh -e compose -- --deselect tests/deploy/containers/test_without_engine.py::test_the_stack_survives_failures_and_restarts
+      - run: ./test.sh -e compose
 
   cockroachdb:
     runs-on: ubuntu-24.04

@@ -5,7 +5,9 @@ ARG PYTHON_IMAGE=python:3.13-slim-trixie
 FROM ${PYTHON_IMAGE} AS build
 ENV PIP_CONSTRAINT=/source/constraints.txt PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 WORKDIR /source
-COPY . .
+COPY constraints.txt LICENSE pyproject.toml README.md ./
+COPY kvcore kvcore
+COPY plugins plugins
 # The environment has no pip, so nothing can be added to it. Bytecode is compiled now because the file system is read-only later.
 # constraints.txt pins all versions.
 # hadolint ignore=DL3013
@@ -13,7 +15,12 @@ RUN python -m venv --without-pip /opt/kvcore \
     && pip --python /opt/kvcore/bin/python install --compile --only-binary=:all: \
         ".[deploy,embedded,encryption,jsonschema,jwt,otel,production]"
 
-FROM ${PYTHON_IMAGE}
+# COPY keeps the modes of the clone. With umask 077, only root could read these files.
+FROM ${PYTHON_IMAGE} AS files
+COPY deploy /deploy
+RUN chmod -R a+rX,go-w /deploy
+
+FROM ${PYTHON_IMAGE} AS image
 ARG VERSION=0.1.0
 ARG REVISION=unknown
 LABEL org.opencontainers.image.title="kvcore" \
@@ -25,8 +32,8 @@ LABEL org.opencontainers.image.title="kvcore" \
 # Kubernetes needs the number of a user to check that it is not root.
 RUN groupadd --gid 10001 kvcore \
     && useradd --uid 10001 --gid 10001 --no-log-init --home-dir /var/lib/kvcore --create-home --shell /usr/sbin/nologin kvcore
-COPY deploy/compose/image/kvcore.toml /etc/kvcore/kvcore.toml
-COPY deploy/compose/image/is_ready.py /opt/kvcore/is_ready.py
+COPY --from=files /deploy/compose/image/kvcore.toml /etc/kvcore/kvcore.toml
+COPY --from=files /deploy/compose/image/is_ready.py /opt/kvcore/is_ready.py
 COPY --from=build /opt/kvcore /opt/kvcore
 
 ENV PATH=/opt/kvcore/bin:${PATH} \
@@ -39,3 +46,12 @@ EXPOSE 8000 8001
 HEALTHCHECK --interval=10s --timeout=10s --start-period=300s --retries=3 CMD ["python", "-I", "/opt/kvcore/is_ready.py"]
 ENTRYPOINT ["kvctl"]
 CMD ["serve"]
+
+# The image of the Compose stack also has its settings and jobs, so a change to them makes a new image.
+FROM image AS stack
+COPY --from=files /deploy /opt/stack/deploy
+COPY --from=files /deploy/compose/kvcore.toml /etc/kvcore/kvcore.toml
+ENV PYTHONPATH=/opt/stack
+
+# The default target.
+FROM image

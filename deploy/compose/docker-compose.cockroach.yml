@@ -27,19 +27,22 @@ x-cockroach: &cockroach
     - cockroach-3:${KVCORE_NETWORK}.53
   mem_limit: 1536m
   stop_grace_period: 60s
-  entrypoint: [sh, /scripts/cockroach.sh]
+  entrypoint: [sh, -c, 'until [ -e /config/ready ]; do sleep 1; done; exec sh /config/scripts/cockroach.sh "$$@"', wait]
   command: [node]
   healthcheck:
     test: [CMD, curl, --silent, --fail, --insecure, --output, /dev/null, "https://127.0.0.1:8080/health?ready=1"]
     interval: 10s
     start_period: 300s
-  depends_on:
-    cockroach-certificates: {condition: service_completed_successfully}
 
 services:
   api-1: *store
   api-2: *store
   api-3: *store
+  api-4: *store
+  api-5: *store
+  api-6: *store
+  api-7: *store
+  api-8: *store
   worker: *store
 
   migrate:
@@ -50,7 +53,7 @@ services:
   cockroach-certificates:
     <<: *cockroach
     command: [certificates]
-    volumes: ["./scripts:/scripts:ro", "cockroach-root:/certs", "cockroach-nodes:/nodes", "kvcore-secrets:/kvcore"]
+    volumes: ["config:/config:ro", "cockroach-root:/certs", "cockroach-nodes:/nodes", "kvcore-secrets:/kvcore"]
     restart: "no"
     healthcheck: {disable: true}
     depends_on:
@@ -65,10 +68,11 @@ services:
       COCKROACH_CERTS_DIR: /certs
       COCKROACH_CONNECT_TIMEOUT: "300" # after a restart, a node accepts SQL only when it has found the others
       LICENSE_KEY: ${COCKROACH_LICENSE}
-    volumes: ["./scripts:/scripts:ro", "cockroach-root:/certs:ro", "database-secrets:/run/secrets:ro"]
+    volumes: ["config:/config:ro", "cockroach-root:/certs:ro", "database-secrets:/run/secrets:ro"]
     restart: "no"
     healthcheck: {disable: true}
     depends_on:
+      cockroach-certificates: {condition: service_completed_successfully}
       cockroach-1: {condition: service_started}
       cockroach-2: {condition: service_started}
       cockroach-3: {condition: service_started}
@@ -79,21 +83,21 @@ services:
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.51"}
     ports: ["127.0.0.1:${COCKROACH_CONSOLE_PORT}:8080"]
-    volumes: ["./scripts:/scripts:ro", "cockroach-nodes:/certs:ro", "cockroach-1:/cockroach/cockroach-data"]
+    volumes: ["config:/config:ro", "cockroach-nodes:/certs:ro", "cockroach-1:/cockroach/cockroach-data"]
 
   cockroach-2:
     <<: *cockroach
     hostname: cockroach-2
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.52"}
-    volumes: ["./scripts:/scripts:ro", "cockroach-nodes:/certs:ro", "cockroach-2:/cockroach/cockroach-data"]
+    volumes: ["config:/config:ro", "cockroach-nodes:/certs:ro", "cockroach-2:/cockroach/cockroach-data"]
 
   cockroach-3:
     <<: *cockroach
     hostname: cockroach-3
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.53"}
-    volumes: ["./scripts:/scripts:ro", "cockroach-nodes:/certs:ro", "cockroach-3:/cockroach/cockroach-data"]
+    volumes: ["config:/config:ro", "cockroach-nodes:/certs:ro", "cockroach-3:/cockroach/cockroach-data"]
 
 volumes:
   cockroach-root:

@@ -1,9 +1,4 @@
-# KVCORE_TRANSPORT=plain: NGINX without TLS.
+# KVCORE_TRANSPORT=plain: HTTP with tokens.
 services:
-  setup:
-    environment:
-      NGINX_LISTEN: --listen 8080
-
-  smoke-test:
-    environment:
-      KVCORE_URL: http://nginx:8080
+  nginx:
+    ports: ["${KVCORE_ADDRESS}:${KVCORE_PORT:-8080}:8080"]

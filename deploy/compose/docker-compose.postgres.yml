@@ -10,6 +10,11 @@ services:
   api-1: *store
   api-2: *store
   api-3: *store
+  api-4: *store
+  api-5: *store
+  api-6: *store
+  api-7: *store
+  api-8: *store
   worker: *store
 
   migrate:
@@ -36,7 +41,9 @@ services:
       POSTGRES_USER: kvcore
       POSTGRES_PASSWORD_FILE: /run/secrets/database_password
       POSTGRES_INITDB_ARGS: --encoding=UTF8 --data-checksums
-    volumes: ["postgresql:/var/lib/postgresql", "database-secrets:/run/secrets:ro"]
+    entrypoint: [sh, -c, 'until [ -e /config/ready ]; do sleep 1; done; exec docker-entrypoint.sh "$$@"', wait]
+    command: [postgres, -c, max_connections=200] # 8 for each node and worker
+    volumes: ["config:/config:ro", "database-secrets:/run/secrets:ro", "postgresql:/var/lib/postgresql"]
     shm_size: 128m
     mem_limit: 1g
     stop_grace_period: 60s
@@ -44,8 +51,6 @@ services:
       test: [CMD, pg_isready, --quiet, --host=127.0.0.1, --username=kvcore]
       interval: 5s
       start_period: 300s
-    depends_on:
-      setup: {condition: service_completed_successfully}
 
 volumes:
   postgresql:

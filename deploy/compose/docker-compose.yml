@@ -1,5 +1,7 @@
-# kvcore on one machine: docs/deploy/compose.md. The other compose files add a database, and plain HTTP or TLS.
-# Keep them valid for docker-compose 1.29. The defaults of the variables are in .env.
+# kvcore on one machine: docs/deploy/compose.md. The other compose files add a database and a transport. .env has the defaults.
+#
+# No container mounts a file of the clone, where it would depend on the umask and keep the old content after `git pull`. The
+# image contains these files, and the job `setup` copies them into the volume `config`.
 
 x-service: &service
   restart: unless-stopped
@@ -19,6 +21,11 @@ x-service: &service
     - api-1:${KVCORE_NETWORK}.11
     - api-2:${KVCORE_NETWORK}.12
     - api-3:${KVCORE_NETWORK}.13
+    - api-4:${KVCORE_NETWORK}.14
+    - api-5:${KVCORE_NETWORK}.15
+    - api-6:${KVCORE_NETWORK}.16
+    - api-7:${KVCORE_NETWORK}.17
+    - api-8:${KVCORE_NETWORK}.18
     - redis-1:${KVCORE_NETWORK}.21
     - redis-2:${KVCORE_NETWORK}.22
     - redis-3:${KVCORE_NETWORK}.23
@@ -32,19 +39,20 @@ x-service: &service
     - cockroach-2:${KVCORE_NETWORK}.52
     - cockroach-3:${KVCORE_NETWORK}.53
     - postgresql:${KVCORE_NETWORK}.61
-  depends_on:
-    setup: {condition: service_completed_successfully}
+
+# A server waits for its files. With depends_on, Compose 2.26 would restart all servers whenever `setup` gets a new image.
+x-server: &server
+  <<: *service
+  entrypoint: [sh, -c, 'until [ -e /config/ready ]; do sleep 1; done; exec "$$@"', wait]
 
 x-kvcore: &kvcore
   <<: *service
-  image: kvcore:${KVCORE_VERSION}
-  pull_policy: never # the service setup builds it
-  environment:
+  image: kvcore-stack:${COMPOSE_PROJECT_NAME}
+  pull_policy: never # the service migrate builds it
+  environment: &settings
     KVCORE_CACHE__REDIS__MAX_KEYS: ${CACHE_MAX_KEYS}
     KVCORE_HTTP__TRUSTED_PROXIES: '["${KVCORE_NETWORK}.10"]'
-  volumes:
-    - ./kvcore.toml:/etc/kvcore/kvcore.toml:ro
-    - kvcore-secrets:/run/secrets:ro
+  volumes: ["kvcore-secrets:/run/secrets:ro"]
   cpus: 1.0
   mem_limit: ${KVCORE_MAX_MEMORY}
   stop_grace_period: 30s # longer than http.drain_s and http.shutdown_s together
@@ -64,15 +72,15 @@ x-job: &job
 
 # No mem_limit: it would have to follow CACHE_MAX_MEMORY.
 x-redis: &redis
-  <<: *service
+  <<: *server
   image: redis:8.10.2-trixie
   user: redis
   environment:
     CACHE_MAX_MEMORY: ${CACHE_MAX_MEMORY}
-  volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro"]
-  entrypoint: [sh, /scripts/redis.sh, server]
+  volumes: ["config:/config:ro", "redis-secrets:/run/secrets:ro"]
+  command: [sh, /config/scripts/redis.sh, server]
   healthcheck:
-    test: [CMD, sh, /scripts/redis.sh, check_server]
+    test: [CMD, sh, /config/scripts/redis.sh, check_server]
     interval: 10s
     start_period: 300s
 
@@ -80,15 +88,15 @@ x-sentinel: &sentinel
   <<: *redis
   environment: {}
   mem_limit: 64m
-  entrypoint: [sh, /scripts/redis.sh, sentinel]
+  command: [sh, /config/scripts/redis.sh, sentinel]
   healthcheck:
-    test: [CMD, sh, /scripts/redis.sh, check_sentinel]
+    test: [CMD, sh, /config/scripts/redis.sh, check_sentinel]
     interval: 10s
     start_period: 300s
 
 # The nodes must not depend on each other: after a stop of the whole cluster, none becomes healthy alone.
 x-rabbitmq: &rabbitmq
-  <<: *service
+  <<: *server
   image: rabbitmq:4.3.8-management
   user: rabbitmq
   environment:
@@ -101,7 +109,7 @@ x-rabbitmq: &rabbitmq
     RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS: +S 2:2 -kernel net_ticktime 10
   mem_limit: 640m
   stop_grace_period: 60s
-  entrypoint: [sh, /scripts/rabbitmq.sh]
+  command: [sh, /config/scripts/rabbitmq.sh]
   # The port opens when the node has joined. rabbitmq-diagnostics would take a second of CPU time for each check.
   healthcheck:
     test: [CMD, bash, -c, "</dev/tcp/127.0.0.1/5672"]
@@ -109,31 +117,36 @@ x-rabbitmq: &rabbitmq
     start_period: 300s
 
 services:
-  # Creates the secrets and the configuration of NGINX, then ends.
+  # Checks the settings, creates the secrets and the files of the servers, then ends.
   setup:
     <<: *job
-    build:
-      context: ../..
-      dockerfile: deploy/compose/Dockerfile
-      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}", VERSION: "${KVCORE_VERSION}"}
     user: root # the owner of new volumes
     working_dir: /secrets/admin
+    # production.sh reads these too, so that only Compose has to parse .env.
     environment:
-      GATEWAY: ${KVCORE_NETWORK}.1
+      <<: *settings
+      CACHE_MAX_MEMORY: ${CACHE_MAX_MEMORY}
+      HAS_LICENSE: ${COCKROACH_LICENSE:+true}
+      NETWORK: ${KVCORE_NETWORK}
       NGINX_OPTIONS: ${KVCORE_NGINX_OPTIONS}
+      PROFILES: ${COMPOSE_PROFILES}
+      CHOSEN_DATABASE: ${KVCORE_DATABASE}
+      CHOSEN_TRANSPORT: ${KVCORE_TRANSPORT}
+      CHOSEN_WORKERS: ${KVCORE_WORKERS}
+      TRANSPORT: ${KVCORE_TRANSPORT:-plain}
     volumes:
-      - ./scripts:/scripts:ro
-      - ./kvcore.toml:/etc/kvcore/kvcore.toml:ro
-      - ../nginx:/source/deploy/nginx:ro
+      - config:/config
       - nginx:/nginx
       - admin-secrets:/secrets/admin
       - kvcore-secrets:/secrets/kvcore
+      - kvcore-secrets:/run/secrets:ro
       - redis-secrets:/secrets/redis
       - rabbitmq-secrets:/secrets/rabbitmq
       - database-secrets:/secrets/database
+      - prometheus-secrets:/secrets/prometheus
       - grafana-secrets:/secrets/grafana
     entrypoint: [env]
-    command: [sh, /scripts/setup.sh]
+    command: [python, -m, deploy.compose.prepare]
 
   nginx:
     <<: *service
@@ -141,15 +154,12 @@ services:
     user: nginx
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.10"}
-    ports: ["${KVCORE_ADDRESS}:${KVCORE_PORT}:8080"]
     tmpfs: ["/tmp:mode=1777,size=768m"] # for request bodies
-    volumes:
-      - ./nginx/nginx.conf:/etc/nginx/nginx.conf:ro
-      - nginx:/etc/kvcore:ro
+    volumes: ["config:/config:ro", "nginx:/etc/kvcore:ro"]
     mem_limit: 1g
-    entrypoint: [nginx, -g, "daemon off;"]
+    entrypoint: [sh, /config/scripts/nginx.sh, server]
     healthcheck:
-      test: [CMD, curl, --silent, --fail, --output, /dev/null, "http://127.0.0.1:8080/health/ready"]
+      test: [CMD, sh, /config/scripts/nginx.sh, reload_and_check]
       interval: 5s
       start_period: 300s
     depends_on:
@@ -159,36 +169,83 @@ services:
 
   api-1:
     <<: *kvcore
+    hostname: api-1
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.11"}
 
   api-2:
     <<: *kvcore
+    hostname: api-2
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.12"}
 
   api-3:
     <<: *kvcore
+    hostname: api-3
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.13"}
+
+  api-4:
+    <<: *kvcore
+    profiles: [api-4]
+    hostname: api-4
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.14"}
+
+  api-5:
+    <<: *kvcore
+    profiles: [api-5]
+    hostname: api-5
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.15"}
+
+  api-6:
+    <<: *kvcore
+    profiles: [api-6]
+    hostname: api-6
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.16"}
+
+  api-7:
+    <<: *kvcore
+    profiles: [api-7]
+    hostname: api-7
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.17"}
+
+  api-8:
+    <<: *kvcore
+    profiles: [api-8]
+    hostname: api-8
+    networks:
+      default: {ipv4_address: "${KVCORE_NETWORK}.18"}
 
   worker:
     <<: *kvcore
     command: [worker]
-    scale: 2
+    scale: ${KVCORE_WORKERS:-2}
 
   # Creates or updates the database schema, then ends.
   migrate:
     <<: *job
+    build:
+      context: ../..
+      dockerfile: deploy/compose/Dockerfile
+      target: stack
+      args: {PYTHON_IMAGE: "${PYTHON_IMAGE}"}
+    pull_policy: build # otherwise `docker compose up` would keep the old code
     command: [store, migrate]
+    depends_on:
+      setup: {condition: service_completed_successfully}
 
   # docker compose run --rm smoke-test
   smoke-test:
     <<: *job
     profiles: [smoke-test]
-    environment: {}
-    volumes: ["./scripts:/scripts:ro", "admin-secrets:/secrets/admin:ro"]
-    entrypoint: [sh, /scripts/smoke-test.sh]
+    environment:
+      TRANSPORT: ${KVCORE_TRANSPORT:-plain}
+    volumes: ["admin-secrets:/secrets/admin:ro", "nginx:/nginx:ro"]
+    entrypoint: [python, -m, deploy.compose.smoke]
 
   redis-1:
     <<: *redis
@@ -213,21 +270,21 @@ services:
     hostname: sentinel-1
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.31"}
-    volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro", "sentinel-1:/data"]
+    volumes: ["config:/config:ro", "redis-secrets:/run/secrets:ro", "sentinel-1:/data"]
 
   sentinel-2:
     <<: *sentinel
     hostname: sentinel-2
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.32"}
-    volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro", "sentinel-2:/data"]
+    volumes: ["config:/config:ro", "redis-secrets:/run/secrets:ro", "sentinel-2:/data"]
 
   sentinel-3:
     <<: *sentinel
     hostname: sentinel-3
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.33"}
-    volumes: ["./scripts:/scripts:ro", "redis-secrets:/run/secrets:ro", "sentinel-3:/data"]
+    volumes: ["config:/config:ro", "redis-secrets:/run/secrets:ro", "sentinel-3:/data"]
 
   rabbitmq-1:
     <<: *rabbitmq
@@ -235,44 +292,29 @@ services:
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.41"}
     ports: ["127.0.0.1:${RABBITMQ_CONSOLE_PORT}:15672"]
-    volumes:
-      - ./scripts:/scripts:ro
-      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
-      - rabbitmq-secrets:/run/secrets:ro
-      - rabbitmq-1:/var/lib/rabbitmq
+    volumes: ["config:/config:ro", "rabbitmq-secrets:/run/secrets:ro", "rabbitmq-1:/var/lib/rabbitmq"]
 
   rabbitmq-2:
     <<: *rabbitmq
     hostname: rabbitmq-2
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.42"}
-    volumes:
-      - ./scripts:/scripts:ro
-      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
-      - rabbitmq-secrets:/run/secrets:ro
-      - rabbitmq-2:/var/lib/rabbitmq
+    volumes: ["config:/config:ro", "rabbitmq-secrets:/run/secrets:ro", "rabbitmq-2:/var/lib/rabbitmq"]
 
   rabbitmq-3:
     <<: *rabbitmq
     hostname: rabbitmq-3
     networks:
       default: {ipv4_address: "${KVCORE_NETWORK}.43"}
-    volumes:
-      - ./scripts:/scripts:ro
-      - ./rabbitmq.conf:/etc/kvcore/rabbitmq.conf:ro
-      - rabbitmq-secrets:/run/secrets:ro
-      - rabbitmq-3:/var/lib/rabbitmq
+    volumes: ["config:/config:ro", "rabbitmq-secrets:/run/secrets:ro", "rabbitmq-3:/var/lib/rabbitmq"]
 
   prometheus:
-    <<: *service
+    <<: *server
     profiles: [monitoring]
     image: prom/prometheus:v3.13.3
     ports: ["127.0.0.1:${PROMETHEUS_PORT}:9090"]
-    command: [--config.file=/etc/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus]
-    volumes:
-      - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
-      - ../monitoring/alerts.yml:/etc/prometheus/alerts.yml:ro
-      - prometheus:/prometheus
+    command: [prometheus, --config.file=/config/prometheus/prometheus.yml, --storage.tsdb.path=/prometheus]
+    volumes: ["config:/config:ro", "prometheus-secrets:/run/secrets:ro", "prometheus:/prometheus"]
     mem_limit: 512m
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:9090/-/ready"]
@@ -280,20 +322,17 @@ services:
       start_period: 300s
 
   grafana:
-    <<: *service
+    <<: *server
     profiles: [monitoring]
     image: grafana/grafana:13.3.2
     ports: ["127.0.0.1:${GRAFANA_PORT}:3000"]
+    command: [/run.sh] # the entrypoint of the image
     environment:
+      GF_PATHS_PROVISIONING: /config/grafana
       GF_SECURITY_ADMIN_PASSWORD__FILE: /run/secrets/grafana_password
       GF_ANALYTICS_REPORTING_ENABLED: "false"
       GF_ANALYTICS_CHECK_FOR_UPDATES: "false"
-    volumes:
-      - ./grafana/datasource.yml:/etc/grafana/provisioning/datasources/kvcore.yml:ro
-      - ./grafana/dashboards.yml:/etc/grafana/provisioning/dashboards/kvcore.yml:ro
-      - ../monitoring/dashboards:/etc/kvcore-dashboards:ro
-      - grafana:/var/lib/grafana
-      - grafana-secrets:/run/secrets:ro
+    volumes: ["config:/config:ro", "grafana-secrets:/run/secrets:ro", "grafana:/var/lib/grafana"]
     mem_limit: 512m
     healthcheck:
       test: [CMD, wget, -q, -O, /dev/null, "http://127.0.0.1:3000/api/health"]
@@ -315,7 +354,9 @@ volumes:
   redis-secrets:
   rabbitmq-secrets:
   database-secrets:
+  prometheus-secrets:
   grafana-secrets:
+  config:
   nginx:
   sentinel-1:
   sentinel-2:

@@ -1,164 +1,198 @@
 #!/bin/sh
 # `./start.sh production` runs this script. docs/deploy/compose.md describes it.
-set -eu
+# shellcheck disable=SC2046,SC2086 # lists of services and containers are split into words
+set -euf
 
-say() {
-    echo "start.sh: $*" >&2
+usage='Usage: ./start.sh production [OPTION...]        start the stack in Docker, or update it while it runs
+       ./start.sh production backup FOLDER      save the database and the tokens in a new folder
+       ./start.sh production restore FOLDER     replace them with a backup; --yes does not ask
+       ./start.sh production down [--volumes]   stop the stack; --volumes deletes its data
+
+These options are saved in .env, and apply to later starts too:
+  --postgres     use PostgreSQL instead of CockroachDB
+  --open         serve http://localhost without tokens, for this machine only
+  --tls NAME     serve https://NAME, with the certificate in deploy/compose/secrets
+  --plain        serve HTTP with tokens (default)
+  --nodes N      run 3 to 8 nodes (default: 3)
+  --workers N    run N workers (default: 2)
+
+These apply once:
+  --servers      also restart the servers whose settings have changed, one at a time
+  --take-over    use a stack that was started from another folder'
+
+caller=$PWD
+cd -P -- "$(dirname -- "$0")/../.."
+. deploy/compose/production/stack.sh
+. deploy/compose/production/checks.sh
+. deploy/compose/production/update.sh
+. deploy/compose/production/backup.sh
+
+# ---- Arguments ----
+
+action=up folder='' nodes='' restart_servers='' take_over='' confirmed='' volumes=''
+
+# Usage: check_number OPTION VALUE MIN MAX
+check_number() {
+    case $2 in '' | *[!0-9]* | 0* | ???*) ;; *) [ "$2" -lt "$3" ] || [ "$2" -gt "$4" ] || return 0 ;; esac
+    fail "$1 needs a number from $3 to $4"
 }
 
-fail() {
-    say "$*"
-    exit 1
-}
-
-cd -- "$(dirname -- "$0")"
-
-# The same order as for `docker compose` in the root: the environment, then the user's .env, then the defaults.
-environment=$(export -p)
-set -a
-for file in ./.env ../../.env; do
-    # shellcheck disable=SC1090 # only variables
-    [ ! -e "$file" ] || . "$file"
-done
-set +a
-eval "$environment"
-: "${KVCORE_DATABASE:=cockroach}" "${KVCORE_TRANSPORT:=plain}"
-
-no_docker() {
-    fail "$1
-
-Without Docker, the same servers can run as processes (docs/deploy/local.md). On Debian:
-    apt install redis-server rabbitmq-server postgresql nginx-light python3-venv
-    python3 -m venv .venv
-    .venv/bin/pip install -e '.[production,deploy]'
-    .venv/bin/python -m deploy.local up"
-}
-
-find_docker() {
-    command -v docker >/dev/null || no_docker "install Docker: https://docs.docker.com/engine/install/"
-    docker version >/dev/null 2>&1 || no_docker "Docker is not running, or you may not use it: $(docker version 2>&1 >/dev/null | tail -n 1)"
-    if docker compose version >/dev/null 2>&1; then
-        compose='docker compose'
-    elif docker-compose version >/dev/null 2>&1; then
-        compose=docker-compose
-    else
-        no_docker "install Docker Compose (Debian: apt install docker-compose)"
-    fi
-    export COMPOSE_FILE="${COMPOSE_FILE:-docker-compose.yml:docker-compose.$KVCORE_DATABASE.yml:docker-compose.$KVCORE_TRANSPORT.yml}"
-}
-
-refuse_previous_layout() {
-    [ ! -e secrets/database_password ] || fail "$PWD/secrets/database_password belongs to an earlier installation, whose data this stack would not see.
-Export its keys with the version that made it, move the folder secrets away, and import them with --keep-versions"
-}
-
-# Save the choice. Otherwise the next start without the option would switch to an empty CockroachDB.
-choose_postgres() {
-    KVCORE_DATABASE=postgres
-    find_docker
-    grep -qsx KVCORE_DATABASE=postgres ../../.env || printf '\nKVCORE_DATABASE=postgres\n' >>../../.env
-    say "KVCORE_DATABASE=postgres is saved in .env"
-}
-
-warn_about_licence() {
-    [ "$KVCORE_DATABASE" != cockroach ] || [ -n "$COCKROACH_LICENSE" ] ||
-        say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
-the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs), or use ./start.sh production --postgres"
-}
-
-# Print the name and status of each container that is not healthy. Successful jobs do not count.
-not_ready() {
-    docker ps --all --filter "label=com.docker.compose.project=$COMPOSE_PROJECT_NAME" \
-        --filter label=com.docker.compose.oneoff=False --format '{{.Names}}	{{.Status}}' |
-        grep -v -e '(healthy)' -e '	Exited (0) '
-}
-
-# Show the logs of containers that are not ready, and exit.
-fail_with_logs() {
-    not_ready | grep -v '	Created' | while IFS='	' read -r name status; do
-        say "$name: $status. Last lines of its log:"
-        docker logs --tail 20 "$name" 2>&1 | sed 's/^/    /' >&2
-    done
-    fail "$1. Containers keep running; ./start.sh production down stops them"
-}
-
-wait_until_ready() {
-    waited_s=0
-    while waiting=$(not_ready); do
-        case $waiting in
-        *unhealthy* | *'Exited ('[1-9]* | *Restarting*) fail_with_logs "a container failed" ;;
+while [ $# -gt 0 ]; do
+    case $action:$1 in
+    *:-h | *:--help) echo "$usage" && exit ;;
+    up:up | up:down) action=$1 ;;
+    up:backup | up:restore)
+        case ${2:--} in
+        -*) fail "$1 needs a folder, such as: ./start.sh production $1 ~/kvcore-backup" ;;
+        /*) folder=${2%/} ;;
+        *) folder=$caller/${2%/} ;;
         esac
-        [ "$waited_s" -lt 600 ] || fail_with_logs "not all containers are ready after 10 minutes"
-        sleep 2 # between two checks of all containers
-        waited_s=$((waited_s + 2))
+        action=$1
+        shift
+        ;;
+    up:--postgres) export KVCORE_DATABASE=postgres ;;
+    up:--open | up:--plain) export KVCORE_TRANSPORT="${1#--}" ;;
+    up:--tls)
+        case ${2:--} in -*) fail "--tls needs the name in the certificate, such as --tls kv.example.com" ;; esac
+        export KVCORE_TRANSPORT=tls KVCORE_TLS_NAME="$2"
+        shift
+        ;;
+    up:--nodes) check_number "$1" "${2-}" 3 8 && nodes=$2 && shift ;;
+    up:--workers) check_number "$1" "${2-}" 1 16 && export KVCORE_WORKERS="$2" && shift ;;
+    up:--servers) restart_servers=true ;;
+    *:--take-over) take_over=true ;;
+    restore:--yes) confirmed=true ;;
+    down:--volumes) volumes=--volumes ;;
+    *) fail "unexpected argument: $1
+
+$usage" ;;
+    esac
+    shift
+done
+
+# ---- Settings ----
+
+# Each node after the third is a profile of Compose.
+choose_nodes() {
+    profiles=$(setting PROFILES | tr , '\n' | grep -v -e '^api-' -e '^$' || true)
+    COMPOSE_PROFILES=$(echo $profiles $(awk -v last="$1" 'BEGIN { for (n = 4; n <= last; n++) print "api-" n }') | tr ' ' ,)
+    export COMPOSE_PROFILES
+    read_config
+}
+
+# Save the options, and the variables from the environment. Otherwise the next start would undo them, and turn off TLS, for example.
+save_settings() {
+    export COMPOSE_PROJECT_NAME="$project" # the folder may get another name
+    for name in COMPOSE_PROJECT_NAME $(sed -n 's/^\([A-Z_]*\)=.*/\1/p' deploy/compose/.env); do
+        value=$(printenv "$name") || continue
+        case $value in
+        *"'"*) fail "$name must not contain the character '" ;;
+        *[!A-Za-z0-9_.,:/-]*) value="'$value'" ;;
+        esac
+        ! grep -qsxF "$name=$value" .env || continue
+        others=$(grep -sv "^\(export \)\{0,1\}$name *=" .env || true)
+        [ "$name" != COCKROACH_LICENSE ] || { touch .env && chmod 600 .env; }
+        { [ -z "$others" ] || printf '%s\n' "$others"; printf '%s\n' "$name=$value"; } >.env
+        say "saved $name in .env"
     done
 }
+
+# ---- Output ----
 
 print_addresses() {
-    token=$($compose run --rm -T setup cat api_token)
-    url=http://127.0.0.1:$KVCORE_PORT
-    [ "$KVCORE_TRANSPORT" != tls ] || url=https://$KVCORE_TLS_NAME:$KVCORE_TLS_PORT
+    address=$(ports | awk '$1 == "nginx" { print $2; exit }')
+    [ "$address" != 0.0.0.0 ] || address=127.0.0.1
+    url=http://$address:$(published_port nginx 8080)
+    token=$(in_setup cat api_token </dev/null)
+    curl="curl -H 'Authorization: Bearer $token'"
+    case $(setting TRANSPORT) in
+    open)
+        url=http://localhost:$(published_port nginx 8080)
+        url=${url%:80} curl=curl token='none. Only this machine can connect. To require tokens: ./start.sh production --plain'
+        ;;
+    tls) # these two options make the command work before the name is in DNS, and with any authority
+        authority=$(setting TLS_NAME):$(published_port nginx 8443)
+        url=https://${authority%:443}
+        curl="$curl --cacert '$PWD/deploy/compose/secrets/tls_certificate' --resolve '$authority:$address'"
+        ;;
+    esac
     echo "
 Console      $url/
 API          $url/docs
 Token        $token
-RabbitMQ     http://127.0.0.1:$RABBITMQ_CONSOLE_PORT/  user: kvcore, password file: rabbitmq_password"
-    [ "$KVCORE_DATABASE" != cockroach ] ||
-        echo "CockroachDB  https://127.0.0.1:$COCKROACH_CONSOLE_PORT/  user: kvcore, password file: database_password"
-    case ${COMPOSE_PROFILES-} in *monitoring*)
-        echo "Prometheus   http://127.0.0.1:$PROMETHEUS_PORT/"
-        echo "Grafana      http://127.0.0.1:$GRAFANA_PORT/  user: admin, password file: grafana_password"
-        ;;
-    esac
+RabbitMQ     http://127.0.0.1:$(published_port rabbitmq-1 15672)/  user: kvcore, secret: rabbitmq_password"
+    [ "$database" != cockroach ] ||
+        echo "CockroachDB  https://127.0.0.1:$(published_port cockroach-1 8080)/  user: kvcore, secret: database_password"
+    if [ -n "$(services grafana)" ]; then
+        echo "Prometheus   http://127.0.0.1:$(published_port prometheus 9090)/"
+        echo "Grafana      http://127.0.0.1:$(published_port grafana 3000)/  user: admin, secret: grafana_password"
+    fi
     echo "
-To show a password: ./start.sh production compose run --rm setup cat rabbitmq_password
-To stop everything and keep the data: ./start.sh production down"
+To show a secret: docker compose run --rm setup cat rabbitmq_password
+To stop everything and keep the data: ./start.sh production down
+
+Write a key, and read it:
+
+$curl -X PUT '$url/kv' -d '{\"data\": {\"key\": \"foo\", \"value\": \"bar\"}}'
+$curl '$url/kv?key=foo'"
 }
 
-up() {
-    refuse_previous_layout
-    find_docker
+# ---- Actions ----
+
+# Check everything, and only then change the stack.
+prepare() {
+    [ -z "$nodes" ] || choose_nodes "$nodes"
+    check_memory
+    check_network
     warn_about_licence
-    if [ "$KVCORE_TRANSPORT" = tls ]; then
-        # NGINX reads the files as another user, so only their folder is private.
-        { chmod 700 secrets && chmod 644 secrets/tls_certificate secrets/tls_key; } || fail "TLS needs these files in $PWD"
-    fi
-    say "building the image"
-    $compose build >&2 || fail "could not build the image, see above"
-    say "starting the containers, which takes a few minutes"
-    $compose up --detach --remove-orphans >&2 || fail_with_logs "could not start the containers, see above"
-    wait_until_ready
-    $compose exec -T nginx nginx -s reload
-    say "testing"
-    $compose run --rm -T smoke-test >&2 || fail_with_logs "the test failed, see above"
-    print_addresses
-    warn_about_licence # the first warning has scrolled away
+    fetch_images
+    check_ports
+    say "checking the settings"
+    [ "$(setting TRANSPORT)" != tls ] || mkdir -p deploy/compose/secrets # Docker would create it for root
+    in_setup python -m deploy.compose.prepare --keep-nginx </dev/null || fail "the check failed, see above. No container was changed"
+    save_settings
+    claim_stack
 }
 
-usage='usage: ./start.sh production [--postgres | down [--volumes] | compose ARGUMENT...]'
-case $* in
-'' | up) up ;;
--h | --help) echo "$usage" ;;
---postgres)
-    refuse_previous_layout
-    choose_postgres
-    up
-    ;;
-down | 'down --volumes')
-    find_docker
-    $compose --profile monitoring "$@" --remove-orphans >&2
-    if [ $# = 2 ]; then # Compose removes only the volumes that its files name
-        for database in cockroach postgres; do
-            [ "$database" = "$KVCORE_DATABASE" ] ||
-                COMPOSE_FILE=docker-compose.yml:docker-compose.$database.yml:docker-compose.plain.yml $compose --profile monitoring "$@" --remove-orphans >&2
-        done
+serve() {
+    update_nodes
+    say "testing"
+    docker compose --progress quiet run --rm -T --no-deps smoke-test >&2 </dev/null || fail_with_logs "the test failed, see above"
+    remove_old_images
+    report_outdated_servers
+    warn_about_licence # the first warning has scrolled away
+    print_addresses
+}
+
+down() {
+    docker compose --profile '*' down --remove-orphans $volumes >&2
+    if [ -z "$volumes" ]; then
+        say "the data is still there. To delete it: ./start.sh production down --volumes"
+    else # Compose removes only the volumes of the chosen database
+        docker volume rm --force "${project}_clone" $(docker volume ls --quiet --filter "$project_filter") >/dev/null
     fi
-    [ $# = 2 ] || say "the data is still there. To delete it: ./start.sh production down --volumes"
+}
+
+check_docker
+read_config
+check_owner
+case $action in
+up)
+    choose_database
+    prepare
+    start_servers
+    serve
     ;;
-'compose '*)
-    find_docker
-    shift
-    $compose "$@"
+backup)
+    choose_database
+    back_up
     ;;
-*) fail "$usage" ;;
+restore)
+    check_backup
+    prepare
+    start_servers
+    restore
+    serve
+    ;;
+down) down ;;
 esac

@@ -8,10 +8,12 @@ rule_files:
 
 scrape_configs:
   - job_name: kvcore-node
-    static_configs:
-      - targets: ["api-1:8000", "api-2:8000", "api-3:8000"]
+    authorization: {credentials_file: /run/secrets/prometheus_token}
+    file_sd_configs:
+      - files: [/config/nodes.json]
 
   - job_name: kvcore-worker
+    authorization: {credentials_file: /run/secrets/prometheus_token}
     dns_sd_configs:
       - {names: [worker], type: A, port: 8001, refresh_interval: 15s}
 

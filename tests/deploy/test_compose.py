@@ -5,17 +5,21 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import subprocess
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 import compose_spec
 import pytest
+import trustme
 import yaml
 
+from deploy.compose.certificate import read_certificate
 from kvcore import __version__
 from kvcore.config import resolve
+from kvcore.environment import NOT_SETTINGS
+from kvcore.errors import SettingsError
 from kvcore.registry import load_plugins
 
 ROOT: Final = Path(__file__).parents[2]
@@ -26,7 +30,9 @@ VARIABLES: Final = dict(re.findall(r"(?m)^(\w+)=(.*)$", (COMPOSE / ".env").read_
 def read(name: str) -> dict[str, Any]:
     """Return the content of a compose file, with the default values of the variables."""
     text = (COMPOSE / name).read_text(encoding="utf-8")
-    document: dict[str, Any] = yaml.safe_load(re.sub(r"(?<!\$)\$\{(\w+)\}", lambda match: VARIABLES[match[1]], text))
+    variables = VARIABLES | {"COMPOSE_PROJECT_NAME": "kvcore"}
+    text = re.sub(r"\$\{(\w+)(?::-(\w+)|:\+\w+)?\}", lambda match: variables[match[1]] or match[2] or "", text)
+    document: dict[str, Any] = yaml.safe_load(text)
     return document
 
 
@@ -43,50 +49,90 @@ def stack(request: pytest.FixtureRequest) -> Any:
     return merge(read("docker-compose.yml"), read(f"docker-compose.{request.param}.yml"))
 
 
-@pytest.fixture
-def clone(tmp_path: Path) -> Path:
-    """Provide a copy of the scripts, with a `docker` that prints a token and records its compose files."""
-    (tmp_path / "deploy/compose").mkdir(parents=True)
-    for name in ("start.sh", "deploy/compose/production.sh", "deploy/compose/.env"):
-        shutil.copy(ROOT / name, tmp_path / name)
-    script = f'case $* in *api_token) echo kvc_test; echo "$COMPOSE_FILE" >"{tmp_path}/files" ;; esac'
-    (tmp_path / "docker").write_text(f"#!/bin/sh\n{script}\nexit $DOCKER_EXIT_CODE\n")
-    (tmp_path / "docker").chmod(0o755)
-    return tmp_path
-
-
-def start(clone: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
-    """Run `./start.sh production`."""
-    command = [str(clone / "start.sh"), "production", *arguments]
-    environment = {"PATH": f"{clone}:{os.defpath}"} | variables
+def start(folder: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+    """Run `./start.sh production` with a `docker` that has no containers and cannot build. It records its calls."""
+    (folder / "docker").write_text(f"""#!/bin/sh
+echo "$*" >>'{folder}/calls'
+case $* in
+version) exit "${{ENGINE_STATUS:-0}}" ;;
+'compose version --short') echo "${{COMPOSE_VERSION:-2.24.0}}" ;;
+'compose config') printf 'name: kvcore\\nservices:\\n  setup:\\n      CHOSEN_DATABASE: %s\\n' "${{KVCORE_DATABASE-}}" ;;
+info*) echo "${{MEMORY_BYTES:-3900000000}}" ;;
+*' inspect '* | 'compose build'*) exit 1 ;;
+esac
+""")
+    (folder / "docker").chmod(0o755)
+    command = [str(ROOT / "start.sh"), "production", *arguments]
+    environment = {"PATH": f"{folder}:{os.defpath}"} | variables
     return subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
 
 
-def test_the_start_prints_addresses_and_warns_without_a_licence(clone: Path) -> None:
-    """The script prints the consoles and the token. The environment overrides .env, and that the defaults."""
-    (clone / ".env").write_text("KVCORE_PORT=1\nRABBITMQ_CONSOLE_PORT=2\n")
-    result = start(clone, KVCORE_PORT="3")
-    assert re.findall(r"127.0.0.1:(\S+)", result.stdout) == ["3/", "3/docs", "2/", "8081/"]
-    assert (result.returncode, "kvc_test" in result.stdout, "7 days" in result.stderr) == (0, True, True)
-    assert "7 days" not in start(clone, COCKROACH_LICENSE="key").stderr
+@pytest.mark.parametrize(
+    ("arguments", "variables", "advice"),
+    [
+        ("", {"ENGINE_STATUS": "1"}, "-m deploy.local up"),
+        ("", {"COMPOSE_VERSION": "v2.23.3"}, "2.24 or later"),
+        ("", {"MEMORY_BYTES": "2000000000"}, "./start.sh production --postgres"),
+        ("--postgres", {"MEMORY_BYTES": "1000000000"}, "needs 1500 MB"),
+        ("dwon", {}, "Usage"),
+        ("--nodes 9", {}, "from 3 to 8"),
+        ("--workers", {}, "from 1 to 16"),
+        ("backup", {}, "needs a folder"),
+        ("restore docs", {}, "is not a backup"),
+    ],
+)
+def test_a_refused_start_says_what_to_do(
+    tmp_path: Path, arguments: str, variables: dict[str, str], advice: str
+) -> None:
+    """It does so before it builds anything."""
+    (tmp_path / "calls").touch()
+    result = start(tmp_path, *arguments.split(), **variables)
+    assert (result.returncode, advice in result.stderr) == (1, True), result.stderr
+    assert "build" not in (tmp_path / "calls").read_text()
 
 
-def test_the_choice_of_postgresql_is_kept(clone: Path) -> None:
-    """A later start without the option uses the same database."""
-    for arguments in (["--postgres"], []):
-        result = start(clone, *arguments)
-        assert (result.returncode, "Cockroach" in result.stdout + result.stderr) == (0, False)
-        assert "docker-compose.postgres.yml" in (clone / "files").read_text()
+def test_4_gb_are_enough_and_cockroachdb_needs_a_licence(tmp_path: Path) -> None:
+    """The script goes on to the build. It warns about the licence only with CockroachDB."""
+    for arguments, has_warning in (([], True), (["--postgres"], False)):
+        messages = start(tmp_path, *arguments).stderr
+        assert ("building the image" in messages, "7 days" in messages) == (True, has_warning)
 
 
-@pytest.mark.parametrize(("argument", "advice"), [("up", "-m deploy.local up"), ("dwon", "usage")])
-def test_a_failed_start_says_what_to_do(clone: Path, argument: str, advice: str) -> None:
-    """Without Docker the script names the alternative, and for an unknown argument it prints its usage."""
-    result = start(clone, argument, DOCKER_EXIT_CODE="1")
-    assert (result.returncode, advice in result.stderr) == (1, True)
+def test_variables_of_the_stack_are_not_settings() -> None:
+    """A user may export them in the shell that runs kvctl."""
+    assert {name for name in VARIABLES if name.startswith("KVCORE_")} - set(NOT_SETTINGS) == {"KVCORE_PORT"}
 
 
-@pytest.mark.parametrize("transport", ["plain", "tls"])
+@pytest.mark.parametrize("transport", ["plain", "tls", "open"])
+def test_each_node_has_the_same_settings(stack: dict[str, Any], transport: str) -> None:
+    """Each overlay lists the nodes again. The only mounted folder of the clone has a label for SELinux."""
+    services = merge(stack, read(f"docker-compose.{transport}.yml"))["services"]
+    for name in (f"api-{number}" for number in range(1, 9)):
+        assert (services[name]["hostname"], services[name]["environment"]) == (name, services["api-1"]["environment"])
+    mounts = [mount for service in services.values() for mount in service["volumes"] if mount.startswith(".")]
+    assert mounts == (["./secrets:/tls:ro,z"] if transport == "tls" else [])
+
+
+def test_a_certificate_is_checked(tmp_path: Path) -> None:
+    """Its name may have a wildcard. A missing file, another name and an expired certificate are refused."""
+
+    def issue(not_after: datetime | None = None) -> None:
+        certificate = trustme.CA().issue_cert("*.example.com", not_after=not_after)
+        certificate.cert_chain_pems[0].write_to_path(tmp_path / "tls_certificate")
+        certificate.private_key_pem.write_to_path(tmp_path / "tls_key")
+
+    with pytest.raises(SettingsError, match="secrets/tls_certificate is missing"):
+        read_certificate(tmp_path, "kv.example.com")
+    issue()
+    assert b"PRIVATE KEY" in read_certificate(tmp_path, "KV.example.com")
+    with pytest.raises(SettingsError, match=r"is for \*.example.com"):
+        read_certificate(tmp_path, "example.com")
+    issue(datetime(2020, 1, 1, tzinfo=UTC))
+    with pytest.raises(SettingsError, match="expired on 2020-01-01"):
+        read_certificate(tmp_path, "kv.example.com")
+
+
+@pytest.mark.parametrize("transport", ["plain", "tls", "open"])
 def test_a_compose_file_is_valid(stack: dict[str, Any], transport: str) -> None:
     """The files follow the Compose specification, and all networks, volumes and secrets that they use exist."""
     compose_spec.PyCompose.from_json(json.dumps(merge(stack, read(f"docker-compose.{transport}.yml")))).validate()
@@ -137,24 +183,8 @@ def test_kvcore_accepts_the_settings(stack: dict[str, Any], tmp_path: Path) -> N
 
 
 def test_versions_agree() -> None:
-    """Compose, the Dockerfiles and Kubernetes name the image of this version."""
-    assert VARIABLES["KVCORE_VERSION"] == __version__
+    """The Dockerfiles and Kubernetes name the image of this version."""
     files = [*ROOT.glob("deploy/*/Dockerfile"), *ROOT.glob("deploy/kubernetes/**/kustomization.yaml")]
     text = "".join(path.read_text(encoding="utf-8") for path in files)
     versions = re.findall(r"(?:newTag: |ARG VERSION=|ARG IMAGE=kvcore:)([\w.]+)", text)
     assert versions == [__version__] * 4
-
-
-def test_an_earlier_installation_is_refused(clone: Path) -> None:
-    """The new stack would not see its data."""
-    (clone / "deploy/compose/secrets").mkdir()
-    (clone / "deploy/compose/secrets/database_password").touch()
-    result = start(clone)
-    assert (result.returncode, "--keep-versions" in result.stderr) == (1, True)
-
-
-def test_down_removes_the_volumes_of_both_databases(clone: Path) -> None:
-    """The other one may have been used before."""
-    (clone / "docker").write_text('#!/bin/sh\necho "$COMPOSE_FILE $*"\n')
-    output = start(clone, "down", "--volumes").stderr
-    assert re.findall(r"(cockroach|postgres)\.yml.*--volumes", output) == ["cockroach", "postgres"]

@@ -5,4 +5,4 @@ providers:
     type: file
     allowUiUpdates: false
     options:
-      path: /etc/kvcore-dashboards
+      path: /config/dashboards

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Usage: cockroach.sh certificates|node|init. Each of them can run again.
+# Usage: cockroach.sh certificates|node|init|back_up NAME|load_backup NAME|use_backup. The first three can run again.
 set -eu
 umask 077
 
@@ -15,6 +15,9 @@ certificates() {
 }
 
 node() {
+    until [ -s /certs/node.crt ] && [ -s /certs/node.key ]; do
+        sleep 1 # the job cockroach-certificates still runs
+    done
     exec cockroach start --certs-dir=/certs --store=/cockroach/cockroach-data --advertise-addr="$(uname -n)" \
         --join=cockroach-1,cockroach-2,cockroach-3 --cache=64MiB --max-sql-memory=256MiB --log='sinks: {stderr: {filter: WARNING}}'
 }
@@ -43,4 +46,20 @@ END
     fi
 }
 
-"$1"
+back_up() {
+    cockroach sql --execute "BACKUP DATABASE kvcore INTO 'nodelocal://1/$1'"
+}
+
+# RESTORE drops all grants: https://www.cockroachlabs.com/docs/stable/restore#users-and-privileges
+load_backup() {
+    cockroach sql --execute 'DROP DATABASE IF EXISTS kvcore_restored CASCADE' \
+        --execute "RESTORE DATABASE kvcore FROM LATEST IN 'nodelocal://1/$1' WITH new_db_name = 'kvcore_restored'" \
+        --execute 'GRANT ALL ON DATABASE kvcore_restored TO kvcore' \
+        --execute 'GRANT ALL ON TABLE kvcore_restored.public.* TO kvcore'
+}
+
+use_backup() {
+    cockroach sql --execute 'DROP DATABASE IF EXISTS kvcore CASCADE' --execute 'ALTER DATABASE kvcore_restored RENAME TO kvcore'
+}
+
+"$@"

@@ -3,6 +3,6 @@
 set -eu
 umask 077
 install -m 0400 /run/secrets/erlang_cookie "$HOME/.erlang.cookie"
-{ cat /etc/kvcore/rabbitmq.conf; echo "default_pass = $(cat /run/secrets/rabbitmq_password)"; } >"$RABBITMQ_CONFIG_FILE"
+{ cat /config/rabbitmq.conf; echo "default_pass = $(cat /run/secrets/rabbitmq_password)"; } >"$RABBITMQ_CONFIG_FILE"
 echo '[rabbitmq_management, rabbitmq_prometheus].' >"$RABBITMQ_ENABLED_PLUGINS_FILE"
 exec rabbitmq-server

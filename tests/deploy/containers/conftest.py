@@ -7,23 +7,26 @@ from collections.abc import Iterator
 import httpx
 import pytest
 
-from tests.deploy.containers.engine import engine
-from tests.deploy.containers.public_images import make_stand_ins
-from tests.deploy.containers.stack import Stack, public_images
+from tests.deploy.containers.engine import Engine, open_engine
+from tests.deploy.containers.stack import Stack
 
 
 @pytest.fixture(scope="session")
-def stack(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stack]:
-    """Start the containers with `./start.sh production`."""
-    with engine(tmp_path_factory.mktemp("engine")) as docker:
-        if docker.is_private:
-            make_stand_ins(docker, public_images(), tmp_path_factory.mktemp("debian"))
-        stack = Stack(docker, tmp_path_factory.mktemp("repository"))
-        try:
-            stack.start()
-            yield stack
-        finally:
-            stack.remove()
+def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    """Provide a Docker engine."""
+    with open_engine(tmp_path_factory.mktemp("clones")) as engine:
+        yield engine
+
+
+@pytest.fixture(scope="session")
+def stack(engine: Engine) -> Iterator[Stack]:
+    """Start the containers with `./start.sh production`. Each test leaves them running, with HTTP and tokens."""
+    stack = Stack(engine, "first")
+    try:
+        stack.start(*(["--postgres"] if stack.database == "postgres" else []))
+        yield stack
+    finally:
+        stack.run("./start.sh production down --volumes")
 
 
 @pytest.fixture

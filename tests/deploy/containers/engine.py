@@ -1,125 +1,118 @@
-"""A Docker engine: the one that runs on this machine, or one that is started for the tests."""
+"""A Docker engine: the one that runs on this machine, or a private one with stand-in images."""
 
 from __future__ import annotations
 
+import ctypes
+import hashlib
 import os
 import re
-import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
+from typing import Final
 
 from deploy.servers.group import find_executable
-from deploy.servers.process import ServerError, wait_until
 from tests.support.fixtures import required, skip_or_fail
 
-__all__ = ("Engine", "engine")
+__all__ = ("REPOSITORY", "Engine", "open_engine")
 
-_TIMEOUT_S = 60.0
-_REQUIRED_PACKAGES = {
-    "docker": "docker.io",
-    "dockerd": "docker.io",
-    "docker-compose": "docker-compose",
-    "debootstrap": "debootstrap",
-}
-"""Executables and their Debian packages."""
+REPOSITORY: Final = Path(__file__).parents[3]
+_SCRIPTS: Final = Path(__file__).parent / "private_engine"
+_USER: Final = 4321
+"""The ordinary user who runs all commands on a private engine."""
 
 
 class Engine:
     """A Docker engine.
 
     Attributes:
-        is_private: True if it was started for these tests. It cannot pull images.
+        folder: An empty folder that the engine can see.
+        is_private: True if it was started for these tests. It has no image of CockroachDB, and all its ports are free.
     """
 
-    def __init__(self, *, is_private: bool, socket: Path | None = None) -> None:
-        self.is_private = is_private
-        self._environment = {**os.environ, **({"DOCKER_HOST": f"unix://{socket}"} if socket else {})}
+    def __init__(self, folder: Path, *, prefix: tuple[str, ...] = ()) -> None:
+        self.folder = folder
+        self.is_private = bool(prefix)
+        self._prefix = prefix
 
-    def environment(self, extra: Mapping[str, str]) -> dict[str, str]:
-        """Return the environment in which Docker's commands find this engine."""
-        return {**self._environment, **extra}
-
-    def docker(self, *arguments: str) -> str:
-        """Run `docker` and return what it prints."""
-        command = ["docker", *arguments]
-        result = subprocess.run(command, env=self._environment, check=True, text=True, stdout=subprocess.PIPE)
-        return result.stdout.strip()
-
-    def is_running(self) -> bool:
-        """Return True if the engine runs."""
-        command = ["docker", "version"]
-        return subprocess.run(command, env=self._environment, check=False, capture_output=True).returncode == 0
+    def run(self, script: str, folder: Path, variables: Mapping[str, str] = {}) -> subprocess.CompletedProcess[str]:
+        """Run a shell script with umask 077, in a folder below `self.folder`."""
+        if self.is_private:
+            subprocess.run(["chown", "-R", str(_USER), self.folder], check=True)
+        assignments = [f"{name}={value}" for name, value in variables.items()]
+        command = [*self._prefix, "env", *assignments, "sh", "-ec", f"umask 077\n{script}"]
+        environment = os.environ | {"PWD": str(folder)}
+        return subprocess.run(
+            command, cwd=folder, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False
+        )
 
 
 @contextmanager
-def engine(folder: Path) -> Iterator[Engine]:
-    """Provide an engine.
+def open_engine(folder: Path) -> Iterator[Engine]:
+    """Provide the machine's engine with `folder`, or else a private one.
 
-    If it has to be started, it keeps its files in `folder`, and the network is restored at the end.
+    A private engine is built once, in COMPOSE_TEST_ENGINE or .test/engine. It has Compose 2.26, or the newest version
+    with COMPOSE_TEST_VERSION=newest.
     """
-    system_engine = Engine(is_private=False)
-    if shutil.which("docker") and system_engine.is_running():
-        yield system_engine
+    if (
+        shutil.which("docker")
+        and not subprocess.run(["docker", "version"], capture_output=True, check=False).returncode
+    ):
+        yield Engine(folder)
         return
-    for name, package in _REQUIRED_PACKAGES.items():
-        required(partial(find_executable, name, package=package))
     if os.geteuid() != 0:
         skip_or_fail("no Docker engine responds, and only root can start one")
-    with _preserve_network(), _daemon(folder) as private_engine:
-        yield private_engine
+    work = Path(os.environ.get("COMPOSE_TEST_ENGINE") or REPOSITORY / ".test/engine")
+    _build(work)
+    host = ("sh", str(_SCRIPTS / "host.sh"), str(work))
+    home = work / "home"
+    shutil.rmtree(home, ignore_errors=True)
+    (home / "clones").mkdir(parents=True)
+    if os.environ.get("COMPOSE_TEST_VERSION") == "newest":
+        shutil.copytree(work / "newest", home / ".docker", symlinks=True)
+    subprocess.run(["chown", "-hR", str(_USER), home], check=True)
+    as_user = ("setpriv", f"--reuid={_USER}", "--regid=docker", "--clear-groups", "env", f"HOME={home}")
+    subprocess.run([*host, "boot"], check=True)
+    try:
+        with _join_network(int((work / "host.pid").read_text())):
+            yield Engine(home / "clones", prefix=(*host, "run", *as_user))
+    finally:
+        subprocess.run([*host, "shutdown"], check=True)
+
+
+def _build(work: Path) -> None:
+    """Build the engine and its images, unless they are up to date. This takes a few minutes."""
+    compose = "".join(file.read_text() for file in sorted(REPOSITORY.glob("deploy/compose/*.yml")))
+    sources = [REPOSITORY / "constraints.txt", REPOSITORY / "deploy/compose/Dockerfile", *sorted(_SCRIPTS.iterdir())]
+    text = "".join([*re.findall(r"image: \S+", compose), *(file.read_text() for file in sources)])
+    stamp = work / f"built-{hashlib.sha256(text.encode()).hexdigest()[:16]}"
+    if not stamp.exists():
+        required(lambda: find_executable("micromamba", package="micromamba"))
+        work.mkdir(parents=True, exist_ok=True)
+        subprocess.run(["sh", _SCRIPTS / "build.sh", work, REPOSITORY, *_find_mirrors()[:1]], check=True)
+        stamp.touch()
+
+
+def _find_mirrors() -> list[str]:
+    """Return the package mirrors of this machine. Without any, debootstrap uses its default."""
+    files = (Path("/etc/apt/sources.list"), Path("/etc/apt/sources.list.d/debian.sources"))
+    text = "\n".join(file.read_text() for file in files if file.exists())
+    return re.findall(r"^(?:URIs:|deb(?: \[[^]]*\])?) *(\S+)", text, re.MULTILINE)
 
 
 @contextmanager
-def _daemon(folder: Path) -> Iterator[Engine]:
-    socket = folder / "docker.sock"
-    command = ["dockerd", f"--host=unix://{socket}", f"--pidfile={folder / 'pid'}"]
-    command += [f"--data-root={folder / 'data'}", f"--exec-root={folder / 'exec'}"]
-    with (folder / "log").open("wb") as log:
-        process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True)
-    try:
-        private_engine = Engine(is_private=True, socket=socket)
+def _join_network(pid: int) -> Iterator[None]:
+    """Move this thread, and those that it starts, into the network namespace of a process."""
+
+    def join(descriptor: int) -> None:
+        if ctypes.CDLL(None, use_errno=True).setns(descriptor, 0):  # os.setns needs Python 3.12
+            raise OSError(ctypes.get_errno(), "setns failed")
+
+    with Path("/proc/thread-self/ns/net").open("rb") as ours, Path(f"/proc/{pid}/ns/net").open("rb") as theirs:
+        join(theirs.fileno())
         try:
-            wait_until(private_engine.is_running, timeout_s=_TIMEOUT_S, what="the engine responds")
-        except ServerError:
-            skip_or_fail(f"dockerd does not start: {(folder / 'log').read_text()[-2000:]}")
-        yield private_engine
-    finally:
-        process.terminate()
-        process.wait(_TIMEOUT_S)
-        shutil.rmtree(folder / "data", ignore_errors=True)  # several GB
-
-
-@contextmanager
-def _preserve_network() -> Iterator[None]:
-    """Undo what dockerd changes in the network of the machine: its firewall rules, its bridge, and forwarding."""
-    bridge, forwarding = Path("/sys/class/net/docker0"), Path("/proc/sys/net/ipv4/ip_forward")
-    had_bridge, had_forwarding, rules = bridge.exists(), forwarding.read_text(), _firewall_rules()
-    try:
-        yield
-    finally:
-        # Only Docker's rules: other programs may have added some in the meantime.
-        added = [
-            rule for rule in _firewall_rules() if rule not in rules and re.search("DOCKER|docker0|MASQUERADE", rule)
-        ]
-        for old, new in (("-A", "-D"), ("-N", "-X")):
-            for rule in (candidate for candidate in added if f" {old} " in candidate):
-                subprocess.run(["iptables", *shlex.split(rule.replace(f" {old} ", f" {new} ", 1))], check=True)
-        for policy in (rule for rule in rules if " -P FORWARD " in rule):
-            subprocess.run(["iptables", *policy.split()], check=True)
-        if bridge.exists() and not had_bridge:
-            subprocess.run(["ip", "link", "delete", "docker0"], check=True)
-        forwarding.write_text(had_forwarding)
-
-
-def _firewall_rules() -> list[str]:
-    """Return the firewall rules as arguments of iptables."""
-    rules = []
-    for table in ("filter", "nat"):
-        command = ["iptables", "--table", table, "--list-rules"]
-        result = subprocess.run(command, check=True, capture_output=True, text=True)
-        rules += [f"--table {table} {rule}" for rule in result.stdout.splitlines()]
-    return rules
+            yield
+        finally:
+            join(ours.fileno())

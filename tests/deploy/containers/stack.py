@@ -1,141 +1,109 @@
-"""deploy/compose as an operator starts it, from a copy of the repository."""
+"""deploy/compose as an operator uses it, in a clone that only its owner can read."""
 
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from pathlib import Path
 
 import httpx
-import yaml
 
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
-from tests.deploy.containers.engine import Engine
+from tests.deploy.containers.engine import REPOSITORY, Engine
 
-__all__ = ("Stack", "public_images")
+__all__ = ("Stack",)
 
-_REPOSITORY = Path(__file__).parents[3]
-_COMPOSE = _REPOSITORY / "deploy/compose"
-_FOLDERS = ("deploy", "kvcore", "plugins", "scripts", "tests/deploy/containers/stand_ins")
-_FILES = (".dockerignore", "constraints.txt", "LICENSE", "pyproject.toml", "README.md", "start.sh")
-_PROJECT = "kvcore-test"
-_TLS_FILES = ("docker-compose.tls.yml", "../../tests/deploy/containers/stand_ins/own_authority.yml")
+_FOLDERS = ("deploy", "kvcore", "plugins", "scripts")
+_FILES = (".dockerignore", ".gitignore", "compose.yaml", "constraints.txt", "LICENSE", "pyproject.toml", "start.sh")
 _PORTS = ("KVCORE_PORT", "KVCORE_TLS_PORT", "RABBITMQ_CONSOLE_PORT", "COCKROACH_CONSOLE_PORT")
 _HEALTHY_TIMEOUT_S = 300.0
 
 
-def public_images() -> list[str]:
-    """Return the images that need a stand-in. There is none for CockroachDB and for monitoring."""
-    files = (_COMPOSE / "docker-compose.yml", _COMPOSE / "docker-compose.postgres.yml")
-    services = [service for file in files for service in yaml.safe_load(file.read_text())["services"].values()]
-    images = {service["image"] for service in services if "image" in service and "profiles" not in service}
-    base_image = (_COMPOSE / ".env").read_text().partition("PYTHON_IMAGE=")[2].split()[0]
-    return sorted({name for name in images if not name.startswith("kvcore:")} | {base_image})
-
-
 class Stack:
-    """The containers of deploy/compose.
+    """A clone and its containers.
 
     Attributes:
-        url: URL of NGINX.
-        tls_url: The same with TLS. Only the smoke test can resolve its name.
+        folder: The root of the clone.
         database: "cockroach" or "postgres".
-        output: Output of the last start.
+        output: Standard output of the last start.
     """
 
-    tls_name = "kv.test"
-
-    def __init__(self, engine: Engine, folder: Path) -> None:
+    def __init__(self, engine: Engine, parent: str) -> None:
         self._engine = engine
-        self.folder = folder
+        self.folder = engine.folder / parent / "kvcore-test"
+        self.database = "postgres" if engine.is_private else os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
         self.output = ""
         for name in _FOLDERS:
-            shutil.copytree(
-                _REPOSITORY / name,
-                folder / name,
-                ignore=shutil.ignore_patterns("__pycache__", "secrets"),
-            )
-        for name in _FILES:
-            shutil.copy(_REPOSITORY / name, folder)
-        ports = {name: str(free_port()) for name in _PORTS}
-        self.url = f"http://127.0.0.1:{ports['KVCORE_PORT']}"
-        self.tls_url = f"https://{self.tls_name}:{ports['KVCORE_TLS_PORT']}"
-        self.database = "postgres" if engine.is_private else os.environ.get("COMPOSE_TEST_DATABASE", "cockroach")
-        self._environment = engine.environment(
-            ports
-            | {"COMPOSE_PROJECT_NAME": _PROJECT, "KVCORE_NETWORK": "172.30.78", "KVCORE_ADDRESS": "127.0.0.1"}
-            | {"KVCORE_TLS_NAME": self.tls_name, "KVCORE_DATABASE": self.database}
-        )
+            ignore = shutil.ignore_patterns("__pycache__", "secrets")
+            shutil.copytree(REPOSITORY / name, self.folder / name, ignore=ignore)
+        for name in (*_FILES, "README.md"):
+            shutil.copy(REPOSITORY / name, self.folder)
+        if not engine.is_private:  # the machine may run other things
+            settings = [f"{name}={free_port()}" for name in _PORTS]
+            settings += ["KVCORE_NETWORK=172.30.78", "KVCORE_ADDRESS=127.0.0.1"]
+            (self.folder / ".env").write_text("\n".join(settings) + "\n")
+        self.check("chmod -R go= .")
 
     @property
-    def secrets(self) -> Path:
-        """The folder for the files of TLS."""
-        return self.folder / "deploy/compose/secrets"
+    def url(self) -> str:
+        """The URL that the last start printed."""
+        return self.output.partition("Console")[2].split()[0].rstrip("/")
 
-    def production(self, *arguments: str, tls: bool = False) -> subprocess.CompletedProcess[str]:
-        """Run `./start.sh production`, with TLS if asked to."""
-        files = ("docker-compose.yml", f"docker-compose.{self.database}.yml", *_TLS_FILES)
-        return subprocess.run(
-            ["./start.sh", "production", *arguments],
-            cwd=self.folder,
-            env=self._environment | ({"KVCORE_TRANSPORT": "tls", "COMPOSE_FILE": ":".join(files)} if tls else {}),
-            check=False,
-            capture_output=True,
-            text=True,
-        )
+    def run(self, script: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        """Run a shell script in the clone."""
+        return self._engine.run(script, self.folder, variables)
 
-    def start(self) -> None:
-        """Run `./start.sh production`, which ends when its smoke test has passed."""
-        result = self.production()
-        self.output = result.stdout
+    def check(self, script: str) -> str:
+        """Run a shell script that must succeed, and return what it prints."""
+        result = self.run(script)
         assert result.returncode == 0, result.stderr[-4000:]
+        return result.stdout.strip()
 
-    def client(self) -> httpx.Client:
-        """Return a client with the token. Each request uses a new connection, since NGINX may have restarted."""
-        token = self.output.partition("Token")[2].split()[0]
-        return httpx.Client(
-            base_url=self.url,
-            headers={"Authorization": f"Bearer {token}", "Connection": "close"},
-            timeout=15,
-            trust_env=False,
-        )
+    def start(self, *arguments: str) -> str:
+        """Run `./start.sh production`, which ends when its smoke test has passed. Return its messages."""
+        result = self.run(shlex.join(["./start.sh", "production", *arguments]))
+        assert (result.returncode, "Traceback" in result.stderr) == (0, False), result.stderr[-4000:]
+        self.output = result.stdout
+        return "\n".join(line for line in result.stderr.splitlines() if not line.startswith("#"))
 
-    def list_resources(self, kind: str) -> list[str]:
-        """Return the containers, networks or volumes: "ps --all", "network ls" or "volume ls"."""
-        label = f"label=com.docker.compose.project={_PROJECT}"
-        return self._engine.docker(*kind.split(), "--quiet", "--filter", label).split()
+    def paste_commands(self) -> str:
+        """Run the curl commands that the last start printed, and return what the last one prints."""
+        return [self.check(command) for command in re.findall(r"(?m)^curl .*", self.output)][-1]
 
-    def remove(self) -> None:
-        """Stop everything and remove the data."""
-        self.production("down", "--volumes")
+    def client(self, *, keep_alive: bool = False) -> httpx.Client:
+        """Return a client with the token. By default each request has a new connection, since NGINX may restart."""
+        headers = {"Authorization": f"Bearer {self.output.partition('Token')[2].split()[0]}"}
+        headers |= {} if keep_alive else {"Connection": "close"}
+        return httpx.Client(base_url=self.url, headers=headers, timeout=15, trust_env=False)
 
-    def container(self, service: str) -> str:
-        """Return the id of the first container of a service."""
-        labels = {"project": _PROJECT, "service": service, "container-number": "1", "oneoff": "False"}
-        filters = [f"--filter=label=com.docker.compose.{name}={value}" for name, value in labels.items()]
-        return self._engine.docker("ps", "--all", "--quiet", *filters)
+    def containers(self) -> dict[str, str]:
+        """Return the service of each running container. The key is its id and start time, which a restart changes."""
+        template = '{{.Id}}@{{.State.StartedAt}} {{index .Config.Labels "com.docker.compose.service"}}'
+        lines = self.check(f"docker compose ps --quiet | xargs -r docker inspect --format '{template}'").splitlines()
+        return dict(line.split() for line in lines)
 
     def run_in(self, service: str, script: str) -> str:
         """Run a shell script in a container and return what it prints."""
-        return self._engine.docker("exec", self.container(service), "sh", "-c", script)
+        return self.check(f"docker compose exec -T {service} sh -c {shlex.quote(script)}")
 
     @contextmanager
     def kill_temporarily(self, *services: str) -> Iterator[None]:
-        """Kill containers. At the end, start them again and wait until they are healthy."""
-        containers = [self.container(service) for service in services]
-        self._engine.docker("kill", *containers)
+        """Kill a container of each service. At the end, start them again and wait until they are healthy."""
+        containers = [self.check(f"docker compose ps --quiet {service}").split()[0] for service in services]
+        self.check(f"docker kill {' '.join(containers)}")
         try:
             yield
         finally:
-            self._engine.docker("start", *containers)
+            self.check(f"docker start {' '.join(containers)}")
             for container in containers:
                 is_healthy = partial(self._is_healthy, container)
-                wait_until(is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what=f"{container} is healthy")
+                wait_until(is_healthy, timeout_s=_HEALTHY_TIMEOUT_S, what=f"{container} is healthy", max_delay_s=1)
 
     def _is_healthy(self, container: str) -> bool:
-        return self._engine.docker("inspect", "--format", "{{.State.Health.Status}}", container) == "healthy"
+        return self.check(f"docker inspect --format '{{{{.State.Health.Status}}}}' {container}") == "healthy"

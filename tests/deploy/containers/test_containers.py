@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import uuid
 from pathlib import Path
 
@@ -31,6 +30,29 @@ def test_the_printed_token_opens_every_page(stack: Stack, client: httpx.Client) 
     assert f"{stack.url}/docs" in stack.output
     for path in ("/", "/docs", "/keys", "/metrics", "/admin/config", "/admin/queue"):
         assert client.get(path).status_code == 200, path
+
+
+def test_the_printed_commands_work(stack: Stack) -> None:
+    """They can be pasted into a shell."""
+    assert json.loads(stack.paste_commands())["data"]["value"] == "bar"
+
+
+def test_metrics_need_a_token(stack: Stack) -> None:
+    """On some engines, all clients look like this one to NGINX. Prometheus has a token that opens nothing else."""
+    token = stack.check("docker compose run --rm setup cat /secrets/prometheus/prometheus_token")
+    with httpx.Client(base_url=stack.url, trust_env=False) as client:
+        assert {client.get(path).status_code for path in ("/metrics", "/metrics/cluster", "/metrics/process")} == {401}
+        client.headers["Authorization"] = f"Bearer {token}"
+        assert [client.get(path).status_code for path in ("/metrics", "/kv/foo")] == [200, 403]
+
+
+def test_the_servers_fit_the_settings(stack: Stack) -> None:
+    """Nodes have their names, Redis has its limit, and each queue has three replicas."""
+    assert stack.run_in("api-2", "uname -n") == "api-2"
+    limit = stack.run_in("redis-1", "REDISCLI_AUTH=$(cat /run/secrets/redis_password) redis-cli config get maxmemory")
+    assert limit.split() == ["maxmemory", str(100 * 2**20)]
+    queues = json.loads(stack.run_in("rabbitmq-1", "rabbitmqctl list_queues type members --formatter=json"))
+    assert {len(queue["members"]) for queue in queues if queue["type"] == "quorum"} == {3}
 
 
 def test_the_image_has_the_tested_versions(stack: Stack) -> None:
@@ -108,33 +130,14 @@ def test_down_keeps_only_volumes(stack: Stack) -> None:
     with stack.client() as client:
         key = _write_with_retry(client)
     first_output = stack.output
-    result = stack.production("down")
-    assert result.returncode == 0, result.stderr
-    assert (stack.list_resources("ps --all"), stack.list_resources("network ls")) == ([], [])
-    assert stack.list_resources("volume ls")
+    stack.check("./start.sh production down")
+    label = "--quiet --filter label=com.docker.compose.project=kvcore-test"
+    assert stack.check(f"docker ps --all {label}; docker network ls {label}") == ""
+    stack.check("sed -i /KVCORE_DATABASE/d .env")  # the volumes say which database it is
     stack.start()
     assert stack.output == first_output
     with stack.client() as client:
         assert _read(client, key) == 200
-
-
-def test_tls(stack: Stack) -> None:
-    """With docker-compose.tls.yml the smoke test verifies the certificate, and plain HTTP is redirected."""
-    stack.secrets.mkdir()
-    certificate, key = stack.secrets / "tls_certificate", stack.secrets / "tls_key"
-    openssl_args = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -days 2"
-    names = ["-subj", f"/CN={stack.tls_name}", "-addext", f"subjectAltName=DNS:{stack.tls_name}"]
-    subprocess.run(
-        [*openssl_args.split(), *names, "-out", certificate, "-keyout", key], check=True, capture_output=True
-    )
-    try:
-        result = stack.production(tls=True)
-        assert result.returncode == 0, result.stderr[-4000:]
-        assert f"{stack.tls_url}/docs" in result.stdout
-        with stack.client() as client:
-            assert client.get("/docs").headers["Location"].startswith("https://")
-    finally:
-        stack.start()
 
 
 def _write(client: httpx.Client) -> str | None:

@@ -1,0 +1,1 @@
+"""The jobs of the Compose stack. They run in its image."""

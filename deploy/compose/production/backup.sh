@@ -1,0 +1,92 @@
+# shellcheck shell=sh disable=SC2034,SC2046,SC2154 # production.sh reads this file, and shares its variables
+# A backup is a private folder with tokens.tar, and with postgres.dump or the folder cockroach.
+
+# CockroachDB's nodelocal://1 in the container cockroach-1.
+extern=/cockroach/cockroach-data/extern
+
+in_postgres() {
+    docker compose exec -T --env PGUSER=kvcore --env PGOPTIONS=--client-min-messages=warning postgresql "$@"
+}
+
+in_cockroach() {
+    quietly docker compose run --rm -T --no-deps cockroach-init "$@"
+}
+
+clear_extern() {
+    docker compose exec -T cockroach-1 sh -c "mkdir -p $extern && rm -rf $extern/backup" </dev/null
+}
+
+back_up() {
+    [ ! -e "$folder" ] || fail "$folder exists. Name a new folder"
+    statuses 'postgresql|cockroach-1' | grep -q '(healthy)' || fail "the database is not running. Start it with ./start.sh production"
+    umask 077
+    # Only a complete backup gets its name.
+    mkdir -p -- "$(dirname -- "$folder")"
+    partial=$(mktemp -d "$folder.partial-XXXXXX") || fail "cannot create $folder"
+    trap 'rm -rf -- "$partial"' EXIT
+    trap 'exit 1' HUP INT TERM
+    echo '*' >"$partial/.gitignore"
+    say "saving the database"
+    case $database in
+    postgres) in_postgres pg_dump --format=custom kvcore >"$partial/postgres.dump" </dev/null ;;
+    cockroach)
+        clear_extern && in_cockroach back_up backup &&
+            quietly docker compose cp "cockroach-1:$extern/backup" "$partial/cockroach" && clear_extern
+        ;;
+    esac || fail "could not save the database, see above"
+    # Each stack has its own passwords for its servers. The rest of the folder kvcore may have the user's keys for encryption.
+    in_setup tar --create --directory=/secrets --exclude=redis_password --exclude=rabbitmq_password --exclude=database_password \
+        --exclude=ca.crt admin/api_token prometheus kvcore >"$partial/tokens.tar" </dev/null || fail "could not save the tokens, see above"
+    mv -- "$partial" "$folder"
+    say "the backup is in $folder. It contains a token with all rights, so keep it private"
+}
+
+check_backup() {
+    saved=
+    [ ! -f "$folder/postgres.dump" ] || saved=postgres
+    [ ! -d "$folder/cockroach" ] || saved=cockroach
+    { [ -n "$saved" ] && tar -tf "$folder/tokens.tar" >/dev/null; } || fail "$folder is not a backup of ./start.sh production backup"
+    case $saved in postgres) other=cockroach-1 ;; *) other=postgresql ;; esac
+    ! has_volume "$other" ||
+        fail "the backup is from $saved, and this stack uses the other database. To delete its data: ./start.sh production down --volumes"
+    export KVCORE_DATABASE="$saved"
+    read_config
+    choose_database
+    [ -z "$confirmed" ] && { has_volume postgresql || has_volume cockroach-1; } || return 0
+    [ -t 0 ] || fail "a restore replaces all keys and tokens of the stack \"$project\". To confirm that, add --yes"
+    printf 'Replace all keys and tokens of the stack "%s" with those of the backup? [y/N] ' "$project" >&2
+    read -r reply
+    case $reply in y | yes) ;; *) fail "nothing was changed" ;; esac
+}
+
+# The backup is loaded next to the database. So the service keeps running meanwhile, and a broken backup changes nothing.
+restore() {
+    say "loading the backup"
+    case $database in
+    postgres)
+        in_postgres psql --quiet postgres -c 'DROP DATABASE IF EXISTS kvcore_restored' -c 'CREATE DATABASE kvcore_restored' </dev/null &&
+            in_postgres pg_restore --single-transaction --dbname=kvcore_restored <"$folder/postgres.dump"
+        ;;
+    cockroach)
+        # `docker compose cp` would keep the owner, and the server could not read the files.
+        clear_extern && COPYFILE_DISABLE=1 tar -cf - -C "$folder/cockroach" . |
+            docker compose exec -T cockroach-1 sh -c "mkdir $extern/backup && tar -x --no-same-owner -C $extern/backup" &&
+            in_cockroach load_backup backup && clear_extern
+        ;;
+    esac || fail "could not load the backup, see above. The keys and tokens are unchanged"
+
+    say "stopping nodes and workers, and switching to the backup"
+    running=$(containers "$processes")
+    # shellcheck disable=SC2086 # a list of words
+    [ -z "$running" ] || quietly docker stop $running
+    case $database in
+    postgres)
+        in_postgres psql --quiet --set ON_ERROR_STOP=1 postgres -c 'DROP DATABASE IF EXISTS kvcore WITH (FORCE)' \
+            -c 'ALTER DATABASE kvcore_restored RENAME TO kvcore' </dev/null
+        ;;
+    cockroach) in_cockroach use_backup ;;
+    esac || fail "could not switch to the backup, see above. Fix the cause, and run the command again"
+    in_setup tar --extract --directory=/secrets --no-same-owner <"$folder/tokens.tar"
+    run_job migrate
+    quietly docker compose run --rm -T --no-deps worker store accept --yes
+}

@@ -1,0 +1,107 @@
+# shellcheck shell=sh disable=SC2034,SC2154 # production.sh reads this file, and shares its variables
+# The checks before a start. They change no container. prepare.py has those that need kvcore.
+
+no_docker() {
+    fail "$1
+
+Without Docker, the same servers can run as processes (docs/deploy/local.md). On Debian:
+    apt install redis-server rabbitmq-server postgresql nginx-light python3-venv
+    python3 -m venv .venv
+    .venv/bin/pip install -e '.[production,deploy]'
+    .venv/bin/python -m deploy.local up"
+}
+
+check_docker() {
+    command -v docker >/dev/null || no_docker "install Docker: https://docs.docker.com/engine/install/"
+    docker version >/dev/null 2>&1 || no_docker "Docker is not running, or you may not use it: $(docker version 2>&1 >/dev/null | tail -n 1)"
+    version=$(docker compose version --short 2>/dev/null || true)
+    echo "${version#v}" | awk -F . '{ exit !($1 * 1000 + $2 >= 2024) }' ||
+        no_docker "install Docker Compose 2.24 or later${version:+ instead of $version}: https://docs.docker.com/compose/install/linux/"
+}
+
+# Two clones in folders of the same name would share one stack. The label of an empty volume says whose it is, even after `down`.
+check_owner() {
+    [ -z "$take_over" ] || return 0
+    owner=
+    ! has_volume admin-secrets || owner=$(docker volume inspect --format '{{.Labels.folder}}' "${project}_clone" 2>/dev/null) || owner=
+    [ -n "$owner" ] || owner=$(docker ps --all --filter "$project_filter" --filter label=com.docker.compose.oneoff=False \
+        --format '{{.Label "com.docker.compose.project.working_dir"}}' | sed q)
+    [ -z "$owner" ] || [ "$(cd -P -- "$owner" 2>/dev/null && pwd)" = "$PWD" ] ||
+        fail "the stack \"$project\" was started from $owner.
+To use that stack and its data from this folder, copy its .env and add --take-over.
+To run a second stack, set another COMPOSE_PROJECT_NAME, another KVCORE_NETWORK and other ports in .env"
+}
+
+claim_stack() {
+    docker volume rm --force "${project}_clone" >/dev/null
+    docker volume create --label "folder=$PWD" "${project}_clone" >/dev/null
+}
+
+# The volumes say which database has the data, even if .env is lost. The other one would start empty.
+choose_database() {
+    existing=
+    ! has_volume postgresql || existing=postgres
+    ! has_volume cockroach-1 || existing=${existing:+$existing }cockroach
+    database=$(setting CHOSEN_DATABASE)
+    : "${database:=${existing:-cockroach}}"
+    [ "$database" != 'postgres cockroach' ] ||
+        fail "this stack has volumes of both databases. Set KVCORE_DATABASE in .env to the one with your data: postgres or cockroach"
+    case ${existing:-$database} in
+    *"$database"*) ;;
+    *) fail "this stack keeps its data in $existing, and would start empty with $database.
+To keep the data, set KVCORE_DATABASE=$existing. To change the database, export the keys with kvctl,
+run ./start.sh production down --volumes, start again, and import them" ;;
+    esac
+    export KVCORE_DATABASE="$database"
+    read_config
+}
+
+# A machine with 4 GB reports about 3.7 GiB. With PostgreSQL, the containers use about 1.1 GB.
+check_memory() {
+    [ -z "$(containers '.*')" ] || return 0 # do not stand in the way of an update
+    memory_mb=$(($(docker info --format '{{.MemTotal}}') / 1000000))
+    advice="Give Docker more memory"
+    case $database in
+    cockroach) needed_mb=3500 advice="$advice, or use PostgreSQL, which needs 1500 MB: ./start.sh production --postgres" ;;
+    *) needed_mb=1500 advice="$advice, or run one node on SQLite: ./start.sh" ;;
+    esac
+    [ "$memory_mb" -ge "$needed_mb" ] || fail "Docker has $memory_mb MB of memory, and the stack needs $needed_mb MB with $database.
+$advice"
+}
+
+check_network() {
+    subnet=$(setting NETWORK).0/24
+    if current=$(docker network inspect --format '{{range .IPAM.Config}}{{.Subnet}} {{end}}' "${project}_default" 2>/dev/null); then
+        case $current in *"$subnet "*) return ;; esac
+        fail "the stack uses the addresses ${current% }. To change KVCORE_NETWORK, first run ./start.sh production down"
+    fi
+    docker network rm "${project}_check" >/dev/null 2>&1 || true # an interrupted check may have left it
+    quietly docker network create --subnet "$subnet" "${project}_check" ||
+        fail "cannot use the addresses $subnet. Set KVCORE_NETWORK in .env, for example to 172.30.78"
+    docker network rm "${project}_check" >/dev/null
+}
+
+# Only the engine knows which ports it can use, so let it try each one that the stack does not have yet.
+check_ports() {
+    twice=$(ports | cut -d ' ' -f 4 | sort | uniq -d)
+    [ -z "$twice" ] || fail "the port $twice is set twice. Change one of them in .env"
+    ours=$(docker ps --filter "$project_filter" --format '{{.Ports}}')
+    ports | while read -r service address target port; do
+        case $ours in *":$port->"*) continue ;; esac
+        case $service:$target in
+        nginx:8080) variable=KVCORE_PORT ;;
+        nginx:*) variable=KVCORE_TLS_PORT ;;
+        *-1:*) variable=$(echo "${service%-1}" | tr '[:lower:]' '[:upper:]')_CONSOLE_PORT ;;
+        *) variable=$(echo "$service" | tr '[:lower:]' '[:upper:]')_PORT ;;
+        esac
+        quietly docker run --rm --publish "$address:$port:1" --no-healthcheck --entrypoint true "$image" ||
+            fail "cannot use the port $port on $address. Stop the program that has it, or set $variable in .env"
+    done || exit 1
+}
+
+warn_about_licence() {
+    [ "$database" != cockroach ] || [ -n "$(setting HAS_LICENSE)" ] ||
+        say "COCKROACH_LICENSE is not set. After 7 days without a licence key, CockroachDB runs only 5 transactions at once, and
+the others fail. Get a key (https://www.cockroachlabs.com/docs/stable/licensing-faqs).
+PostgreSQL needs no key: export your keys, run ./start.sh production down --volumes, and start with --postgres"
+}

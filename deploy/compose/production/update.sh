@@ -1,0 +1,153 @@
+# shellcheck shell=sh disable=SC2046,SC2086,SC2154 # production.sh reads this file, and shares its variables
+# Starts the containers that are missing, and replaces outdated ones one at a time. A first start is an update of nothing.
+# `docker compose up` alone would replace them all at once.
+
+servers='(redis|sentinel|rabbitmq|cockroach)-[0-9]|postgresql|prometheus|grafana'
+processes='api-[0-9]|worker'
+
+fetch_images() {
+    for name in $(docker compose config --images | sort -u | grep -vxF "$image"); do
+        docker image inspect "$name" >/dev/null 2>&1 || docker pull "$name" >&2 || fail "could not download $name, see above"
+    done
+    say "building the image"
+    # An attestation has a time, so each build would make a new image.
+    BUILDX_NO_DEFAULT_ATTESTATIONS=1 docker compose build migrate >&2 || fail "could not build the image, see above"
+}
+
+remove_old_images() {
+    docker image prune --force --filter "$project_filter" >/dev/null || true # another prune may be running
+}
+
+# Print the containers of these services whose definition or image has changed.
+outdated() {
+    hashes=$(docker compose config --hash '*') || exit 1
+    statuses "$1" | while read -r service name _; do
+        set -- $(docker inspect --format '{{index .Config.Labels "com.docker.compose.config-hash"}} {{.Image}} {{.Config.Image}}' "$name")
+        printf '%s\n' "$hashes" | grep -qx "$service $1" && [ "$2" = "$(docker image inspect --format '{{.Id}}' "$3")" ] || echo "$name"
+    done
+}
+
+# Print the servers that are outdated, or whose files have changed since they started. NGINX has the volume with these files.
+outdated_servers() {
+    {
+        outdated "$servers|nginx"
+        statuses "$servers" | while read -r service name _; do
+            kind=$(echo "${service%-[0-9]}" | sed 's/sentinel/redis/')
+            started=$(docker inspect --format '{{.State.StartedAt}}' "$name")
+            [ -z "$(docker exec $(containers nginx) find /config -type f -path "*$kind*" -newermt "$started")" ] || echo "$name"
+        done
+    } | sort -u
+}
+
+report_outdated_servers() {
+    names=$(outdated_servers | paste -s -d ' ' -)
+    [ -z "$names" ] || say "these servers still run with their old settings: $names.
+To restart them one at a time: ./start.sh production --servers"
+}
+
+# Show the logs of containers that are not ready, and exit.
+fail_with_logs() {
+    statuses '.*' | grep -v -e '(healthy)' -e ' Exited (0) ' -e ' Created$' | while read -r _ name status; do
+        say "$name: $status. Last lines of its log:"
+        docker logs --tail 20 "$name" 2>&1 | sed 's/^/    /' >&2
+    done
+    fail "$1. The other containers keep running. Fix the cause, and run the command again"
+}
+
+wait_until_healthy() {
+    deadline=$(($(date +%s) + 600))
+    while waiting=$(statuses "$1" | grep -v '(healthy)'); do
+        case $waiting in *unhealthy* | *' Exited ('* | *' Restarting '*) fail_with_logs "a container failed" ;; esac
+        [ "$(date +%s)" -lt "$deadline" ] || fail_with_logs "a container is not ready after 10 minutes"
+        sleep 1 # between two checks
+    done
+}
+
+# Start the missing containers of the services that match a pattern, and nothing that they depend on. `up --no-deps` would do
+# that too, but Compose 2.26 then gives them another hash, and the next `docker compose up` would replace them.
+start() {
+    names=$(configured "$1")
+    set -- $(services "$1")
+    case " $* " in *' worker '*) set -- --scale "worker=$workers" "$@" ;; esac
+    { quietly docker compose create --no-build --no-recreate "$@" && quietly docker start $(containers "$names"); } ||
+        fail_with_logs "could not start a container, see above"
+}
+
+remove() {
+    [ $# = 0 ] || quietly docker stop "$@"
+    [ $# = 0 ] || quietly docker rm --volumes "$@"
+}
+
+# Outdated containers that serve nobody need not wait for their turn.
+remove_broken() {
+    broken=$(statuses "$1" | grep -v '(healthy)' | cut -d ' ' -f 2)
+    [ -z "$broken" ] || remove $(outdated "$1" | grep -xF "$broken")
+}
+
+# Replace containers. Each new one must be healthy before the next old one stops.
+replace() {
+    for container; do
+        say "replacing $container"
+        its_service=$(docker inspect --format '{{index .Config.Labels "com.docker.compose.service"}}' "$container")
+        remove "$container"
+        start "$its_service"
+        wait_until_healthy "$its_service"
+    done
+}
+
+run_job() {
+    remove $(containers "$1")
+    start "$1"
+    [ "$(docker wait $(containers "$1"))" = 0 ] || fail_with_logs "$1 failed"
+}
+
+start_servers() {
+    [ -n "$(containers "$servers")" ] || say "starting the servers, which takes a minute or two"
+    remove_broken "$servers"
+    [ "$database" != cockroach ] || run_job cockroach-certificates
+    start "$servers"
+    [ "$database" != cockroach ] || run_job cockroach-init
+    wait_until_healthy "$(configured "$servers")"
+}
+
+# Keep the number that `docker compose up --scale` has set, unless the settings have one.
+count_workers() {
+    workers=$(setting CHOSEN_WORKERS)
+    : "${workers:=$(containers worker | grep -c . | sed 's/^0$/2/')}"
+}
+
+has_other_ports() {
+    # shellcheck disable=SC2016 # a template of Docker
+    template='{{range $port, $all := .HostConfig.PortBindings}}{{range $all}}{{.HostIp}} {{$port}} {{.HostPort}}{{println}}{{end}}{{end}}'
+    [ "$(docker inspect --format "$template" "$1" | sed 's|/tcp||;/^$/d' | sort)" != "$(ports | sed -n 's/^nginx //p' | tr -d '[]' | sort)" ]
+}
+
+update_nodes() {
+    count_workers
+    nginx=$(containers nginx)
+    # The old NGINX may listen on a public address, and the new nodes ask for no tokens.
+    if [ "$(setting TRANSPORT)" = open ] && [ -n "$nginx" ] && has_other_ports "$nginx"; then
+        remove "$nginx"
+        nginx=
+    fi
+    say "migrating the database, and starting nodes and workers"
+    run_job migrate
+    wanted=$(configured "$processes")
+    remove_broken "$wanted"
+    start "$wanted"
+    wait_until_healthy "$wanted"
+    for pattern in worker "$(configured 'api-[0-9]')"; do
+        old=$(outdated "$pattern") # in an argument, a failure would pass as "nothing is outdated"
+        replace $old
+    done
+
+    run_job setup # only now does NGINX learn of new nodes
+    [ -z "$nginx" ] || ! has_other_ports "$nginx" || remove "$nginx"
+    remove_broken nginx
+    start nginx
+    wait_until_healthy nginx
+    quietly docker exec $(containers nginx) sh /config/scripts/nginx.sh reload || fail "NGINX refuses its new configuration, see above"
+    remove $(statuses '.*' | grep -vE "^($(configured '.*')) " | cut -d ' ' -f 2)
+
+    [ -z "$restart_servers" ] || replace $(outdated_servers)
+}
