@@ -28,28 +28,33 @@ _MARK = "python -c 'import kvcore; print(getattr(kvcore, \"MARK\", None))'"
 
 
 @contextmanager
-def _load(stack: Stack) -> Iterator[None]:
-    """Write and read keys on connections that stay open. No request may fail, and the store must get each write."""
+def _load(stack: Stack) -> Iterator[list[str]]:
+    """Write and read keys on connections that stay open. Yield the failed requests. The store must get each write."""
     prefix, is_done = f"load/{uuid.uuid4()}/", threading.Event()
+    written: set[str] = set()
+    failures: list[str] = []
 
-    def run(thread: int) -> list[str]:
-        keys = []
+    def run(thread: int) -> None:
         with stack.client(keep_alive=True) as client:
             for number in itertools.takewhile(lambda _: not is_done.wait(0.2), itertools.count()):
                 key = f"{prefix}{thread}-{number}"
-                client.put(f"/kv/{key}", content=key).raise_for_status()
-                assert client.get(f"/kv/{key}").raise_for_status().text == key
-                keys.append(key)
-        return keys
+                response = client.put(f"/kv/{key}", content=key)
+                if response.is_success:
+                    written.add(key)
+                    response = client.get(f"/kv/{key}")
+                if response.text != key:
+                    details = (response.headers.get(name) for name in ("Date", "Cache-Status"))
+                    failures.append(f"{response.request.method} {response.status_code} {list(details)} {response.text}")
 
     with ThreadPoolExecutor() as pool:
         threads = [pool.submit(run, thread) for thread in range(4)]
         try:
-            yield
+            yield failures
         finally:
             is_done.set()
-    written = {key for thread in threads for key in thread.result()}
-    print(f"{2 * len(written)} requests, none failed")
+    for thread in threads:
+        thread.result()
+    print(f"{len(written)} keys written and read, {len(failures)} failures")  # for the report of -rP
 
     def are_stored() -> bool:
         stored, query = set(), {"prefix": prefix, "limit": "1000"}
@@ -58,7 +63,7 @@ def _load(stack: Stack) -> Iterator[None]:
                 page = client.get("/keys", params=query).json()
                 stored |= {item["key"] for item in page["data"]}
                 if not page.get("cursor"):
-                    return stored == written
+                    return stored >= written
                 query["cursor"] = page["cursor"]
 
     wait_until(are_stored, timeout_s=60, what="the store has all acknowledged writes")
@@ -117,30 +122,33 @@ def test_an_update_and_a_fourth_node_fail_no_request(stack: Stack) -> None:
     """Nodes and workers get the new code and settings. The servers and the number of workers stay."""
     stack.check("docker compose up -d --no-deps --no-recreate --scale worker=3 worker")
     before = stack.containers()
-    _append(stack.folder / "kvcore/__init__.py", "MARK = 1\n")
+    mark = str(uuid.uuid4())  # the build must not come from the cache, because it competes with the servers
+    _append(stack.folder / "kvcore/__init__.py", f"MARK = {mark!r}\n")
     _append(stack.folder / "deploy/compose/kvcore.toml", "[limits]\nmax_value_bytes = 2000000\n")
     _append(stack.folder / "deploy/compose/rabbitmq.conf", "# changed\n")
-    with _load(stack):
+    with _load(stack) as failures:
         messages = stack.start("--nodes", "4")
     after = stack.containers()
     assert before.keys() & after.keys() == _servers(before) | {name for name in before if before[name] == "nginx"}
     assert list(after.values()).count("worker") == 3
-    assert {stack.run_in(service, _MARK) for service in ("api-1", "api-4", "worker")} == {"1"}
+    assert {stack.run_in(service, _MARK) for service in ("api-1", "api-4", "worker")} == {mark}
     assert "old settings: kvcore-test-rabbitmq-1-1 kvcore-test-rabbitmq-2-1 kvcore-test-rabbitmq-3-1." in messages
     with stack.client() as client:
         assert client.put("/kv/large", content=bytes(1_500_000)).is_success
         assert len({client.get("/health").json()["node"] for _ in range(40)}) == 4
+    assert failures == []
 
 
 def test_servers_restart_on_request_and_a_node_leaves(stack: Stack) -> None:
     """`--servers` restarts only the servers whose files have changed, and no request fails."""
     _append(stack.folder / "deploy/compose/rabbitmq.conf", "# changed again\n")
     before = stack.containers()
-    with _load(stack):
+    with _load(stack) as failures:
         assert "old settings" not in stack.start("--servers", "--nodes", "3", "--workers", "2")
     after = stack.containers()
     assert {before[name] for name in _servers(before) - after.keys()} == {"rabbitmq-1", "rabbitmq-2", "rabbitmq-3"}
     assert ("api-4" in after.values(), list(after.values()).count("worker")) == (False, 2)
+    assert failures == []
 
 
 def test_compose_alone_takes_new_settings(stack: Stack) -> None:
