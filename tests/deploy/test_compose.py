@@ -98,6 +98,11 @@ def test_4_gb_are_enough_and_cockroachdb_needs_a_licence(tmp_path: Path) -> None
         assert ("building the image" in messages, "7 days" in messages) == (True, has_warning)
 
 
+def test_compose_may_have_no_version_number(tmp_path: Path) -> None:
+    """That of conda-forge has none."""
+    assert "building the image" in start(tmp_path, COMPOSE_VERSION="dev").stderr
+
+
 def test_variables_of_the_stack_are_not_settings() -> None:
     """A user may export them in the shell that runs kvctl."""
     assert {name for name in VARIABLES if name.startswith("KVCORE_")} - set(NOT_SETTINGS) == {"KVCORE_PORT"}

@@ -15,7 +15,8 @@ check_docker() {
     command -v docker >/dev/null || no_docker "install Docker: https://docs.docker.com/engine/install/"
     docker version >/dev/null 2>&1 || no_docker "Docker is not running, or you may not use it: $(docker version 2>&1 >/dev/null | tail -n 1)"
     version=$(docker compose version --short 2>/dev/null || true)
-    echo "${version#v}" | awk -F . '{ exit !($1 * 1000 + $2 >= 2024) }' ||
+    # Some builds have no number, and call themselves "dev".
+    echo "${version#v}" | awk -F . '{ exit !(/^[^0-9]/ || $1 * 1000 + $2 >= 2024) }' ||
         no_docker "install Docker Compose 2.24 or later${version:+ instead of $version}: https://docs.docker.com/compose/install/linux/"
 }
 
