@@ -130,6 +130,7 @@ nav:
           - plugins/validate_jsonschema/README.md
   - Extend:
       - docs/extend/plugins.md
+      - docs/extend/backends.md
       - Example plugin: examples/audit/README.md
       - CONTRIBUTING.md
       - docs/extend/speed-guard.md

@@ -137,9 +137,10 @@ def test_modules_exist() -> None:
 
 
 def test_hooks_and_capabilities_are_documented() -> None:
-    """The page about plugins names every hook and every capability that a plugin can have."""
+    """The guides name every hook of a plugin, and every capability of a backend."""
     hooks = [name for name in vars(hookspecs) if name.startswith("kvcore_")]
-    assert [name for name in [*hooks, *Capability] if f"`{name}`" not in DOCUMENTS["docs/extend/plugins.md"]] == []
+    assert [name for name in hooks if f"`{name}`" not in DOCUMENTS["docs/extend/plugins.md"]] == []
+    assert [name for name in Capability if f"`{name}`" not in DOCUMENTS["docs/extend/backends.md"]] == []
 
 
 @pytest.mark.parametrize("block", find_code_blocks("toml", prefix="docs/deploy/"))

@@ -286,7 +286,7 @@ class TierMetrics:
 
     def __init__(self, families: MetricFamilies) -> None:
         kinds = get_args(Kind)
-        operation = "the method of [the contract](../extend/plugins.md)"
+        operation = "the method of [the contract](../extend/backends.md)"
         self._batches = families.histogram(
             "kvcore_batch_items",
             "Items in one bulk call to a backend. A busy node has large ones.",

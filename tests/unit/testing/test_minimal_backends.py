@@ -1,6 +1,6 @@
 """Backends that have only what their contracts require pass the suites, and work behind a node.
 
-The store is the one in docs/extend/plugins.md.
+The store is the one in docs/extend/backends.md.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from kvcore_store_memory import FACTORY as MEMORY_STORE
 from kvcore_store_memory import MemoryStore
 from tests.support.fake_minimal import MINIMAL_CACHE, MINIMAL_QUEUE, MinimalQueue, build_shared_cache_factory
 
-GUIDE = Path(__file__).parents[3] / "docs/extend/plugins.md"
+GUIDE = Path(__file__).parents[3] / "docs/extend/backends.md"
 
 
 @asynccontextmanager
