@@ -49,18 +49,12 @@ class AiohttpTransport:
                     self._options["proxy_headers"] = proxy.proxy_headers()
                 else:  # there is no tunnel, so the proxy reads the request itself
                     self._headers = endpoint.headers | proxy.proxy_headers()
-        self._session = aiohttp.ClientSession(
+        self._session: aiohttp.ClientSession = _remove_finalizer(aiohttp.ClientSession)(
             connector=connector,
             cookie_jar=aiohttp.DummyCookieJar(),
             middlewares=(self._send_once,),
             response_class=_ResettingResponse,
         )
-
-    def __del__(self) -> None:
-        # The program may end, or drop its event loop, without closing the client. That is no reason for aiohttp to log
-        # errors.
-        if session := getattr(self, "_session", None):
-            session.detach()
 
     async def send(self, call: Call[object], timeout_s: float, deadline_s: float) -> ReceivedResponse:
         """Return the response. `timeout_s` limits each wait for the node, and `deadline_s` all of them together.
@@ -99,9 +93,7 @@ class AiohttpTransport:
         """Keep aiohttp from repeating a PUT or DELETE, which would hide that the first may have been applied."""
         try:
             return await handler(request)
-        except self._connect_errors as error:
-            raise self._translate_error(error) from None
-        except (aiohttp.ClientError, OSError) as error:
+        except (*self._connect_errors, aiohttp.ClientError, OSError) as error:
             raise self._translate_error(error) from None
 
     def _translate_error(self, error: Exception) -> UnavailableError:
@@ -127,13 +119,22 @@ class _ResettingResponse(aiohttp.ClientResponse):
             raise
 
 
-@cache
-def _remove_finalizer(connector_class: type[aiohttp.TCPConnector]) -> Any:
-    """Return a connector class that leaves its sockets to the garbage collector.
+class _NoFinalizer:
+    def __init_subclass__(cls) -> None:
+        """Skip aiohttp's warning about subclasses. This one changes nothing but the finalizer."""
 
-    aiohttp would remove them from the selector, which a forked process shares with its parent.
+    def __del__(self) -> None:
+        """Leave the sockets to the garbage collector."""
+
+
+@cache
+def _remove_finalizer(base: type) -> Any:
+    """Return a subclass for a program that ends, or drops its event loop, without closing the client.
+
+    A session would log an error. A connector would also remove its sockets from the selector, which a forked process
+    shares with its parent. Our own finalizer could not prevent that, because those of a cycle run in any order.
     """
-    return type(connector_class.__name__, (connector_class,), {"__del__": lambda _: None})
+    return type(base.__name__, (_NoFinalizer, base), {})
 
 
 async def _upload(

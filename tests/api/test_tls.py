@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import re
 import signal
@@ -144,6 +145,21 @@ def test_a_client_writes_reads_and_watches(tls_node: NodeProcess, context: TlsCo
         assert value is not None
         assert value.data == LARGE
         assert next(client.watch(after=cursor)).key == "large"
+
+
+def test_closing_a_client_does_not_wait_for_the_node(tls_node: NodeProcess, context: TlsContext) -> None:
+    """An early aiohttp 3.12 waited for the node's end of TLS, and left the socket open when the event loop ended."""
+
+    async def read() -> None:
+        async with AsyncClient(https(tls_node), ssl_context=context) as client:
+            await client.get("absent")
+            tls_node.pause()
+
+    try:
+        asyncio.run(read())
+    finally:
+        tls_node.resume()
+    gc.collect()  # a ResourceWarning fails the test
 
 
 def test_errors_say_what_to_do(
