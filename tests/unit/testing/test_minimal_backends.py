@@ -34,7 +34,7 @@ from kvcore_store_memory import FACTORY as MEMORY_STORE
 from kvcore_store_memory import MemoryStore
 from tests.support.fake_minimal import MINIMAL_CACHE, MINIMAL_QUEUE, MinimalQueue, build_shared_cache_factory
 
-GUIDE = Path(__file__).parents[3] / "docs/extend/backends.md"
+GUIDES = Path(__file__).parents[3] / "docs/extend"
 
 
 @asynccontextmanager
@@ -52,10 +52,9 @@ async def serve(plugins: PluginRegistry, **backends: str) -> AsyncIterator[httpx
 
 @pytest.fixture
 def project(tmp_path: Path) -> Path:
-    """Provide a folder with the files of the guide: the code blocks that begin with a file name."""
-    for name, text in re.findall(
-        r"^```\w+\n# (\S+\.\w+)\n(.*?)^```", GUIDE.read_text("utf-8"), re.MULTILINE | re.DOTALL
-    ):
+    """Provide a folder with the files of the guides: the code blocks that begin with a file name."""
+    guides = "".join((GUIDES / page).read_text("utf-8") for page in ("plugins.md", "backends.md"))
+    for name, text in re.findall(r"^```\w+\n# (\S+\.\w+)\n(.*?)^```", guides, re.MULTILINE | re.DOTALL):
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text, encoding="utf-8")
     return tmp_path
