@@ -137,10 +137,10 @@ async def test_the_change_log_does_not_fill_the_disk(store: SqliteStore) -> None
     assert (await store.log_watermarks()).numbers == (399,)
 
 
-def fill_node(client: httpx.Client, prefix: str) -> list[str]:
+def fill_node(client: httpx.Client, prefix: str, value: bytes = VALUE) -> list[str]:
     """Write until the node refuses, and return the written keys."""
     keys: list[str] = []
-    while (response := client.put(f"/kv/{prefix}{len(keys)}", content=VALUE)).is_success:
+    while (response := client.put(f"/kv/{prefix}{len(keys)}", content=value)).is_success:
         keys.append(f"{prefix}{len(keys)}")
     assert (response.status_code, response.json()["outcome"]) == (503, "not-applied")
     return keys
@@ -179,6 +179,8 @@ def test_a_node_starts_reads_and_deletes_on_a_full_disk(path: Path, end: str) ->
                 results = client.post("/batch", json={"operations": [large, *deletes]}).json()["data"]
                 assert [result["status"] for result in results] == [503] + [200] * 10
             else:
+                # The copies for an undo reuse the pages of the values, so they would fit with a few pages more.
+                fill_node(client, "small", bytes(1000))
                 assert client.delete("/keys?prefix=old/").json()["type"] == "/problems/history-full"
                 assert client.delete("/keys?prefix=old/&undo=false").json()["data"]["deleted"] == 30
             client.put(f"/kv/after/{delete_kind}", content=VALUE).raise_for_status()
