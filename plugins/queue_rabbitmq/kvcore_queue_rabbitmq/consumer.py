@@ -19,7 +19,16 @@ from aio_pika.abc import AbstractChannel, AbstractExchange, AbstractIncomingMess
 from aiormq.abc import AbstractChannel as DriverChannel
 from aiormq.abc import DeliveredMessage
 
-from kvcore.plugin import ApplyResult, ApplyStatus, Channel, Message, UnavailableError, msgpack_decoder, oldest_write_ms
+from kvcore.plugin import (
+    ApplyResult,
+    ApplyStatus,
+    Channel,
+    Message,
+    UnavailableError,
+    exponential_delays,
+    msgpack_decoder,
+    oldest_write_ms,
+)
 from kvcore_queue_rabbitmq.connection import REPLY_TO, RabbitConnection, in_background
 from kvcore_queue_rabbitmq.errors import translate_errors
 from kvcore_queue_rabbitmq.publisher import Publisher, get_message_id, pack, unpack
@@ -271,37 +280,46 @@ class UnackedCounter:
         self._reported_warnings: set[str] = set()
         self._connection = connection
         self._exchange_name = exchange
+        self._requests_name = f"{exchange}.{secrets.token_hex(8)}"
         self._consumers = consumers
         self._channel: AbstractChannel
         self._exchange: AbstractExchange | None = None
         self._replies: dict[str, asyncio.Queue[list[UnackedCount]]] = {}
 
     async def start(self) -> None:
-        """Start to reply. If a node hangs, this takes long: RabbitMQ waits for it before it creates a binding."""
-        try:
-            with translate_errors("not-applied"):
-                self._channel = await self._connection.channel(publisher_confirms=False)
-                workers = await self._channel.declare_exchange(
-                    self._exchange_name, ExchangeType.FANOUT, auto_delete=True
-                )
-                requests = await self._channel.declare_queue(
-                    f"{self._exchange_name}.{secrets.token_hex(8)}", exclusive=True
-                )
-                await requests.bind(workers)
-                await requests.consume(self._on_request, no_ack=True)
-                replies = await self._channel.get_queue(REPLY_TO, ensure=False)
-                await replies.consume(self._on_reply, no_ack=True)
-            self._exchange = workers
-        except UnavailableError as error:
-            if not self._connection.driver.is_closed:
-                logger.warning("the messages that workers hold are not counted: %s", error)
-        except Exception:  # the queue works without these counts
-            logger.exception("unexpected error: the messages that workers hold are not counted")
+        """Start to reply. Try again until that works, or the connection ends.
+
+        RabbitMQ deletes the exchange when the last other process leaves, which can be just before this one binds to it.
+        """
+        closed = asyncio.ensure_future(self._connection.control.closed())
+        for delay_s in exponential_delays(0.1, 60):
+            try:
+                await self._subscribe()
+            except UnavailableError as error:
+                if self._connection.driver.is_closed:
+                    return
+                logger.warning("the messages that workers hold are not counted yet: %s", error)
+            except Exception:  # the queue works without these counts
+                logger.exception("unexpected error: the messages that workers hold are not counted yet")
+            if self._exchange is not None or (await asyncio.wait({closed}, timeout=delay_s))[0]:
+                return
+
+    async def _subscribe(self) -> None:
+        """If a node hangs, this takes long: RabbitMQ waits for it before it creates a binding."""
+        with translate_errors("not-applied"):
+            self._channel = await self._connection.channel(publisher_confirms=False)
+            workers = await self._channel.declare_exchange(self._exchange_name, ExchangeType.FANOUT, auto_delete=True)
+            requests = await self._channel.declare_queue(self._requests_name, exclusive=True)
+            await requests.bind(workers)
+            await requests.consume(self._on_request, no_ack=True)
+            replies = await self._channel.get_queue(REPLY_TO, ensure=False)
+            await replies.consume(self._on_reply, no_ack=True)
+        self._exchange = workers
 
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:
         """Return `unacked` and `oldest_unacked_ms` of `QueueStats`. They are unknown unless all reply in time."""
         if self._exchange is None:
-            return None, None
+            return None, 0
         counts: list[UnackedCount] = []
         correlation_id = secrets.token_hex(8)
         replies = self._replies[correlation_id] = asyncio.Queue()

@@ -157,6 +157,34 @@ async def test_a_node_is_not_counted_in_place_of_a_worker(queue: RabbitQueue) ->
         assert await count({"writes": 1, "refreshes": 0}) is None
 
 
+async def test_held_writes_are_unknown_until_the_counter_has_started(
+    settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The exchange can vanish before the binding. If that read as "no writes are held", the purge would pass them."""
+    bind, has_failed, may_bind = aio_pika.Queue.bind, asyncio.Event(), asyncio.Event()
+
+    async def bind_too_late(self: aio_pika.Queue, exchange: Any, *arguments: Any, **options: Any) -> Any:
+        if has_failed.is_set():
+            await may_bind.wait()
+        else:
+            has_failed.set()
+            await exchange.delete()
+        return await bind(self, exchange, *arguments, **options)
+
+    monkeypatch.setattr(aio_pika.Queue, "bind", bind_too_late)
+    async with connected_queue(settings) as queue, queue.consume("writes", 1) as deliveries:
+        await queue.publish("writes", mutations(1))
+        await next_delivery(deliveries)
+        await has_failed.wait()
+        assert (await queue.stats()).oldest_unacked_ms == 0
+        may_bind.set()
+
+        async def is_counted() -> bool:
+            return (await queue.stats()).unacked == {"writes": 1, "refreshes": 0}
+
+        await eventually(is_counted, what="the count after a second attempt")
+
+
 async def test_messages_are_settled_in_any_order(queue: RabbitQueue) -> None:
     """If only the second message is settled, only the first one is delivered again."""
     await queue.publish("writes", mutations(4)[:2])
