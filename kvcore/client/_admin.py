@@ -95,7 +95,7 @@ class AdminOperations:
         """Measure how many seconds a write takes through the queue to the store, with a probe that changes nothing.
 
         Raises:
-            UnavailableError: the probe did not return within 5 seconds.
+            UnavailableError: the probe did not return within 5 seconds. It is not retried.
             UnsupportedError: the node has no queue.
         """
         call = Call(

@@ -6,7 +6,7 @@ import re
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from datetime import datetime
-from threading import Lock
+from threading import RLock
 from typing import Any, Final, TypeVar
 
 import msgspec
@@ -52,7 +52,7 @@ class SeenVersions:
     def __init__(self, max_keys: int) -> None:
         self.max_keys = max_keys
         self._versions: OrderedDict[str, str] = OrderedDict()
-        self._lock = PerProcess(Lock)
+        self._lock = PerProcess(RLock)  # a signal handler may use the client too
 
     def record(self, key: str, version: str) -> None:
         """Remember a version, unless a newer one is known."""

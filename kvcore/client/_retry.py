@@ -60,7 +60,7 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     2 MiB, within that deadline.
 
     The first pause is `initial_delay_s`. Each further pause is twice as long, up to `max_delay_s`, and is shortened at
-    random by up to half. If the node sends `Retry-After`, that time is added.
+    random by up to half. If the node sends `Retry-After`, that time is added. No pause exceeds `max_delay_s`.
 
     Whatever the limits, the retries of a write with a generated idempotency key end 5 minutes after an attempt that may
     have been applied. Later, the store could have forgotten that attempt.
