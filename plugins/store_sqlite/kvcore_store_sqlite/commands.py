@@ -7,7 +7,7 @@ from typing import Annotated
 
 import typer
 
-from kvcore.plugin import ConfigFile, LazyImport
+from kvcore.plugin import AsJson, ConfigFile, LazyImport
 
 __all__ = ("commands",)
 
@@ -15,7 +15,6 @@ DatabaseOption = Annotated[
     Path | None,
     typer.Option("--path", metavar="FILE", help="The database file. Default: store.sqlite.path."),
 ]
-AsJson = Annotated[bool, typer.Option("--json", help="Print the result as one JSON document.")]
 
 # `kvctl --help` imports this module, also where the driver is not installed.
 _check = LazyImport("kvcore_store_sqlite.maintenance:check", extra="embedded")

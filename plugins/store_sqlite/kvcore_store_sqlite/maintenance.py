@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
 import apsw
-import msgspec
 import typer
 
-from kvcore.plugin import KvcoreError, SettingsError, load_settings
+from kvcore.plugin import KvcoreError, SettingsError, load_settings, show
 from kvcore_store_sqlite.database import connect, make_folder, read_schema_version
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import InUseError, open_locked
@@ -38,7 +37,7 @@ def check(path: Path | None, config: Path | None, as_json: bool) -> None:
     with open_locked(path) as file, ReserveFile(path).released(), _open_database(path, file) as connection:
         keys = _check_and_count(path, connection)
     text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_FILE_COPY_WARNING}'}"
-    _show({"path": str(path), "keys": keys}, text, as_json=as_json)
+    show({"path": str(path), "keys": keys}, text, as_json=as_json)
 
 
 def backup(target: Path, path: Path | None, config: Path | None, as_json: bool) -> None:
@@ -52,7 +51,7 @@ def backup(target: Path, path: Path | None, config: Path | None, as_json: bool) 
         connection.execute("VACUUM INTO ?", (str(target),))
     size = target.stat().st_size
     document = {"path": str(target), "size_bytes": size, "database": str(path)}
-    _show(document, f"copied {path} to {target} ({size} bytes)", as_json=as_json)
+    show(document, f"copied {path} to {target} ({size} bytes)", as_json=as_json)
 
 
 def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -> None:
@@ -71,7 +70,7 @@ def restore(file: Path, path: Path | None, config: Path | None, as_json: bool) -
         is_archived = replace_database(path, new_path, archive_path)
     text = f"restored {keys} keys from {file} to {path}{_TOMBSTONE_NOTE}"
     text += f"; the old database is now {archive_path}" if is_archived else ""
-    _show(
+    show(
         {"path": str(path), "keys": keys, "replaced": str(archive_path) if is_archived else None}, text, as_json=as_json
     )
 
@@ -117,10 +116,6 @@ def _check_and_count(path: Path, connection: apsw.Connection) -> int:
     if errors:
         raise KvcoreError("\n".join([f"{path} is damaged; restore a backup", *errors]))
     return sum(connection.execute(statement("count", table)).get for table in TABLES)
-
-
-def _show(document: Mapping[str, object], text: str, *, as_json: bool) -> None:
-    typer.echo(msgspec.json.encode(document).decode() if as_json else text)
 
 
 def _resolve_path(path: Path | None, config: Path | None) -> Path:

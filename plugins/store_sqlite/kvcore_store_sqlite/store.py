@@ -2,7 +2,8 @@
 
 The event loop writes the rows of a transaction, which takes some microseconds each. Only COMMIT, which waits for the
 disk, runs in a thread. Running everything in the thread would be slower: the driver releases the GIL for each row, and
-getting it back from a busy event loop takes milliseconds (see `disk_thread`).
+getting it back from a busy event loop takes milliseconds (see `disk_thread`). Only purges, trims of the log, and writes
+to a full disk run in the thread as a whole.
 
 There is one transaction at a time. Nothing is awaited between its first row and the start of its commit, and a commit
 always finishes, even if its caller is cancelled. Reads use another connection, and run in the event loop too.
