@@ -38,7 +38,7 @@ def export(
             "--output",
             "-o",
             metavar="FILE",
-            help="Write to this file instead of stdout. It is compressed if its name ends in .gz or .zst.",
+            help="Create or replace this file. It is compressed if its name ends in .gz or .zst. Default: stdout.",
         ),
     ] = None,
     resume: Annotated[

@@ -231,7 +231,11 @@ _TYPES: Final = (
         TooMuchWorkError,
     ),
     ProblemType(
-        "key-too-long", 414, "Key too long", "The key has more than `limit_bytes` bytes in UTF-8.", KeyTooLongError
+        "key-too-long",
+        414,
+        "Key too long",
+        "The key has more than `limit_bytes` bytes in UTF-8. The limit is `limits.max_key_bytes`, or that of the store if it is lower.",
+        KeyTooLongError,
     ),
     ProblemType(
         "unsupported-encoding",
@@ -281,7 +285,11 @@ _TYPES: Final = (
         UnreadableValueError,
     ),
     ProblemType(
-        "unsupported", 501, "Unsupported", "The backend that the node uses does not support this.", UnsupportedError
+        "unsupported",
+        501,
+        "Unsupported",
+        "The node has no backend that supports this. For example, dead letters need a queue. `detail` says what is missing.",
+        UnsupportedError,
     ),
     ProblemType(
         "unavailable",

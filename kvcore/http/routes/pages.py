@@ -95,7 +95,7 @@ async def explain_problem(request: Request[Any, Any, Any]) -> ASGIApp:
     """Explain a type of problem. It needs no token, because a missing token is one of them."""
     name = request.path_params["name"]
     if name not in PROBLEMS:
-        raise NotFoundException
+        raise NotFoundException("no problem has this type: use the `type` of an error response")
     return make_response(explain(name), b"text/plain; charset=utf-8", NO_CACHE)
 
 
