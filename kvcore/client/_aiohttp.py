@@ -93,7 +93,7 @@ class AiohttpTransport:
         """Keep aiohttp from repeating a PUT or DELETE, which would hide that the first may have been applied."""
         try:
             return await handler(request)
-        except (*self._connect_errors, aiohttp.ClientError, OSError) as error:
+        except (*self._connect_errors, aiohttp.ClientError, OSError) as error:  # type: ignore[misc]  # a starred tuple
             raise self._translate_error(error) from None
 
     def _translate_error(self, error: Exception) -> UnavailableError:
