@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any
@@ -14,7 +14,7 @@ import pytest
 from msgspec.structs import replace
 
 from deploy.servers import Database, PgBouncer, ReplicatedPostgres
-from kvcore.backends import Commit, IdentityTracker, StoreIdentity
+from kvcore.backends import Commit, IdentityTracker, ServerState, StoreIdentity
 from kvcore.errors import ReadOnlyError, UnavailableError
 from kvcore.secret import Secret
 from kvcore.testing import eventually
@@ -81,6 +81,12 @@ async def times_out(call: Awaitable[object], timeout_s: float = 0.8) -> None:
         await asyncio.wait_for(call, timeout_s)
 
 
+async def survey(store: PgwireStore) -> Sequence[ServerState]:
+    """Return the result of a new survey. A running one may be older than a fault, or time out while a test blocks."""
+    await store.servers()
+    return await store.servers()
+
+
 async def write_many(store: PgwireStore, name: str) -> list[str]:
     """Write on many connections, and return the keys."""
     keys = [f"{name} {number:02}" for number in range(20)]
@@ -101,7 +107,7 @@ async def test_running_and_new_processes_use_only_the_promoted_server(
                 keys += await write_many(started, f"b{number}")
         former = at(settings, pair.standby.address)
         assert (await list_keys(at(settings, pair.primary.address)), await list_keys(former)) == (keys, [])
-        roles = {state.address: (state.role, state.status) for state in await running.servers()}
+        roles = {state.address: (state.role, state.status) for state in await survey(running)}
         assert roles == {pair.primary.address: ("primary", "up"), pair.standby.address: ("second primary", "degraded")}
         (warning,) = running.warnings()
         assert warning.startswith(f"{pair.standby.address} is a second primary")
@@ -109,7 +115,7 @@ async def test_running_and_new_processes_use_only_the_promoted_server(
             await assert_unavailable(store, "former primary.*kvctl store accept")
         assert "former primary" in (await diagnose(former)).findings[0].summary
         pair.rejoin()
-        assert {state.role for state in await running.servers()} == {"primary", "standby"}
+        assert {state.role for state in await survey(running)} == {"primary", "standby"}
         assert not running.warnings()
 
 
@@ -139,7 +145,7 @@ async def test_an_operator_can_accept_the_former_primary(pair: ReplicatedPostgre
         with pytest.raises(UnavailableError, match="both primaries"):
             await servers.accept(settings, IdentityTracker())
         await servers.accept(former, IdentityTracker())
-        await store.servers()
+        await survey(store)
         keys = await write_many(store, "kept")
     assert await list_keys(former) == keys
     async with open_store(at(settings, pair.primary.address)) as store:
@@ -194,7 +200,7 @@ async def test_unrelated_primaries_are_refused(
         await assert_unavailable(store, "is a primary too")
         for node in pair.nodes:
             node.kill()
-        await store.servers()
+        await survey(store)
         await store.ping()
 
 
