@@ -17,6 +17,7 @@ import uvloop
 
 from deploy.servers import ServerProcess
 from deploy.servers.nodes import running_node
+from deploy.servers.process import wait_until
 from kvcore.client import AsyncClient, Client, Retries, TlsContext
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._urllib3 import Urllib3Transport
@@ -76,6 +77,13 @@ def test_a_retried_write_does_not_undo_the_next(fault_topology: Topology, balanc
         assert [value and value.json() for value in map(healthy.get, keys)] == [2] * len(keys)
 
 
+def has_open_request(port: int) -> bool:
+    """Return True if a server has unread bytes from a peer that has not closed its socket."""
+    rows = [line.split()[1:5] for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    peers = {peer for own, peer, _, queues in rows if own.endswith(f":{port:04X}") and int(queues.split(":")[1], 16)}
+    return any(own in peers and peer.endswith(f":{port:04X}") and state == "01" for own, peer, state, _ in rows)
+
+
 @pytest.mark.parametrize("path", ["plain", "tls", "nginx", "nginx with tls"])
 def test_no_attempt_that_was_given_up_is_applied(path: str, tmp_path: Path) -> None:
     """Whether it has timed out or was cancelled, alone or in a batch, small or large."""
@@ -91,10 +99,17 @@ def test_no_attempt_that_was_given_up_is_applied(path: str, tmp_path: Path) -> N
         client = stack.enter_context(Client(url, retries=ONCE, ssl_context=context))
         patient = stack.enter_context(Client(url, ssl_context=context))
 
+        @contextmanager
+        def paused_node() -> Iterator[None]:
+            with paused(node):
+                yield
+                if "nginx" in path:  # until NGINX gets a core, the node cannot know that the client has gone
+                    wait_until(lambda: not has_open_request(node.port), timeout_s=3, what="NGINX passes the close on")
+
         async def give_up_in_tasks() -> None:
             async with AsyncClient(url, retries=ONCE, ssl_context=context) as tasks:
                 await asyncio.gather(*map(tasks.head, "abcdef"))  # a paused node finishes no handshake
-                with paused(node):
+                with paused_node():
                     errors = await asyncio.gather(
                         *(tasks.put(key, 1) for key in ("lost/joined", "lost/too")),
                         tasks.put("lost/large", bytes(900_000)),
@@ -106,7 +121,7 @@ def test_no_attempt_that_was_given_up_is_applied(path: str, tmp_path: Path) -> N
 
         client.put("kept", 1)
         with forked_child():
-            with paused(node), pytest.raises(UnavailableError):
+            with paused_node(), pytest.raises(UnavailableError):
                 client.put("lost/thread", 1)
             catch_up(patient)
         asyncio.run(give_up_in_tasks())
