@@ -12,7 +12,7 @@ import pytest
 from hypothesis import strategies as st
 
 from kvcore.backends import KeyRange, ScanPage
-from kvcore.model import Entry, Mutation
+from kvcore.model import RESERVED_PREFIX, Entry, Mutation
 from kvcore.node.listing import folders
 from kvcore.node.listing.folders import FolderRequest, scan_folder
 from kvcore.testing.samples import version
@@ -104,7 +104,8 @@ def cases(draw: st.DrawFn) -> Case:
         if other := draw(st.text(alphabet, max_size=2)):
             query["other_delimiter"] = other
     query |= {"limit": draw(st.integers(1, 5)), "reverse": draw(st.booleans())}
-    return draw(st.dictionaries(keys, states, min_size=6, max_size=20)), query
+    valid_keys = keys.filter(lambda key: not key.startswith(RESERVED_PREFIX))
+    return draw(st.dictionaries(valid_keys, states, min_size=6, max_size=20)), query
 
 
 @pytest.mark.slow
