@@ -130,7 +130,10 @@ class Servers:
         ]
 
     async def states(self) -> Sequence[ServerState]:
-        """Return the state of each server now, or nothing if there is only one address."""
+        """Return the state of each server, or nothing if there is only one address.
+
+        It waits for the survey that is running, if any. So a state can be as old as that survey.
+        """
         await asyncio.shield(self._start_survey())
         states: list[ServerState] = []
         for host in Target.from_settings(self._settings).hosts:
