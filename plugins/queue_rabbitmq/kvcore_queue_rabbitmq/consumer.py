@@ -308,12 +308,18 @@ class UnackedCounter:
         """If a node hangs, this takes long: RabbitMQ waits for it before it creates a binding."""
         with translate_errors("not-applied"):
             self._channel = await self._connection.channel(publisher_confirms=False)
-            workers = await self._channel.declare_exchange(self._exchange_name, ExchangeType.FANOUT, auto_delete=True)
-            requests = await self._channel.declare_queue(self._requests_name, exclusive=True)
-            await requests.bind(workers)
-            await requests.consume(self._on_request, no_ack=True)
-            replies = await self._channel.get_queue(REPLY_TO, ensure=False)
-            await replies.consume(self._on_reply, no_ack=True)
+            try:
+                workers = await self._channel.declare_exchange(
+                    self._exchange_name, ExchangeType.FANOUT, auto_delete=True
+                )
+                requests = await self._channel.declare_queue(self._requests_name, exclusive=True)
+                await requests.bind(workers)
+                await requests.consume(self._on_request, no_ack=True)
+                replies = await self._channel.get_queue(REPLY_TO, ensure=False)
+                await replies.consume(self._on_reply, no_ack=True)
+            except Exception:  # the next attempt opens another channel
+                in_background(self._channel.close())
+                raise
         self._exchange = workers
 
     async def total(self, consumers: Mapping[Channel, int]) -> tuple[dict[Channel, int] | None, int | None]:

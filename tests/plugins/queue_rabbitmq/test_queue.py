@@ -185,6 +185,24 @@ async def test_held_writes_are_unknown_until_the_counter_has_started(
         await eventually(is_counted, what="the count after a second attempt")
 
 
+async def test_a_failed_start_of_the_counter_leaves_no_channel_open(
+    settings: RabbitSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The counter retries for as long as it is connected, and a connection has a limited number of channels."""
+    channels = []
+
+    async def fail(self: aio_pika.Queue, *_: Any, **__: Any) -> None:
+        channels.append(self.channel)
+        raise TimeoutError
+
+    async def is_closed() -> bool:
+        return len(channels) > 1 and channels[0].is_closed
+
+    monkeypatch.setattr(aio_pika.Queue, "bind", fail)
+    async with connected_queue(settings):
+        await eventually(is_closed, what="the close of the first attempt's channel")
+
+
 async def test_messages_are_settled_in_any_order(queue: RabbitQueue) -> None:
     """If only the second message is settled, only the first one is delivered again."""
     await queue.publish("writes", mutations(4)[:2])
