@@ -318,7 +318,7 @@ class UnackedCounter:
                 replies = await self._channel.get_queue(REPLY_TO, ensure=False)
                 await replies.consume(self._on_reply, no_ack=True)
             except Exception:  # the next attempt opens another channel
-                in_background(self._channel.close())
+                in_background(self._channel.close())  # type: ignore[arg-type]  # aio-pika returns a coroutine
                 raise
         self._exchange = workers
 
