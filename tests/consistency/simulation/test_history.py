@@ -1,4 +1,4 @@
-"""The history and undo keep their promises in the simulation. `tests/bugs.toml` has bugs that these seeds find."""
+"""The history and undo keep their promises in the simulation."""
 
 from __future__ import annotations
 
