@@ -16,7 +16,7 @@ import hypothesis
 import pytest
 import typer.main
 
-from kvcore import secret
+from kvcore.system import secret
 
 pytest_plugins = ["tests.support.encrypted_nodes", "tests.support.fixtures", "tests.support.short_suite"]
 

@@ -25,7 +25,7 @@ from deploy.servers import MissingServerError, ServerError, ServerProcess
 from deploy.servers.group import find_executable
 from deploy.servers.ports import HOST, free_port
 from deploy.servers.process import clean_environment, run_tool, wait_until
-from kvcore.auth.tokens import hash_token, new_token
+from kvcore.node.auth.tokens import hash_token, new_token
 
 SYSTEMS: Final = ("embedded", "production")
 _ROUNDS: Final = 5

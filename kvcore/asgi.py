@@ -11,15 +11,15 @@ from typing import Any, Self
 
 from litestar.types import ASGIApp
 
-from kvcore.auth.authentication import is_open_by_default
 from kvcore.config import ResolvedSettings, resolve, resolve_mapping
 from kvcore.errors import ForbiddenError
 from kvcore.http.app import build_app
 from kvcore.http.mounting import serve_mounted
 from kvcore.http.problems import problem_response
+from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.runtime import open_node
 from kvcore.registry import PluginRegistry, load_plugins
-from kvcore.secret import redact
+from kvcore.system.secret import redact
 
 __all__ = ("Application", "create_app")
 

@@ -15,10 +15,10 @@
     │   ├── WrongTypeError          the value is not a counter, or not JSON
     │   ├── CounterOverflowError    the result does not fit into 64 bits
     │   ├── IdempotencyKeyReusedError  another request has used this idempotency key
-    │   ├── RefusedError            a plugin refuses this write
+    │   ├── RefusedByPluginError            a plugin refuses this write
     │   ├── NotInHistoryError       the version or the deletion is not kept
     │   ├── HistoryFullError        a deletion cannot keep its values: delete without undo
-    │   ├── RejectedError           the store refuses this write
+    │   ├── RejectedByStoreError           the store refuses this write
     │   └── UnsupportedError        the backend does not have the capability
     ├── AccessError                 use another token
     │   ├── UnauthenticatedError    there is no valid token
@@ -76,8 +76,8 @@ __all__ = (
     "PluginError",
     "RateLimitedError",
     "ReadOnlyError",
-    "RefusedError",
-    "RejectedError",
+    "RefusedByPluginError",
+    "RejectedByStoreError",
     "RequestError",
     "ResponseTooLargeError",
     "SettingsError",
@@ -164,7 +164,7 @@ class IdempotencyKeyReusedError(RequestError):
     """The same token has used this idempotency key for another request. Nothing was changed."""
 
 
-class RefusedError(RequestError):
+class RefusedByPluginError(RequestError):
     """A plugin refuses the write. The message names the plugin and its reason."""
 
 
@@ -187,7 +187,7 @@ class HistoryFullError(RequestError):
         return self.with_message(f"{self.reason}. This request deleted nothing. To delete the keys for good, {advice}")
 
 
-class RejectedError(RequestError):
+class RejectedByStoreError(RequestError):
     """The store refuses the write, and always will."""
 
 

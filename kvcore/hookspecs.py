@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     import msgspec
     import typer
 
-    from kvcore.access import AuthenticatorFactory
     from kvcore.backends import BackendFactory, Cache, Queue, Store, StoreWrapper
-    from kvcore.tracing import TracerFactory
+    from kvcore.backends.authenticator import AuthenticatorFactory
+    from kvcore.backends.tracer import TracerFactory
 
 __all__ = ("PROJECT", "hookimpl")
 
@@ -98,9 +98,9 @@ def kvcore_commands() -> Iterable[typer.Typer]:  # type: ignore[empty-body]  # a
 def kvcore_check_write(settings: Any, plugin_settings: Any) -> Callable[[Any], None] | None:
     """Return a function that gets each `ProposedWrite` before it is queued or stored, or None to check nothing.
 
-    The function returns None to allow the write, and raises `RefusedError` with the reason to refuse it. Any other
-    exception or result refuses it too. It must be fast, do no I/O and change nothing: it may run in any thread, while
-    the store holds locks, and several times for one write. If this hook fails, the node does not start.
+    The function returns None to allow the write, and raises `RefusedByPluginError` with the reason to refuse it. Any
+    other exception or result refuses it too. It must be fast, do no I/O and change nothing: it may run in any thread,
+    while the store holds locks, and several times for one write. If this hook fails, the node does not start.
     """
 
 

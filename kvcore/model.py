@@ -152,7 +152,7 @@ class Mutation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     Attributes:
         key: The key.
         entry: The new entry. A tombstone deletes the key.
-        traceparent: The trace of the write, or nothing. See `kvcore.tracing`.
+        traceparent: The trace of the write, or nothing. See `kvcore.backends.tracer`.
         restored: The entry has an old version, from an export or a dead letter. It never replaces an entry that was
             written later, even if that has a lower base. Fences and the horizon do not stop it.
         lease_id: The writer's lease in the cache, if it has one. A worker that is faster than the writer fills it.

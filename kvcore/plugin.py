@@ -9,7 +9,6 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Final
 
-from kvcore.access import Authenticator, AuthenticatorFactory, Grant, Scope
 from kvcore.backends import (
     MAX_KEY_BYTES,
     MAX_READ_BYTES,
@@ -68,12 +67,10 @@ from kvcore.backends import (
     require,
     slots,
 )
+from kvcore.backends.authenticator import Authenticator, AuthenticatorFactory, Grant, Scope
 from kvcore.backends.slots import Reservation, Slot
+from kvcore.backends.tracer import Span, SpanKind, Tracer, TracerFactory
 from kvcore.backends.wrapper import UnreadableEntry, iter_wrappers
-from kvcore.backoff import exponential_delays
-from kvcore.certificates import load_tls_context
-from kvcore.decoding import convert, json_decoder, msgpack_decoder
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import (
     ClockSkewError,
     ConditionFailedError,
@@ -85,8 +82,8 @@ from kvcore.errors import (
     OverloadedError,
     PluginError,
     ReadOnlyError,
-    RefusedError,
-    RejectedError,
+    RefusedByPluginError,
+    RejectedByStoreError,
     RequestError,
     SettingsError,
     UnavailableError,
@@ -95,7 +92,6 @@ from kvcore.errors import (
     unwrap,
 )
 from kvcore.hookspecs import hookimpl
-from kvcore.idempotency import RESULT_TTL_S
 from kvcore.model import (
     JSON,
     LARGE_VALUE_BYTES,
@@ -115,9 +111,13 @@ from kvcore.model import (
 from kvcore.node.transactions.operations import Check, Get, Patch
 from kvcore.node.writes.checks import ProposedWrite
 from kvcore.node.writes.requests import ABSENT, PRESENT, Condition, Write, WriteResult
-from kvcore.reloading import ReloadedFile, ReloadedFiles
-from kvcore.secret import Secret
-from kvcore.tracing import Span, SpanKind, Tracer, TracerFactory
+from kvcore.system.backoff import exponential_delays
+from kvcore.system.certificates import load_tls_context
+from kvcore.system.environment import LOCAL_URL
+from kvcore.system.reloading import ReloadedFile, ReloadedFiles
+from kvcore.system.secret import Secret
+from kvcore.wire.decoding import convert, json_decoder, msgpack_decoder
+from kvcore.wire.idempotency import RESULT_TTL_S
 
 if TYPE_CHECKING:
     from kvcore.cli._connection import TokenFile, Url, open_client
@@ -201,8 +201,8 @@ __all__ = (
     "ReadResult",
     "RecordId",
     "RefreshRequest",
-    "RefusedError",
-    "RejectedError",
+    "RefusedByPluginError",
+    "RejectedByStoreError",
     "ReloadedFile",
     "ReloadedFiles",
     "Reports",

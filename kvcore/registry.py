@@ -16,11 +16,11 @@ import msgspec
 import pluggy
 
 from kvcore import hookspecs
-from kvcore.access import AuthenticatorFactory
 from kvcore.backends import BackendFactory, Capability, Kind, LazyImport, Store, StoreWrapper
+from kvcore.backends.authenticator import AuthenticatorFactory
+from kvcore.backends.tracer import TracerFactory
 from kvcore.errors import PluginError
-from kvcore.secret import redact
-from kvcore.tracing import TracerFactory
+from kvcore.system.secret import redact
 from kvcore.wire.admin import Backend, BrokenPlugin, Plugin
 
 __all__ = ("GROUP", "KINDS", "PluginRegistry", "load_plugins")
@@ -45,8 +45,8 @@ _ITEM_TYPES = {
     "kvcore_caches": ["kvcore.backends:BackendFactory"],
     "kvcore_queues": ["kvcore.backends:BackendFactory"],
     "kvcore_stores": ["kvcore.backends:BackendFactory"],
-    "kvcore_authenticators": ["kvcore.access:AuthenticatorFactory"],
-    "kvcore_tracers": ["kvcore.tracing:TracerFactory"],
+    "kvcore_authenticators": ["kvcore.backends.authenticator:AuthenticatorFactory"],
+    "kvcore_tracers": ["kvcore.backends.tracer:TracerFactory"],
     "kvcore_routes": ["litestar.handlers:BaseRouteHandler", "litestar:Router"],
     "kvcore_commands": ["typer:Typer"],
 }

@@ -9,8 +9,8 @@ from typing import Final
 
 from cryptography import x509
 
-from kvcore.certificates import load_certificate
 from kvcore.errors import SettingsError
+from kvcore.system.certificates import load_certificate
 
 __all__ = ("read_certificate",)
 

@@ -21,7 +21,7 @@ from deploy.servers import MissingServerError, ServerError
 from deploy.servers.process import wait_until
 from deploy.servers.process_tree import is_alive, list_process_tree
 from deploy.servers.service import SettingValue
-from kvcore.decoding import convert
+from kvcore.wire.decoding import convert
 
 _STOP_TIMEOUT_S: Final = 30.0
 _EXPECTED_ERRORS: Final = (

@@ -19,7 +19,7 @@ import msgspec
 
 from deploy.local.processes import ProgressCallback
 from deploy.local.workdir import PID_FILE, open_workdir
-from kvcore.decoding import json_decoder
+from kvcore.wire.decoding import json_decoder
 
 __all__ = ("Command", "CommandError", "NotRunningError", "Request", "send_command", "serve_commands")
 

@@ -13,9 +13,9 @@ from deploy.nginx.configuration import render
 from deploy.nginx.proxy import Proxy
 from kvcore.config import build_limits
 from kvcore.config.settings import LimitSettings
-from kvcore.decoding import convert
-from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
+from kvcore.system.environment import decode_text
+from kvcore.wire.decoding import convert
 
 app = typer.Typer(rich_markup_mode=None, add_completion=False)
 

@@ -14,7 +14,7 @@ import psutil
 
 from deploy.servers.ports import HOST
 from deploy.servers.process_tree import freeze, is_alive, kill_frozen, list_process_tree, thaw
-from kvcore.backoff import exponential_delays
+from kvcore.system.backoff import exponential_delays
 
 __all__ = ("ServerError", "ServerProcess", "clean_environment", "get_group_id", "run_tool", "wait_until")
 

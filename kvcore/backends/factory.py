@@ -18,7 +18,7 @@ from kvcore.backends.reports import Reports
 from kvcore.backends.status import Status
 from kvcore.backends.store import Fences, Listing, Store
 from kvcore.errors import PluginError, UnsupportedError
-from kvcore.extras import install_hint, require_server
+from kvcore.system.extras import install_hint, require_server
 
 Kind = Literal["cache", "queue", "store"]
 

@@ -89,7 +89,7 @@ class Store(Protocol):
 
         Raises:
             ResponseTooLargeError: the values exceed `max_bytes`. Nothing was changed.
-            RejectedError: the store refuses a key or a value, and always will. Nothing was changed.
+            RejectedByStoreError: the store refuses a key or a value, and always will. Nothing was changed.
             UnavailableError: with outcome "unknown" if the commit may have succeeded.
         """
 
@@ -146,7 +146,7 @@ class Store(Protocol):
         is then superseded, its result is UNKNOWN: the first attempt may have been applied, and overwritten since.
 
         Raises:
-            RejectedError: the store refuses one of the mutations, but cannot tell which. The core finds it.
+            RejectedByStoreError: the store refuses one of the mutations, but cannot tell which. The core finds it.
         """
         limits = self.limits
         reasons = {mutation.key: reason for mutation in mutations if (reason := limits.size_error(mutation))}

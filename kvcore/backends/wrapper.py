@@ -24,7 +24,7 @@ from kvcore.backends.reports import Reports, SavedReport
 from kvcore.backends.status import PoolStats, ServerState, Status
 from kvcore.backends.store import MAX_READ_BYTES, Fences, KeyMetadata, Listing, PurgeResult, ScanPage, Store
 from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
-from kvcore.errors import KvcoreError, RejectedError, UnavailableError, UnreadableValueError
+from kvcore.errors import KvcoreError, RejectedByStoreError, UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version
 
 __all__ = (
@@ -190,7 +190,7 @@ class StoreWrapper(Store, Listing, Fences, ChangeLog, Reports, Status):
         def decide_encoded(stored: Snapshot) -> Commit:
             commit = decide(self._decode_snapshot(transaction, stored))
             for reason in filter(None, map(self.limits.size_error, commit.writes)):
-                raise RejectedError(reason)
+                raise RejectedByStoreError(reason)
             results = {digest: self._encode_result(digest, result) for digest, result in commit.results.items()}
             return Commit(list(map(self._encode_mutation, commit.writes)), results)
 

@@ -9,7 +9,7 @@ import sys
 import traceback
 
 from kvcore.cli._app import app
-from kvcore.secret import redact
+from kvcore.system.secret import redact
 
 __all__ = ("main",)
 

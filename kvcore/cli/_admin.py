@@ -24,8 +24,8 @@ from kvcore.cli._output import (
     save_value,
     show,
 )
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import UnavailableError
+from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.client import Client, DeadLetter

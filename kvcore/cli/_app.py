@@ -36,9 +36,9 @@ from kvcore.cli._habits import COMMAND_HINTS, OPTION_HINTS, SYNONYMS, refuse_hos
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli._status import status
 from kvcore.cli._tls import TLS_OPTIONS, add_tls_options
-from kvcore.environment import get_kvcore_variables
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError, NotInHistoryError, copy_error
-from kvcore.secret import Secret, redact, register_secrets
+from kvcore.system.environment import get_kvcore_variables
+from kvcore.system.secret import Secret, redact, register_secrets
 
 __all__ = ("app",)
 

@@ -15,7 +15,7 @@ from typer.core import TyperCommand
 from kvcore.cli._habits import OPTION_HINTS, refuse_host_option, translate_set_options
 from kvcore.cli._output import escape_controls, format_key, is_escaped_key, parse_key
 from kvcore.errors import copy_error
-from kvcore.secret import redact
+from kvcore.system.secret import redact
 
 __all__ = ("FreeTextCommand", "Yes", "confirm", "parse_duration")
 

@@ -14,13 +14,13 @@ from msgspec import UNSET
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT, TokenFile, Url, format_error, open_client
 from kvcore.cli._key_options import Ack, IdempotencyKey, NoCache, describe_write, resolve_idempotency_key
 from kvcore.cli._output import ExitCode, print_message, progress_bar, show, value_to_dict
-from kvcore.decoding import json_decoder
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, KvcoreError, RequestError, UnavailableError, ValueGoneError
+from kvcore.system.environment import LOCAL_URL
+from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
+    from kvcore.cli.transfer.reader import Record
     from kvcore.client import Operation, Result
-    from kvcore.transfer.reader import Record
     from kvcore.wire.batch import PatchOperation
 
 __all__ = ("batch",)
@@ -58,7 +58,7 @@ def batch(
     kvctl batch operations.jsonl --atomic
     echo '{"op": "put", "key": "greeting", "value": "hello"}' | kvctl batch -
     """
-    from kvcore.transfer.reader import Source, read_lines
+    from kvcore.cli.transfer.reader import Source, read_lines
 
     if atomic:
         if ack == "accepted":

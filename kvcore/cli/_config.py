@@ -19,7 +19,7 @@ from kvcore.cli._output import AsJson, format_table, print_message, show
 from kvcore.cli._tls import add_tls_options
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, SettingsError
-from kvcore.extras import require_server
+from kvcore.system.extras import require_server
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings, SettingDescription
@@ -76,7 +76,7 @@ def check(
 
     If it is not valid, the exit code is 1, and the message names the setting and where it was set.
     """
-    from kvcore.auth.authentication import check_exposure
+    from kvcore.node.auth.authentication import check_exposure
 
     resolved, plugins = load_settings(profile, config, overrides, {"store": store, "cache": cache, "queue": queue})
     check_exposure(resolved)
@@ -93,7 +93,7 @@ def check(
 
 
 async def _open_authenticator(resolved: ResolvedSettings, plugins: PluginRegistry) -> None:
-    from kvcore.auth.authentication import open_authenticator
+    from kvcore.node.auth.authentication import open_authenticator
 
     async with open_authenticator(resolved, plugins, on_error=lambda: None):
         pass
@@ -150,7 +150,7 @@ def _build_template(profile: str) -> str:
 def _format_assignment(setting: SettingDescription, value: Any) -> str:
     import msgspec
 
-    from kvcore.secret import Secret
+    from kvcore.system.secret import Secret
 
     name = setting.path.rpartition(".")[2]
     if isinstance(setting.default, Secret):

@@ -14,7 +14,6 @@ from urllib.parse import urlsplit
 import typer
 
 from kvcore.cli._tls import load_ssl_context
-from kvcore.environment import LOCAL_URL, TOKEN_VARIABLE, URL_VARIABLE, decode_text
 from kvcore.errors import (
     AccessError,
     KvcoreError,
@@ -25,6 +24,7 @@ from kvcore.errors import (
     UnsupportedError,
     WrongTypeError,
 )
+from kvcore.system.environment import LOCAL_URL, TOKEN_VARIABLE, URL_VARIABLE, decode_text
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Retries

@@ -10,7 +10,7 @@ import typer
 from kvcore.cli._connection import TokenFile, complete_urls, read_token
 from kvcore.cli._output import AsJson, ExitCode, escape_controls, print_message, show
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
-from kvcore.secret import redact_all
+from kvcore.system.secret import redact_all
 
 if TYPE_CHECKING:
     from kvcore.cli._findings import NodeFindings

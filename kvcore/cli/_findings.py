@@ -14,8 +14,8 @@ from kvcore.backends import Finding
 from kvcore.cli._output import format_duration
 from kvcore.cli._snapshots import NodeSnapshot, find_processes
 from kvcore.client import Channel, ClusterProcess, Health, Plugins, ProcessMetrics, QueueStats
-from kvcore.environment import TOKEN_VARIABLE
 from kvcore.errors import AccessError, KvcoreError, RequestError, UnavailableError, UnsupportedError
+from kvcore.system.environment import TOKEN_VARIABLE
 
 __all__ = ("NodeFindings", "diagnose")
 

@@ -31,8 +31,8 @@ from kvcore.cli._output import (
     show,
 )
 from kvcore.cli._prefixes import confirm_prefix
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import NotInHistoryError
+from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Deletion, KeptVersion, UndoCounts

@@ -11,7 +11,7 @@ import typer
 
 from kvcore.cli._arguments import parse_duration
 from kvcore.cli._connection import READ_FIRST_HINT, RETRY_HINT
-from kvcore.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
+from kvcore.wire.idempotency import RETRY_WINDOW_S, SHORT_LIVED_PREFIX, generate_idempotency_key
 
 if TYPE_CHECKING:
     from kvcore.client import Written

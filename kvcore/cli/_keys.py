@@ -42,9 +42,9 @@ from kvcore.cli._output import (
     write_value,
 )
 from kvcore.cli._prefixes import delete_prefix
-from kvcore.decoding import json_decoder
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, KeyNotFoundError, KvcoreError
+from kvcore.system.environment import LOCAL_URL
+from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
     from kvcore.client import Client, ListedKey, Value, Written

@@ -17,9 +17,9 @@ import typer
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._key_options import parse_ttl
 from kvcore.cli._output import ExitCode, print_message
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import LockLostError, LockTimeoutError
-from kvcore.signals import signal_handler
+from kvcore.system.environment import LOCAL_URL
+from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.client import Lock

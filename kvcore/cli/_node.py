@@ -12,7 +12,7 @@ import typer
 from kvcore.cli._output import ExitCode
 from kvcore.cli.settings import CacheUrl, ConfigFile, Overrides, Profile, QueueUrl, StoreUrl, load_settings
 from kvcore.errors import KvcoreError, SettingsError
-from kvcore.signals import signal_handler
+from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
@@ -124,7 +124,7 @@ def _configure_logging(resolved: ResolvedSettings) -> Iterator[None]:
     """Configure the log. If it is in JSON, an error that ends the process is logged too."""
     import logging
 
-    from kvcore import logs
+    from kvcore.node import logs
 
     logs.configure(resolved.settings.log)
     try:

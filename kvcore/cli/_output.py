@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 
 from kvcore.errors import SettingsError
-from kvcore.secret import redact
+from kvcore.system.secret import redact
 
 if TYPE_CHECKING:
     from kvcore.client import Value

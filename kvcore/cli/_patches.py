@@ -21,9 +21,9 @@ from kvcore.cli._key_options import (
     resolve_idempotency_key,
 )
 from kvcore.cli._output import AsJson, print_message, show, value_to_dict
-from kvcore.decoding import json_decoder
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import ConditionFailedError, ValueGoneError, WrongTypeError
+from kvcore.system.environment import LOCAL_URL
+from kvcore.wire.decoding import json_decoder
 
 if TYPE_CHECKING:
     from kvcore.client import Client, Value

@@ -17,7 +17,6 @@ from kvcore.cli._arguments import confirm
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._habits import hint_at_pattern
 from kvcore.cli._output import AsJson, format_key, format_table, print_message, progress_bar, show
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import (
     ForbiddenError,
     HistoryFullError,
@@ -25,6 +24,7 @@ from kvcore.errors import (
     RequestError,
     UnavailableError,
 )
+from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.client import Ack, Client, DeletedCount

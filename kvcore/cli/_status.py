@@ -17,7 +17,7 @@ from kvcore.cli._output import (
     format_table,
     show,
 )
-from kvcore.environment import LOCAL_URL
+from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
     from kvcore.client import Cluster, ClusterProcess

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import typer
 from typer.main import get_command
 
-from kvcore.environment import CLIENT_CERT_VARIABLE, CLIENT_KEY_VARIABLE
 from kvcore.errors import SettingsError
+from kvcore.system.environment import CLIENT_CERT_VARIABLE, CLIENT_KEY_VARIABLE
 
 if TYPE_CHECKING:
     from kvcore.client import TlsContext

@@ -14,8 +14,8 @@ import typer
 from kvcore.cli._arguments import parse_duration
 from kvcore.cli._output import AsJson, format_table, print_message, show
 from kvcore.cli.settings import ConfigFile, Overrides, Profile, load_settings
-from kvcore.decoding import convert
 from kvcore.errors import SettingsError
+from kvcore.wire.decoding import convert
 
 if TYPE_CHECKING:
     from kvcore.config.settings import Token
@@ -66,7 +66,7 @@ def create(
 
     import tomlkit
 
-    from kvcore.auth.tokens import check_unique, hash_token, new_token
+    from kvcore.node.auth.tokens import check_unique, hash_token, new_token
 
     text = new_token()
     entry: dict[str, Any] = {"name": name, "sha256": hash_token(text).hex(), "scopes": scopes}
@@ -145,7 +145,7 @@ def _load_token_sources(
 ) -> tuple[Path | None, tuple[Token, ...]]:
     """Return the token file, and the tokens in the configuration. With --file, the configuration is not read."""
     from kvcore.config.settings import AUTH_TOKENS
-    from kvcore.extras import require_server
+    from kvcore.system.extras import require_server
 
     if file is not None:
         require_server()
@@ -159,9 +159,9 @@ def _load_token_sources(
 def _parse_token(entry: dict[str, Any]) -> Token:
     import msgspec
 
-    from kvcore.access import Scope
+    from kvcore.backends.authenticator import Scope
     from kvcore.config.settings import Token
-    from kvcore.secret import as_secret
+    from kvcore.system.secret import as_secret
 
     for scope in entry["scopes"]:
         if scope not in get_args(Scope):
@@ -190,7 +190,7 @@ def _parse_expiry(text: str) -> datetime:
 
 
 def _read_tokens(path: Path) -> tuple[Token, ...]:
-    from kvcore.auth.tokens import parse_tokens
+    from kvcore.node.auth.tokens import parse_tokens
 
     try:
         return parse_tokens(path.read_bytes(), str(path))
@@ -209,8 +209,8 @@ def _edit_token_file(path: Path) -> Iterator[tuple[Any, tuple[Token, ...]]]:
 
     import tomlkit
 
-    from kvcore.environment import decode_text
-    from kvcore.transfer.files import replace_file, translate_write_errors
+    from kvcore.cli.transfer.files import replace_file, translate_write_errors
+    from kvcore.system.environment import decode_text
 
     path = path.resolve()  # if it is a link, replace its target
     with translate_write_errors(path):

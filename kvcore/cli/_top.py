@@ -22,8 +22,8 @@ from kvcore.cli._output import (
     show,
 )
 from kvcore.cli._tls import load_ssl_context
-from kvcore.environment import LOCAL_URL, URL_VARIABLE
 from kvcore.errors import KvcoreError, UnavailableError
+from kvcore.system.environment import LOCAL_URL, URL_VARIABLE
 from kvcore.wire.cluster import ClusterProcess, ProcessMetrics, quantile
 
 if TYPE_CHECKING:

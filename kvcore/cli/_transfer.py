@@ -12,13 +12,13 @@ import typer
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._habits import hint_at_pattern
 from kvcore.cli._output import AsJson, ExitCode, print_message, progress_bar, show, write_json_lines
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import AccessError, RequestError, SettingsError
+from kvcore.system.environment import LOCAL_URL
 
 if TYPE_CHECKING:
+    from kvcore.cli.transfer.exporter import ExportSummary
+    from kvcore.cli.transfer.importer import BatchWriter, ImportSummary
     from kvcore.client import Limits, Retries
-    from kvcore.transfer.exporter import ExportSummary
-    from kvcore.transfer.importer import BatchWriter, ImportSummary
 
 __all__ = ("export", "import_keys")
 
@@ -58,8 +58,8 @@ def export(
     kvctl export --prefix session/ > sessions.jsonl
     kvctl export --output backup.jsonl.zst
     """
-    from kvcore.transfer.exporter import export as export_keys
-    from kvcore.transfer.exporter import export_file
+    from kvcore.cli.transfer.exporter import export as export_keys
+    from kvcore.cli.transfer.exporter import export_file
 
     if output is None and (as_json or resume):
         raise typer.BadParameter(
@@ -123,8 +123,8 @@ def import_keys(
     etcdctl get --prefix "" -w json | kvctl import - --prefix etcd/
     kvctl import backup.jsonl --resume
     """
-    from kvcore.transfer.importer import Importer, ImportOptions, ItemWriter
-    from kvcore.transfer.reader import Source
+    from kvcore.cli.transfer.importer import Importer, ImportOptions, ItemWriter
+    from kvcore.cli.transfer.reader import Source
 
     with ExitStack() as stack:
         source = stack.enter_context(Source(file))
@@ -138,7 +138,7 @@ def import_keys(
         client = stack.enter_context(open_client(url, token_file, retries=_long_retries()))
         write_batch: BatchWriter = ItemWriter(client, keep_versions=keep_versions)
         if limits and dry_run:
-            from kvcore.transfer.dry_run import DryRunWriter
+            from kvcore.cli.transfer.dry_run import DryRunWriter
 
             write_batch = DryRunWriter(limits, keep_versions=keep_versions)
         importer = Importer(source, options, failed, progress_path, resume=resume)

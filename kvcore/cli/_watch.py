@@ -19,9 +19,9 @@ import typer
 from kvcore.cli._connection import TokenFile, Url, open_client
 from kvcore.cli._habits import hint_at_pattern
 from kvcore.cli._output import format_json_line, print_message, show
-from kvcore.environment import LOCAL_URL, decode_text
 from kvcore.errors import CursorExpiredError, KvcoreError, SettingsError, UnavailableError
-from kvcore.signals import signal_handler
+from kvcore.system.environment import LOCAL_URL, decode_text
+from kvcore.system.signals import signal_handler
 
 if TYPE_CHECKING:
     from kvcore.client import Change, ChangePage, Client
@@ -110,7 +110,7 @@ class _Position:
         self.cursor = self._saved_cursor or after
 
     def save(self, cursor: str) -> None:
-        from kvcore.transfer.files import replace_file
+        from kvcore.cli.transfer.files import replace_file
 
         self.cursor = cursor
         if self._file and cursor != self._saved_cursor:

@@ -9,8 +9,8 @@ from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
-from kvcore.environment import CONFIG_VARIABLE
 from kvcore.errors import SettingsError
+from kvcore.system.environment import CONFIG_VARIABLE
 
 if TYPE_CHECKING:
     from kvcore.config import ResolvedSettings
@@ -74,8 +74,8 @@ def load_settings(
         PluginError: a backend in the settings is not installed, or the server is not.
     """
     from kvcore.config import resolve
-    from kvcore.extras import require_server
     from kvcore.registry import load_plugins
+    from kvcore.system.extras import require_server
 
     flags = dict(map(_parse_override, overrides or ()))
     flags |= {path: str(value) for path, value in {"profile": profile, **options}.items() if value is not None}

@@ -20,12 +20,12 @@ from kvcore.client._responses import (
     unexpected_response_error,
 )
 from kvcore.client._retry import Call, Retrier, Steps, async_method, sync_method
-from kvcore.decoding import json_decoder
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import JSON
 from kvcore.wire import admin as wire
 from kvcore.wire.admin import DeadLetter, Plugins, QueueStats, Setting
 from kvcore.wire.cluster import Cluster
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.history import ErasedPage
 from kvcore.wire.kv import Data
 from kvcore.wire.problems import Problem, build_error

@@ -14,9 +14,9 @@ from urllib.parse import quote
 
 import msgspec
 
-from kvcore.decoding import json_decoder
 from kvcore.errors import InvalidKeyError, RequestError
 from kvcore.model import JSON
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import embed_value
 
 __all__ = (

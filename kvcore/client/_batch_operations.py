@@ -19,10 +19,10 @@ from kvcore.client._arguments import (
 )
 from kvcore.client._responses import ReceivedResponse, parse_json, raise_for_status, unexpected_response_error
 from kvcore.client._retry import Call
-from kvcore.decoding import json_decoder
 from kvcore.errors import KvcoreError, RequestError, ResponseTooLargeError, ValueGoneError
 from kvcore.model import JSON, Ack
 from kvcore.wire import batch as wire
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import Value
 from kvcore.wire.problems import Problem, build_error
 

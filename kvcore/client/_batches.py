@@ -33,8 +33,8 @@ from kvcore.errors import (
     ValueGoneError,
     ValueTooLargeError,
 )
-from kvcore.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.model import Ack
+from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.kv import Value
 
 __all__ = ("BatchSender",)

@@ -28,9 +28,9 @@ from kvcore.client._per_process import PerProcess
 from kvcore.client._responses import ReceivedResponse, SeenVersions, raise_for_status
 from kvcore.client._retry import MAX_ATTEMPT_S, Attempt, Call, Retrier, Retries, Steps, Wait, async_method, sync_method
 from kvcore.client._watch import OnRetry, Watch
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import KvcoreError, RequestError, SettingsError
-from kvcore.secret import Secret
+from kvcore.system.environment import LOCAL_URL
+from kvcore.system.secret import Secret
 from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
 

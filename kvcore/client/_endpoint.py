@@ -17,9 +17,9 @@ import msgspec
 from kvcore import __version__
 from kvcore.client._arguments import build_headers, to_str
 from kvcore.client._tls import get_default_context
-from kvcore.environment import is_loopback
 from kvcore.errors import RequestError, SettingsError, UnavailableError
-from kvcore.secret import Secret, has_password
+from kvcore.system.environment import is_loopback
+from kvcore.system.secret import Secret, has_password
 
 __all__ = ("UPLOAD_CHUNK_BYTES", "Endpoint", "Url", "get_connect_timeout_s", "get_proxy", "split_upload")
 

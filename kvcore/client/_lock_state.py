@@ -26,7 +26,7 @@ from kvcore.errors import (
     UnavailableError,
     UnsupportedError,
 )
-from kvcore.idempotency import SHORT_LIVED_PREFIX
+from kvcore.wire.idempotency import SHORT_LIVED_PREFIX
 from kvcore.wire.kv import Value
 
 __all__ = ("LockState",)

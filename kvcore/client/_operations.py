@@ -68,12 +68,12 @@ from kvcore.errors import (
     copy_error,
     unwrap,
 )
-from kvcore.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.model import JSON, Ack, is_version
 from kvcore.wire.changes import MAX_CHANGES, NOW, ChangePage
 from kvcore.wire.cluster import ProcessMetrics
 from kvcore.wire.health import CacheStats, Health, Ready
 from kvcore.wire.history import Deletion, DeletionPage, KeyHistory, SkippedKey, UndoCounts, UndoPage
+from kvcore.wire.idempotency import generate_idempotency_key, is_short_lived
 from kvcore.wire.keys import DeletedCount, DeletedPage, KeyPage, ListedKey
 from kvcore.wire.kv import Data, PatchResponse, Value, WriteResponse
 

@@ -13,9 +13,9 @@ import msgspec
 
 from kvcore.client._endpoint import Endpoint
 from kvcore.client._per_process import PerProcess
-from kvcore.decoding import json_decoder
 from kvcore.errors import KvcoreError, RequestError, UnavailableError
 from kvcore.model import VERSION_PATTERN
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.problems import Problem, build_error
 
 __all__ = (

@@ -22,8 +22,8 @@ from kvcore.errors import (
     ValueGoneError,
     VersionNotReachedError,
 )
-from kvcore.idempotency import RETRY_WINDOW_S
 from kvcore.model import LARGE_VALUE_BYTES, Ack
+from kvcore.wire.idempotency import RETRY_WINDOW_S
 
 __all__ = (
     "MAX_ATTEMPT_S",

@@ -9,9 +9,9 @@ from typing import Any, Self
 
 import certifi
 
-from kvcore.certificates import load_authorities, load_certificate
 from kvcore.errors import SettingsError
-from kvcore.reloading import ReloadedFiles
+from kvcore.system.certificates import load_authorities, load_certificate
+from kvcore.system.reloading import ReloadedFiles
 
 __all__ = ("TlsContext", "get_default_context")
 
@@ -23,8 +23,8 @@ class TlsContext(ssl.SSLContext):
     `cert_file`: the client certificate, followed by its intermediate certificates.
     `key_file`: its private key, without a password. By default, the key is in `cert_file`.
 
-    If a new file cannot be used, the old content stays valid, and the logger `kvcore.reloading` says why. Changes to
-    this object have no effect. For other TLS settings, use a plain `ssl.SSLContext`.
+    If a new file cannot be used, the old content stays valid, and the logger `kvcore.system.reloading` says why.
+    Changes to this object have no effect. For other TLS settings, use a plain `ssl.SSLContext`.
 
     Raises:
         SettingsError: a file cannot be used, or there is a key without a certificate.

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from kvcore.config.settings import CacheSettings, LimitSettings, StoreSettings
-from kvcore.decoding import convert
 from kvcore.model import LARGE_VALUE_BYTES
+from kvcore.wire.decoding import convert
 
 __all__ = ("add_large_value_defaults", "build_limits")
 

@@ -12,9 +12,9 @@ import msgspec
 
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import DEFAULT_PROFILE, PROFILES
-from kvcore.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, decode_text, get_kvcore_variables
 from kvcore.errors import SettingsError
-from kvcore.secret import register_secrets
+from kvcore.system.environment import CONFIG_VARIABLE, NOT_SETTINGS, SETTING_PREFIX, decode_text, get_kvcore_variables
+from kvcore.system.secret import register_secrets
 
 __all__ = ("SourcedValue", "build_layers", "leaves", "read_layers")
 

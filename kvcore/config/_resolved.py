@@ -10,10 +10,10 @@ import msgspec
 from kvcore.backends import Kind
 from kvcore.config._schema import SettingPath
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, AuthSettings, Settings
-from kvcore.decoding import convert
 from kvcore.errors import SettingsError
 from kvcore.registry import KINDS, PluginRegistry
-from kvcore.secret import HIDDEN, as_secret, redact_all
+from kvcore.system.secret import HIDDEN, as_secret, redact_all
+from kvcore.wire.decoding import convert
 
 __all__ = ("ResolvedSettings", "build")
 

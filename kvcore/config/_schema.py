@@ -12,7 +12,7 @@ from msgspec import Meta
 
 from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS, NO_CACHE, NO_QUEUE, Settings
 from kvcore.registry import PluginRegistry
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 
 __all__ = (
     "SettingDescription",

@@ -7,10 +7,10 @@ import re
 from pathlib import Path
 from typing import Final
 
-from kvcore.environment import decode_text
 from kvcore.errors import SettingsError
-from kvcore.reloading import ReloadedFiles
-from kvcore.secret import Secret, register_secrets
+from kvcore.system.environment import decode_text
+from kvcore.system.reloading import ReloadedFiles
+from kvcore.system.secret import Secret, register_secrets
 
 __all__ = ("FileSecret",)
 

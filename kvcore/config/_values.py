@@ -12,11 +12,11 @@ import msgspec
 from kvcore.config._layers import SourcedValue, leaves
 from kvcore.config._schema import SettingPath, allows_type, get_member, get_secret_path
 from kvcore.config._secret_files import FileSecret
-from kvcore.decoding import convert, json_decoder
-from kvcore.environment import get_variable_name
 from kvcore.errors import PluginError, SettingsError
 from kvcore.registry import PluginRegistry
-from kvcore.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
+from kvcore.system.environment import get_variable_name
+from kvcore.system.secret import HIDDEN, Secret, as_secret, format_without_value, has_password, redact, register_secrets
+from kvcore.wire.decoding import convert, json_decoder
 
 __all__ = ("check_plugin_tables", "convert_values", "drop_unknown_plugin_tables")
 

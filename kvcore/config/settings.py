@@ -9,10 +9,10 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-from kvcore.access import Grant, Scope
 from kvcore.backends import MAX_KEY_BYTES
+from kvcore.backends.authenticator import Grant, Scope
 from kvcore.model import Ack
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 
 __all__ = (
     "AUTH_NONE",

@@ -12,16 +12,16 @@ from litestar.handlers import BaseRouteHandler
 from litestar.types import HTTPScope
 from litestar.utils.path import normalize_path
 
-from kvcore.access import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
-from kvcore.auth.authentication import is_open_by_default
+from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Authenticator, Grant
 from kvcore.config.settings import AuthSettings
-from kvcore.environment import is_loopback
 from kvcore.errors import KvcoreError, UnauthenticatedError, UnavailableError
 from kvcore.http.browsers import PageGuard, is_from_browser, may_be_cross_origin
 from kvcore.http.problems import ProgramUnauthenticatedError
 from kvcore.http.routing import RouteTable
+from kvcore.node.auth.authentication import is_open_by_default
 from kvcore.node.runtime import Instance, Node
-from kvcore.validation.errors import InvalidRequestError
+from kvcore.system.environment import is_loopback
+from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = (
     "AccessRule",

@@ -16,8 +16,8 @@ from typing import Final
 
 from kvcore.errors import ForbiddenError
 from kvcore.http.routing import ANY_METHOD, RouteTable
-from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.problems import PROBLEMS
+from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = ("PageGuard", "get_page_headers", "is_from_browser", "may_be_cross_origin")
 

@@ -25,7 +25,6 @@ from litestar.handlers import HTTPRouteHandler
 from litestar.types import ASGIApp, Method
 
 from kvcore.config.settings import LimitSettings
-from kvcore.decoding import json_decoder
 from kvcore.http.auth import AccessRule, OpenSetting
 from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers, get_dependency
 from kvcore.http.large_bodies import BodyParser
@@ -41,9 +40,10 @@ from kvcore.http.requests import (
 from kvcore.http.responses import NO_STORE, json_response
 from kvcore.http.routing import DIRECT
 from kvcore.node.memory import acquire_room
-from kvcore.validation.strict_json import parse_json
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import NoQuery
 from kvcore.wire.problems import ProblemName
+from kvcore.wire.validation.strict_json import parse_json
 
 __all__ = ("Body", "endpoint")
 

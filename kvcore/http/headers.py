@@ -12,7 +12,7 @@ import msgspec
 
 from kvcore.model import JSON, VERSION_PATTERN, ZERO, Version
 from kvcore.node.service import ABSENT, PRESENT, Condition
-from kvcore.validation.errors import InvalidRequestError
+from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = (
     "READ_OPTION_HEADERS",

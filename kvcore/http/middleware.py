@@ -15,6 +15,15 @@ from typing import Any, Final, cast
 from litestar import Request
 from litestar.types import ASGIApp, HTTPScope, Message, Receive, Send
 
+from kvcore.backends.tracer import (
+    REQUEST_CONTEXT,
+    RequestContext,
+    Span,
+    Tracer,
+    new_traceparent,
+    parse_traceparent,
+    should_sample,
+)
 from kvcore.errors import KvcoreError, UnavailableError
 from kvcore.http.auth import RequestAuthorizer, get_request_key
 from kvcore.http.cors import Cors
@@ -26,19 +35,10 @@ from kvcore.http.rate_limit import Limiter
 from kvcore.http.responses import Response, asgi_headers
 from kvcore.http.routing import ANY_METHOD, DIRECT, MAX_PATH_CHARS, RouteTable
 from kvcore.http.sse import adapt_for_event_source
-from kvcore.logs import log_fields
+from kvcore.node.logs import log_fields
 from kvcore.node.memory import MemoryReservation
 from kvcore.node.requester import CURRENT_REQUESTER
 from kvcore.node.runtime import Instance
-from kvcore.tracing import (
-    REQUEST_CONTEXT,
-    RequestContext,
-    Span,
-    Tracer,
-    new_traceparent,
-    parse_traceparent,
-    should_sample,
-)
 
 __all__ = (
     "DROP_PIPELINED",

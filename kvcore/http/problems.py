@@ -18,9 +18,9 @@ from kvcore.errors import (
     ValueTooLargeError,
 )
 from kvcore.http.responses import CLOSE, Response, make_response
-from kvcore.secret import redact
-from kvcore.validation.errors import InvalidRequestError
+from kvcore.system.secret import redact
 from kvcore.wire.problems import PROBLEMS, ProblemName, get_problem_name
+from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = (
     "KEY_NOT_FOUND",

@@ -12,7 +12,7 @@ from typing import Final
 
 from litestar.types import HTTPScope
 
-from kvcore.access import ANONYMOUS, UNRESTRICTED, Grant
+from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config.settings import Settings
 from kvcore.errors import OverloadedError, RateLimitedError
 from kvcore.node.metrics.families import Metrics

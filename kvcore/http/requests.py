@@ -13,15 +13,15 @@ from litestar import Request
 from litestar.types import Receive
 
 from kvcore.config.settings import LimitSettings
-from kvcore.decoding import JsonDecoder, convert, json_decoder
 from kvcore.http.headers import RawHeaders
 from kvcore.http.problems import BodyTooLargeError
 from kvcore.model import Limits
-from kvcore.validation.errors import InvalidRequestError, truncate_message
-from kvcore.validation.json_errors import describe_invalid_utf8
-from kvcore.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body, decode_unchecked
+from kvcore.wire.decoding import JsonDecoder, convert, json_decoder
 from kvcore.wire.kv import PatchBody, PatchData, PatchFields, PutBody, PutData
 from kvcore.wire.problems import ProblemName
+from kvcore.wire.validation.errors import InvalidRequestError, truncate_message
+from kvcore.wire.validation.json_errors import describe_invalid_utf8
+from kvcore.wire.validation.strict_json import MAX_DEPTH, check_content, check_parts, decode_body, decode_unchecked
 
 __all__ = (
     "RAW_PREFIX",

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from kvcore.access import Grant
+from kvcore.backends.authenticator import Grant
 from kvcore.errors import KvcoreError
 from kvcore.http.headers import WriteHeaders
 from kvcore.http.problems import problem_response
@@ -19,11 +19,11 @@ from kvcore.http.responses import Response, json_response, make_response
 from kvcore.model import JSON, Ack, Entry, to_datetime
 from kvcore.node.requester import Requester
 from kvcore.node.service import Condition, Patch, Write, WriteResult
-from kvcore.validation.entries import parse_media_type
-from kvcore.validation.errors import InvalidRequestError
-from kvcore.validation.strict_json import check_json
 from kvcore.wire.batch import PatchOperation
 from kvcore.wire.kv import PatchData, PatchedValue, PatchResponse, PutData, embed_value
+from kvcore.wire.validation.entries import parse_media_type
+from kvcore.wire.validation.errors import InvalidRequestError
+from kvcore.wire.validation.strict_json import check_json
 
 __all__ = (
     "build_json_write",

@@ -17,7 +17,6 @@ import msgspec
 
 from kvcore.backends import Capability, Kind, PurgeResult, Queue, QueueStats, Store, require
 from kvcore.config.settings import Settings
-from kvcore.decoding import json_decoder
 from kvcore.errors import UnavailableError
 from kvcore.model import ZERO, version_at
 from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, TrimResult
@@ -25,6 +24,7 @@ from kvcore.node.cluster.report import Report
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import Tuning
+from kvcore.wire.decoding import json_decoder
 
 __all__ = ("Retention",)
 

@@ -11,15 +11,16 @@ from typing import Any, ClassVar, Final, Literal, NamedTuple, cast
 import msgspec
 
 from kvcore import __version__
-from kvcore.access import Authenticator
-from kvcore.auth.authentication import check_exposure, open_authenticator
 from kvcore.backends import Cache, Capability, IdentityTracker, Kind, Queue, Store
+from kvcore.backends.authenticator import Authenticator
+from kvcore.backends.tracer import Tracer
 from kvcore.config import ResolvedSettings
 from kvcore.config.settings import NO_QUEUE, Settings, TierSettings
 from kvcore.errors import SettingsError, UnavailableError
 from kvcore.model import Limits
 from kvcore.node.admin.migrations import Migration
 from kvcore.node.admin.operations import Administration
+from kvcore.node.auth.authentication import check_exposure, open_authenticator
 from kvcore.node.background import BackgroundTasks
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.cache.invalidator import Invalidator
@@ -41,8 +42,7 @@ from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.worker import Worker
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.registry import PluginRegistry
-from kvcore.secret import redact, redact_all
-from kvcore.tracing import Tracer
+from kvcore.system.secret import redact, redact_all
 from kvcore.wire.health import ComponentHealth, Health
 
 __all__ = ("Instance", "Node", "Phase", "WorkerInstance", "open_node", "open_worker")

@@ -31,15 +31,14 @@ from kvcore.node.history.versions import Versions
 from kvcore.node.listing.folders import FolderPage, FolderRequest
 from kvcore.node.listing.prefixes import DeletedKeys, DeletionPosition, PrefixOperations
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.reads.path import ReadPath, ReadResult
+from kvcore.node.reads import ReadPath, ReadResult
 from kvcore.node.tiers.tier import Tier
+from kvcore.node.transactions.groups import ResultCallback, TransactionPath
 from kvcore.node.transactions.operations import Check, Get, Operation, Patch, TransactionRequest, TransactionResult
-from kvcore.node.transactions.path import ResultCallback, TransactionPath
 from kvcore.node.writes.apply import WriteObserver
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import WriteChecks
 from kvcore.node.writes.direct import DirectWriter
-from kvcore.node.writes.path import WritePath
 from kvcore.node.writes.queued import QueuedWriter
 from kvcore.node.writes.requests import (
     ABSENT,
@@ -50,7 +49,8 @@ from kvcore.node.writes.requests import (
     Write,
     WriteResult,
 )
-from kvcore.validation.entries import EntryValidator
+from kvcore.node.writes.unconditional import WritePath
+from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = (
     "ABSENT",
@@ -78,7 +78,7 @@ class KeyValueService:
     the whole call is raised. Writes to the same key in one call count as concurrent writes.
 
     `caller` names who writes, usually a token. It owns the idempotency keys, and the `checks` of plugins see it. A
-    write that they refuse gets `RefusedError`, which is a `RequestError`.
+    write that they refuse gets `RefusedByPluginError`, which is a `RequestError`.
 
     A write whose client has gone gets `UnavailableError`: see `kvcore.node.requester`.
 

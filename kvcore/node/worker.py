@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final, TypeVar
 
 from kvcore.backends import Channel, Delivery, Queue, Store
-from kvcore.backoff import exponential_delays
+from kvcore.backends.tracer import REQUEST_CONTEXT, should_sample, start_span
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import BELOW_HORIZON, FENCED, ApplyResult, ApplyStatus, Entry, Mutation
@@ -29,7 +29,7 @@ from kvcore.node.tiers.poison import PROBE, isolated_apply
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.writes.apply import WriteObserver, apply_all, build_trace_context, mutation_log_fields
-from kvcore.tracing import REQUEST_CONTEXT, should_sample, start_span
+from kvcore.system.backoff import exponential_delays
 
 __all__ = ("Worker",)
 

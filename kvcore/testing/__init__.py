@@ -28,7 +28,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from kvcore.testing.access import AuthenticatorConformance
+    from kvcore.testing.authenticator import AuthenticatorConformance
     from kvcore.testing.cache import CacheConformance
     from kvcore.testing.queue import QueueConformance
     from kvcore.testing.store.suite import StoreConformance
@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 __all__ = ("AuthenticatorConformance", "CacheConformance", "QueueConformance", "StoreConformance", "eventually")
 
 _MODULES = {
-    "AuthenticatorConformance": "access",
+    "AuthenticatorConformance": "authenticator",
     "CacheConformance": "cache",
     "QueueConformance": "queue",
     "StoreConformance": "store.suite",
@@ -52,6 +52,6 @@ def __getattr__(name: str) -> object:
     import pytest  # noqa: PLC0415 - only the suites need pytest
 
     # Else a failing assertion in an installed package would say nothing but "AssertionError".
-    suites = ("access", "backend", "cache", "cache_model", "queue", "store")
+    suites = ("authenticator", "backend", "cache", "cache_model", "queue", "store")
     pytest.register_assert_rewrite(*(f"{__name__}.{module}" for module in suites))
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)

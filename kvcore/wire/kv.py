@@ -11,8 +11,8 @@ from typing import Annotated, Any, Final, Generic, Literal, TypeVar, overload
 import msgspec
 from msgspec import UNSET, Meta, Raw, UnsetType, field
 
-from kvcore.decoding import json_decoder
 from kvcore.model import JSON, MAX_TTL_S, VERSION_PATTERN, Ack
+from kvcore.wire.decoding import json_decoder
 
 __all__ = (
     "EXAMPLE_VERSION",

@@ -24,8 +24,8 @@ from kvcore.errors import (
     NotInHistoryError,
     OverloadedError,
     RateLimitedError,
-    RefusedError,
-    RejectedError,
+    RefusedByPluginError,
+    RejectedByStoreError,
     RequestError,
     ResponseTooLargeError,
     TooMuchWorkError,
@@ -85,7 +85,11 @@ _TYPES: Final = (
         InvalidKeyError,
     ),
     ProblemType(
-        "rejected-by-store", 400, "Rejected by the store", "The store will never accept this write.", RejectedError
+        "rejected-by-store",
+        400,
+        "Rejected by the store",
+        "The store will never accept this write.",
+        RejectedByStoreError,
     ),
     ProblemType(
         "unauthenticated",
@@ -174,7 +178,7 @@ _TYPES: Final = (
         "Refused by a plugin",
         "A plugin refuses this write, or crashed while it checked it. `detail` names the plugin and its reason. The key"
         " was not changed.",
-        RefusedError,
+        RefusedByPluginError,
     ),
     ProblemType(
         "cursor-expired",

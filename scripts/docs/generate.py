@@ -24,7 +24,7 @@ from kvcore.config import SettingDescription, describe
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.metrics.types import LabelValues
 from kvcore.registry import load_plugins
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.wire.problems import PROBLEMS
 
 FOLDER: Final = Path(__file__).parents[2] / "docs/reference"

@@ -15,12 +15,12 @@ from django.test import override_settings
 from litestar.stores.base import Store
 
 from deploy.servers.nodes import running_node
-from kvcore.auth.tokens import new_token
 from kvcore.client import Delete, Get, Put, Retries
 from kvcore.client._batch_operations import parse_results
 from kvcore.contrib.django import KvcoreCache, SessionStore
 from kvcore.contrib.litestar import KvcoreStore
 from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError, ValueTooLargeError
+from kvcore.node.auth.tokens import new_token
 from tests.api.test_auth import format_token_entry
 from tests.support.adapters import set_up_django
 

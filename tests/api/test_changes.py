@@ -21,7 +21,7 @@ import pytest
 
 from deploy.servers.nodes import running_node
 from deploy.servers.process import wait_until
-from kvcore.auth.tokens import new_token
+from kvcore.node.auth.tokens import new_token
 from tests.api.calls import JSON, make_client, metric
 from tests.api.test_auth import format_token_entry
 

@@ -24,10 +24,10 @@ from django.urls import path
 from django.views.decorators.cache import cache_page
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.auth.tokens import new_token
 from kvcore.client import Client, Retries
 from kvcore.contrib.django import KvcoreCache
 from kvcore.errors import ForbiddenError, WrongTypeError
+from kvcore.node.auth.tokens import new_token
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
 from tests.support.adapters import get_client_ports, read_configuration, set_up_django

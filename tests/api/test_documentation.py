@@ -13,7 +13,7 @@ import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
 from kvcore.client import Client
-from kvcore.errors import RefusedError
+from kvcore.errors import RefusedByPluginError
 from tests.support.readme import read_tour
 
 ROOT = Path(__file__).parents[2]
@@ -56,7 +56,7 @@ def test_the_plugin_of_the_readme_works(kvcore_client: Client) -> None:
     """It refuses only a session without a TTL."""
     kvcore_client.put("sessions/1", 1, ttl_s=60)
     kvcore_client.delete("sessions/1")
-    with pytest.raises(RefusedError):
+    with pytest.raises(RefusedByPluginError):
         kvcore_client.put("sessions/1", 1)
 
 

@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from deploy.servers.nodes import NodeProcess, running_node
 from deploy.servers.ports import free_port
 from deploy.servers.process import wait_until
-from kvcore.auth.tokens import new_token
 from kvcore.client import AsyncClient, Client, Delete, Increment, NearCacheStats, Put, _near_cache
 from kvcore.client._aiohttp import AiohttpTransport
 from kvcore.client._near_memory import NearMemory
@@ -34,6 +33,7 @@ from kvcore.errors import (
     UnavailableError,
     VersionNotReachedError,
 )
+from kvcore.node.auth.tokens import new_token
 from tests.api.calls import Endpoint
 from tests.api.test_auth import format_token_entry
 from tests.support.poison_node import PoisonNode

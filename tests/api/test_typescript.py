@@ -17,9 +17,9 @@ from typing import Final
 import pytest
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
 from kvcore.errors import LockTimeoutError
+from kvcore.node.auth.tokens import hash_token, new_token
 from tests.api.calls import Endpoint
 from tests.support.certificates import Authority, node_settings
 from tests.support.typescript import ENVIRONMENT, copy_sources, install_client, run

@@ -10,8 +10,8 @@ import pytest
 from playwright.sync_api import Browser, Page, expect
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
+from kvcore.node.auth.tokens import hash_token, new_token
 
 pytestmark = pytest.mark.slow
 

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import expect
 
 from deploy.servers.nodes import NodeProcess, running_node
-from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import Client
+from kvcore.node.auth.tokens import hash_token, new_token
 from tests.browser.console import Console, ConsoleFactory
 
 pytestmark = pytest.mark.slow

@@ -18,7 +18,7 @@ import pytest
 
 from deploy.servers import Database, NginxProxy, RabbitCluster, RedisServers
 from deploy.servers.group import find_executable
-from kvcore.auth.tokens import hash_token, new_token
+from kvcore.node.auth.tokens import hash_token, new_token
 from tests.api.calls import make_client
 from tests.support.chromium import empty_site, running_chromium
 from tests.support.fixtures import required, skip_or_fail

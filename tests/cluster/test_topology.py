@@ -20,9 +20,9 @@ from deploy.servers.process import wait_until
 from kvcore.backends import Capability, DeadLetters, require
 from kvcore.client import Client
 from kvcore.config import resolve
-from kvcore.logs import hash_key
 from kvcore.model import Entry, Mutation
 from kvcore.node.clock import HybridClock
+from kvcore.node.logs import hash_key
 from kvcore.node.runtime import open_node
 from kvcore.node.service import ReadResult
 from kvcore.registry import load_plugins
@@ -226,7 +226,7 @@ async def test_a_thousand_readers_of_a_missing_key_cost_one_read_of_the_database
         return await get(store, keys)
 
     monkeypatch.setattr(PgwireStore, "get", recording_get)
-    monkeypatch.setattr("kvcore.node.reads.path._FILL_WAIT_S", 60.0)  # however slow the store is
+    monkeypatch.setattr("kvcore.node.reads._FILL_WAIT_S", 60.0)  # however slow the store is
     plugins = load_plugins()
     resolved = resolve(plugins, file=topology.service.config, environment={})
     async with open_node(resolved, plugins) as first_node, open_node(resolved, plugins) as second_node:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.connection import Connector
 from kvcore_cache_redis.settings import Address

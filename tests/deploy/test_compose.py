@@ -18,9 +18,9 @@ import yaml
 from deploy.compose.certificate import read_certificate
 from kvcore import __version__
 from kvcore.config import resolve
-from kvcore.environment import NOT_SETTINGS
 from kvcore.errors import SettingsError
 from kvcore.registry import load_plugins
+from kvcore.system.environment import NOT_SETTINGS
 
 ROOT: Final = Path(__file__).parents[2]
 COMPOSE: Final = ROOT / "deploy/compose"

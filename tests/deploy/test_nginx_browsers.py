@@ -10,7 +10,7 @@ import pytest
 from deploy.servers import NginxProxy
 from deploy.servers.nodes import running_node
 from deploy.servers.ports import HOST, free_port
-from kvcore.auth.tokens import hash_token
+from kvcore.node.auth.tokens import hash_token
 from tests.deploy.proxy import Response, request_head, running_proxy, send_raw
 
 pytestmark = pytest.mark.slow

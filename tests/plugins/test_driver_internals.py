@@ -17,7 +17,7 @@ from psycopg.waiting import Wait
 from yarl import URL
 
 from kvcore.errors import UnavailableError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_cache_redis.connection import Connector
 from kvcore_cache_redis.settings import Address, RedisSettings
 from kvcore_queue_rabbitmq import connection as rabbitmq

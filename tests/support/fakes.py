@@ -46,7 +46,7 @@ from kvcore.backends import (
     slots,
 )
 from kvcore.backends.slots import Reservation, Slot
-from kvcore.errors import OverloadedError, RejectedError, UnavailableError
+from kvcore.errors import OverloadedError, RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version, evaluate_mutation
 
 __all__ = ("EPOCH_MS", "ChangeLogStore", "FakeCache", "FakeQueue", "FakeStore", "Fault", "Faults", "loop_ms")
@@ -386,7 +386,7 @@ class FakeStore(Store, Listing, Fences):
         for mutation in commit.writes:
             self._raise_fault(mutation)
             if mutation.entry.value in self.rejected_values:
-                raise RejectedError("poison")
+                raise RejectedByStoreError("poison")
         self.entries.update(entries)
         self.history.extend(commit.writes)
         self.transaction_results.update(commit.results)

@@ -19,11 +19,11 @@ from litestar.response import Redirect
 from litestar.testing import TestClient
 
 from kvcore.asgi import Application, create_app
-from kvcore.auth.tokens import hash_token, new_token
 from kvcore.client import AsyncClient, Client
 from kvcore.config import resolve_mapping
 from kvcore.errors import RequestError, SettingsError
 from kvcore.hookspecs import hookimpl
+from kvcore.node.auth.tokens import hash_token, new_token
 from kvcore.registry import load_plugins
 from tests.support.mounted import mount, serve
 

@@ -17,15 +17,15 @@ import typer
 from litestar import Router
 
 from kvcore import plugin as public
-from kvcore.access import AuthenticatorFactory
 from kvcore.backends import BackendFactory, LazyImport
+from kvcore.backends.authenticator import AuthenticatorFactory
+from kvcore.backends.tracer import TracerFactory
 from kvcore.config import resolve
 from kvcore.errors import PluginError, SettingsError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.registry import GROUP, PluginRegistry, load_plugins
-from kvcore.tracing import TracerFactory
 from tests.support.fake_plugins import FakeSettings, fake_plugins
 
 

@@ -15,8 +15,8 @@ from litestar.connection import ASGIConnection
 from litestar.handlers import BaseRouteHandler
 from msgspec import Raw
 
-from kvcore.access import Grant
 from kvcore.backends import Channel, DeadLetter, QueueStats
+from kvcore.backends.authenticator import Grant
 from kvcore.config import describe
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError
@@ -31,13 +31,13 @@ from kvcore.node.admin.operations import Administration
 from kvcore.node.runtime import Node
 from kvcore.node.service import KeyValueService, RestoreStatus
 from kvcore.registry import PluginRegistry
-from kvcore.validation.entries import parse_embedded_value
-from kvcore.validation.errors import InvalidRequestError
-from kvcore.validation.strict_json import check_json
 from kvcore.wire import admin as wire
 from kvcore.wire.cluster import Cluster
 from kvcore.wire.history import ErasedCount, ErasedPage, EraseQuery
 from kvcore.wire.kv import Data, embed_value
+from kvcore.wire.validation.entries import parse_embedded_value
+from kvcore.wire.validation.errors import InvalidRequestError
+from kvcore.wire.validation.strict_json import check_json
 
 __all__ = ("ClusterController", "DeadLetterController", "MaintenanceController", "NodeController", "QueueController")
 

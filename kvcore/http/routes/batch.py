@@ -13,9 +13,8 @@ import msgspec
 from litestar import Controller
 from msgspec import UNSET, Raw
 
-from kvcore.access import Grant
+from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
-from kvcore.decoding import json_decoder
 from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import RawHeaders, bypasses_cache, check_json_type, is_idempotency_key, parse_write_headers
@@ -42,8 +41,6 @@ from kvcore.node.service import (
     Write,
     WriteResult,
 )
-from kvcore.validation.entries import parse_embedded_value
-from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.batch import (
     Batch,
     BatchHeaders,
@@ -56,7 +53,10 @@ from kvcore.wire.batch import (
     PutOperation,
 )
 from kvcore.wire.batch import Operation as WireOperation
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.kv import WriteQuery
+from kvcore.wire.validation.entries import parse_embedded_value
+from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = ("BatchController", "BatchRunner", "parse_batch")
 

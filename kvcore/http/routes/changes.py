@@ -10,8 +10,8 @@ import msgspec
 from litestar import Controller
 from litestar.types import Receive, Send
 
-from kvcore.access import Grant
 from kvcore.backends import ScanPage
+from kvcore.backends.authenticator import Grant
 from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant

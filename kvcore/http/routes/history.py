@@ -8,7 +8,7 @@ from typing import Final
 
 from litestar import Controller
 
-from kvcore.access import Grant
+from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import NotInHistoryError
 from kvcore.http.auth import set_request_key

@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 from litestar import Controller
 
-from kvcore.access import Grant
 from kvcore.backends import KeyMetadata, KeyRange, ScanPage
+from kvcore.backends.authenticator import Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError, OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
@@ -26,7 +26,6 @@ from kvcore.node.listing.folders import FolderRequest
 from kvcore.node.listing.prefixes import DeletionPosition
 from kvcore.node.memory import get_reservation, response_bytes
 from kvcore.node.service import KeyValueService
-from kvcore.validation.errors import InvalidRequestError
 from kvcore.wire.keys import (
     DeletedCount,
     DeletedPage,
@@ -37,6 +36,7 @@ from kvcore.wire.keys import (
     ListQuery,
 )
 from kvcore.wire.kv import embed_value
+from kvcore.wire.validation.errors import InvalidRequestError
 
 __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 

@@ -15,7 +15,7 @@ from litestar import Controller
 from litestar.types import HTTPScope
 from msgspec import Raw
 
-from kvcore.access import Grant, Scope
+from kvcore.backends.authenticator import Grant, Scope
 from kvcore.errors import ConditionFailedError, KvcoreError
 from kvcore.http.auth import get_grant, set_request_key
 from kvcore.http.endpoint import Body, endpoint
@@ -50,7 +50,6 @@ from kvcore.http.writes import (
 )
 from kvcore.model import JSON, ZERO, Ack, Version, to_datetime, version_ms
 from kvcore.node.service import KeyValueService, Patch, ReadResult, Write
-from kvcore.validation.strict_json import check_json
 from kvcore.wire.kv import (
     MERGE_PATCH,
     DeleteQuery,
@@ -70,6 +69,7 @@ from kvcore.wire.kv import (
     WriteQuery,
     WriteResponse,
 )
+from kvcore.wire.validation.strict_json import check_json
 
 __all__ = ("JsonValueController", "RawValueController", "build_read_response")
 

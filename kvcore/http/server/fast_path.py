@@ -18,7 +18,14 @@ from typing import Any, Final, Protocol, TypeVar, final
 
 import msgspec
 
-from kvcore.access import Grant
+from kvcore.backends.authenticator import Grant
+from kvcore.backends.tracer import (
+    REQUEST_CONTEXT,
+    RequestContext,
+    new_traceparent,
+    parse_traceparent,
+    should_sample,
+)
 from kvcore.errors import KvcoreError, unwrap
 from kvcore.http.browsers import get_page_headers, is_from_browser
 from kvcore.http.headers import (
@@ -66,13 +73,6 @@ from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
 from kvcore.node.service import ReadResult, TransactionRequest, Write, WriteResult
 from kvcore.node.tiers.batcher import linger
-from kvcore.tracing import (
-    REQUEST_CONTEXT,
-    RequestContext,
-    new_traceparent,
-    parse_traceparent,
-    should_sample,
-)
 from kvcore.wire.kv import RawPutQuery, ReadQuery, WriteQuery
 
 __all__ = ("FastPath", "FastRequest")

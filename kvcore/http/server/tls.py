@@ -14,7 +14,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from kvcore.certificates import load_authorities, load_certificate
 from kvcore.config.settings import HttpSettings
 from kvcore.errors import SettingsError
 from kvcore.http.problems import problem
@@ -22,7 +21,8 @@ from kvcore.http.responses import Response
 from kvcore.http.server.connections import WaitState
 from kvcore.http.server.protocol import LONG_READ_BYTES, HttpProtocol
 from kvcore.node.metrics.families import Limit
-from kvcore.reloading import ReloadedFiles
+from kvcore.system.certificates import load_authorities, load_certificate
+from kvcore.system.reloading import ReloadedFiles
 
 __all__ = ("HttpsProtocol", "load_tls")
 

@@ -138,7 +138,7 @@ class Administration:
         """Put dead letters back on the queue. Return how many were found.
 
         Raises:
-            RefusedError: a plugin refuses one of them. None was replayed.
+            RefusedByPluginError: a plugin refuses one of them. None was replayed.
             UnsupportedError: there is no queue, or it does not support dead letters.
             UnavailableError: the queue does not respond. Retrying is safe.
         """

@@ -13,13 +13,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvcore.backends import Capability, Kind, QueueStats, SavedReport, ServerState
-from kvcore.decoding import json_decoder
 from kvcore.errors import UnavailableError
 from kvcore.node.cluster.report import REQUEST_KINDS, Report, add_up
 from kvcore.node.cluster.reporter import FORGET_AFTER_S, GONE_AFTER_S, Reporter, background_call
 from kvcore.node.tiers.shared_call import SharedCall
 from kvcore.node.tiers.tier import Tier
-from kvcore.secret import redact
+from kvcore.system.secret import redact
 from kvcore.wire.cluster import (
     Cluster,
     ClusterMetrics,
@@ -29,6 +28,7 @@ from kvcore.wire.cluster import (
     ProcessMetrics,
     quantile,
 )
+from kvcore.wire.decoding import json_decoder
 from kvcore.wire.health import Health
 
 __all__ = ("ClusterView",)

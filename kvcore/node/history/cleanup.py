@@ -33,7 +33,7 @@ from kvcore.node.history.rows import (
     stem,
     stem_of,
 )
-from kvcore.validation.entries import EntryValidator
+from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("Cleanup",)
 

@@ -11,7 +11,7 @@ from kvcore.backends import Capability, Commit, KeyRange, ScanPage, Snapshot, St
 from kvcore.config.settings import Settings
 from kvcore.errors import (
     KvcoreError,
-    RejectedError,
+    RejectedByStoreError,
     ResponseTooLargeError,
     UnavailableError,
     read_only_call,
@@ -66,7 +66,7 @@ class HistoryStore:
         self._observer = observer
         self._deadline_s = settings.store.deadline_s
         store = store.for_large_values(settings.limits)  # a page takes longer than a write, and says nothing about it
-        refusals = (ResponseTooLargeError, RejectedError)
+        refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
         self._scan = store.guarded("scan", lambda *page: require(self.backend, Capability.LISTING).scan(*page))
 
@@ -128,7 +128,7 @@ class HistoryStore:
 
         Raises:
             ResponseTooLargeError: the values exceed `max_bytes`.
-            RejectedError: the store refuses a write.
+            RejectedByStoreError: the store refuses a write.
             UnavailableError: `outcome` says whether it may have been committed.
         """
         recorded = set() if is_dry_run or author is None else set(self.with_history(keys))

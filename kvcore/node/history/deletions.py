@@ -30,13 +30,12 @@ from kvcore.errors import (
     HistoryFullError,
     NotInHistoryError,
     OverloadedError,
-    RejectedError,
+    RejectedByStoreError,
     RequestError,
     ResponseTooLargeError,
     UnreadableValueError,
     read_only_call,
 )
-from kvcore.idempotency import result_ttl_s
 from kvcore.model import FENCED, ZERO, ApplyResult, Entry, Mutation, Version, successor
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import (
@@ -51,6 +50,7 @@ from kvcore.node.history.rows import (
     stem,
 )
 from kvcore.node.memory import acquire_room
+from kvcore.wire.idempotency import result_ttl_s
 
 __all__ = ("KEPT_SHARE", "Deletions", "UndoResult")
 
@@ -146,7 +146,7 @@ class Deletions:
             _save(draft, fence, DeletionRecord(prefix, "", self._expiry_ms(draft), is_fenced=True, keeps_values=False))
 
         if self.are_kept:
-            with read_only_call(), suppress(DiskFullError, RejectedError):
+            with read_only_call(), suppress(DiskFullError, RejectedByStoreError):
                 await self._store.commit(decide, rows=[DELETIONS + fence])
 
     def _expiry_ms(self, draft: Draft) -> int:
@@ -510,7 +510,7 @@ def _explain_refusals() -> Iterator[None]:
         raise error.with_message(
             f"{error}. This request deleted nothing. To delete the keys for good, {_OPT_OUT}"
         ) from None
-    except RejectedError as error:
+    except RejectedByStoreError as error:
         raise HistoryFullError(f"the store refuses to keep the keys for an undo: {error}").with_advice(
             _OPT_OUT
         ) from None

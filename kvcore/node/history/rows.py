@@ -27,9 +27,9 @@ import msgspec
 from kvcore.backends import SavedResult, Snapshot
 from kvcore.backends.wrapper import find_unreadable
 from kvcore.config.settings import HistorySettings
-from kvcore.decoding import msgpack_decoder
 from kvcore.model import RESERVED_PREFIX, ZERO, Entry, Mutation, Version, successor, version_ms
 from kvcore.node.clock import HybridClock
+from kvcore.wire.decoding import msgpack_decoder
 
 __all__ = (
     "DELETIONS",

@@ -12,7 +12,7 @@ from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mut
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import Draft, VersionList, VersionRecord, list_name, slot_name, version_rows
 from kvcore.node.memory import acquire_room
-from kvcore.validation.entries import EntryValidator
+from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("Versions",)
 

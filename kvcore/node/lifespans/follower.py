@@ -16,12 +16,12 @@ from typing import Final
 import msgspec
 
 from kvcore.backends.wrapper import find_unreadable
-from kvcore.decoding import json_decoder
 from kvcore.errors import ConditionFailedError, CursorExpiredError, KvcoreError
 from kvcore.model import Entry, Version
 from kvcore.node.changes.feed import Feed
 from kvcore.node.changes.log import Position
 from kvcore.node.service import ABSENT, Condition, Get, KeyValueService, Write
+from kvcore.wire.decoding import json_decoder
 
 __all__ = ("ChangeHandler", "Follower")
 

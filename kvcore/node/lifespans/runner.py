@@ -13,7 +13,6 @@ from typing import Any, Final, Literal, cast
 from prometheus_client import CollectorRegistry, Metric
 from prometheus_client.registry import Collector
 
-from kvcore.backoff import exponential_delays
 from kvcore.config import ResolvedSettings
 from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
 from kvcore.node.changes.feed import Feed
@@ -21,6 +20,7 @@ from kvcore.node.lifespans.follower import ChangeHandler, Follower
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.service import KeyValueService
 from kvcore.registry import PluginRegistry
+from kvcore.system.backoff import exponential_delays
 
 __all__ = ("Lifespan", "PluginContext", "run_lifespans")
 

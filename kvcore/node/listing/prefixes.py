@@ -21,7 +21,7 @@ from kvcore.node.tiers.tier import Tier
 from kvcore.node.writes.backlog import Backlog
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.requests import Write, WriteResult
-from kvcore.validation.entries import EntryValidator
+from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = ("DeletedKeys", "DeletionPosition", "PrefixOperations")
 
@@ -227,7 +227,7 @@ class PrefixOperations:
         return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)
 
     async def _check_keys(self, prefix: str, caller: str, before_page: _TakeTurn) -> None:
-        """Raise RefusedError if a plugin refuses to delete one of the first keys, so that nothing is deleted."""
+        """Raise `RefusedByPluginError` before anything is deleted, if a plugin refuses one of the first keys."""
         if self._checks is None:
             return
         after = None

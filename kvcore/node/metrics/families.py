@@ -23,7 +23,7 @@ from kvcore.model import ApplyResult, ApplyStatus, Version, version_ms
 from kvcore.node.metrics.types import Counter, MetricFamilies, MetricInfo
 from kvcore.node.tiers.circuit_breaker import BreakerState
 from kvcore.node.tiers.tier import CallOutcome, Tier
-from kvcore.reloading import count_broken_files
+from kvcore.system.reloading import count_broken_files
 
 __all__ = ("CacheReadResult", "Limit", "Metrics", "RetryOperation", "WriteMetrics")
 

@@ -16,9 +16,9 @@ from typing import Any, Final, Generic, TypeVar
 
 import msgspec
 
+from kvcore.backends.tracer import REQUEST_CONTEXT, merge_contexts
 from kvcore.errors import BackendError, KvcoreError, OverloadedError, UnavailableError
 from kvcore.node.requester import Requester, abandoned_error
-from kvcore.tracing import REQUEST_CONTEXT, merge_contexts
 
 __all__ = ("Batcher", "linger")
 

@@ -14,9 +14,9 @@ from typing import Any, Final, TypeVar
 from msgspec.structs import replace
 
 from kvcore.backends import Cache, RefreshRequest, Store
-from kvcore.errors import BackendError, KvcoreError, RejectedError, UnavailableError, copy_error
-from kvcore.logs import log_fields
+from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError, copy_error
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
+from kvcore.node.logs import log_fields
 from kvcore.node.tiers.tier import Tier, check_result_count
 
 __all__ = ("PROBE", "BulkCall", "bisect", "isolated", "isolated_apply", "isolated_refresh", "result_of_repeat")
@@ -85,7 +85,7 @@ def isolated_apply(
     a mutation is passed to that function, and its status is UNKNOWN.
     """
     apply = store.guarded(
-        "apply", check_result_count(store.backend.apply), deadline_s=deadline_s, refusals=(RejectedError,)
+        "apply", check_result_count(store.backend.apply), deadline_s=deadline_s, refusals=(RejectedByStoreError,)
     )
 
     async def run(mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -93,7 +93,7 @@ def isolated_apply(
 
         async def recover(part: Sequence[Mutation], error: KvcoreError) -> Sequence[ApplyResult] | None:
             nonlocal may_have_applied
-            if not isinstance(error, (BackendError, RejectedError)):
+            if not isinstance(error, (BackendError, RejectedByStoreError)):
                 if defer is None:
                     raise error
                 await _probe(apply, PROBE)
@@ -116,7 +116,7 @@ async def _apply_alone(
     await _probe(apply, PROBE)
     try:
         (result,) = await apply([mutation])
-    except (BackendError, RejectedError) as error:
+    except (BackendError, RejectedByStoreError) as error:
         return ApplyResult(ApplyStatus.REJECTED, reason=str(error))
     except UnavailableError:
         if defer is None:
@@ -165,5 +165,5 @@ def isolated_refresh(
 async def _probe(call: BulkCall[Item, Any], probe: Item) -> None:
     try:
         await call([probe])
-    except (BackendError, RejectedError) as error:
+    except (BackendError, RejectedByStoreError) as error:
         raise UnavailableError(str(error)) from error

@@ -19,6 +19,7 @@ from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast
 from msgspec.structs import replace
 
 from kvcore.backends import Capability, Kind, require
+from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.config.settings import LimitSettings, StoreSettings, TierSettings
 from kvcore.errors import (
     BackendError,
@@ -33,7 +34,6 @@ from kvcore.errors import (
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
-from kvcore.tracing import REQUEST_CONTEXT, Tracer, is_sampled, start_span
 from kvcore.wire.health import ComponentHealth
 
 __all__ = ("CallOutcome", "Tier", "check_result_count", "ping", "with_none_results")

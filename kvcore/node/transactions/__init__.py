@@ -1,4 +1,4 @@
 """Everything that depends on what the store has: transactions, patches and conditional writes.
 
-`path` does the I/O, and `evaluation` decides.
+`groups` does the I/O, and `evaluation` decides.
 """

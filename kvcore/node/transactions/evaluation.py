@@ -19,7 +19,7 @@ from kvcore.errors import (
     ClockSkewError,
     FailedCondition,
     KeyNotFoundError,
-    RefusedError,
+    RefusedByPluginError,
     RequestError,
     ResponseTooLargeError,
     TooMuchWorkError,
@@ -45,7 +45,7 @@ from kvcore.node.transactions.operations import (
 from kvcore.node.transactions.saved_results import decode_result, encode_result, key_digest, request_fingerprint
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.requests import Write
-from kvcore.validation.entries import EntryValidator
+from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = (
     "Deferral",
@@ -425,7 +425,9 @@ class Evaluation:
         try:
             for key, entry in written.items():
                 if time.perf_counter() - started_at > _MAX_CHECK_S:
-                    return RefusedError("the plugins need too long to check this transaction: use fewer operations")
+                    return RefusedByPluginError(
+                        "the plugins need too long to check this transaction: use fewer operations"
+                    )
                 if refusal := checks.find_refusal(ProposedWrite.from_entry(key, entry, pending.caller, self._now_ms)):
                     index = max(
                         index

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 import msgspec
 
-from kvcore.decoding import json_decoder
 from kvcore.errors import CounterOverflowError, TooMuchWorkError, WrongTypeError
-from kvcore.validation.strict_json import call_without_gc
+from kvcore.wire.decoding import json_decoder
+from kvcore.wire.validation.strict_json import call_without_gc
 
 __all__ = ("COUNTER_RANGE", "JsonWork")
 

@@ -57,7 +57,7 @@ class TransactionRequest(msgspec.Struct, frozen=True, gc=False):
     """Operations that succeed or fail together.
 
     An `idempotency_key` belongs to its `caller` and its first request. That request gets its first result again, from
-    any node. Another one gets `IdempotencyKeyReusedError`. `kvcore.idempotency` says for how long.
+    any node. Another one gets `IdempotencyKeyReusedError`. `kvcore.wire.idempotency` says for how long.
     `requester` is as in `Write`.
 
     Two fields serve a request whose operations come from an earlier read, which may end differently in a retry.

@@ -18,7 +18,6 @@ import msgspec
 from msgspec import UNSET
 
 from kvcore.backends import SavedResult
-from kvcore.decoding import msgpack_decoder
 from kvcore.errors import (
     ConditionFailedError,
     CounterOverflowError,
@@ -27,13 +26,12 @@ from kvcore.errors import (
     KeyNotFoundError,
     KvcoreError,
     NotInHistoryError,
-    RefusedError,
+    RefusedByPluginError,
     ResponseTooLargeError,
     TooMuchWorkError,
     ValueTooLargeError,
     WrongTypeError,
 )
-from kvcore.idempotency import result_ttl_s
 from kvcore.model import JSON, Entry, Version
 from kvcore.node.transactions.operations import (
     Check,
@@ -44,6 +42,8 @@ from kvcore.node.transactions.operations import (
     TransactionResult,
     conditions_error,
 )
+from kvcore.wire.decoding import msgpack_decoder
+from kvcore.wire.idempotency import result_ttl_s
 
 __all__ = ("decode_result", "encode_result", "key_digest", "request_fingerprint")
 
@@ -62,7 +62,7 @@ _ERRORS: Final[dict[str, type[KvcoreError]]] = {
     "value-size": ValueTooLargeError,
     "response-size": ResponseTooLargeError,
     "work": TooMuchWorkError,
-    "refused": RefusedError,
+    "refused": RefusedByPluginError,
     "history": NotInHistoryError,
 }
 """The errors that depend on what the store has, so that a retry could end differently. So does a failed condition."""

@@ -6,11 +6,11 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
+from kvcore.backends.tracer import RequestContext, merge_contexts
 from kvcore.errors import UnavailableError
-from kvcore.logs import log_fields
 from kvcore.model import ApplyResult, ApplyStatus, Mutation, Version
+from kvcore.node.logs import log_fields
 from kvcore.node.metrics.families import WriteMetrics
-from kvcore.tracing import RequestContext, merge_contexts
 
 __all__ = (
     "ApplyFunction",

@@ -9,7 +9,7 @@ from kvcore.config.settings import Settings
 from kvcore.errors import read_only_call, unwrap
 from kvcore.model import ZERO, Entry, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
-from kvcore.node.reads.path import ReadPath
+from kvcore.node.reads import ReadPath
 from kvcore.node.writes.direct import DirectWriter
 
 __all__ = ("Backlog",)

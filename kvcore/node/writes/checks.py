@@ -19,7 +19,7 @@ from typing import Final, Self
 
 import msgspec
 
-from kvcore.errors import RefusedError
+from kvcore.errors import RefusedByPluginError
 from kvcore.model import JSON, LARGE_VALUE_BYTES, Entry
 
 __all__ = ("ProposedWrite", "WriteChecks")
@@ -98,30 +98,34 @@ class WriteChecks:
         self._logged_at[plugin, problem] = time.monotonic()
         return True
 
-    def find_refusal(self, write: ProposedWrite) -> RefusedError | None:
+    def find_refusal(self, write: ProposedWrite) -> RefusedByPluginError | None:
         """Return the error of the first plugin that refuses a write, or None. Any thread may call this."""
         thread = threading.get_ident()
         for plugin, check in self._checks:
             self._running[thread] = plugin, time.monotonic()
             try:
                 if (result := check(write)) is not None:  # `return False` must not let the write pass
-                    raise TypeError(f"a check returns None or raises RefusedError, but it returned {type(result)}")
-            except RefusedError as error:
+                    raise TypeError(
+                        f"a check returns None or raises RefusedByPluginError, but it returned {type(result)}"
+                    )
+            except RefusedByPluginError as error:
                 reason = str(error)[:_MAX_REASON_CHARACTERS].encode(errors="replace").decode()
-                return RefusedError(f"the plugin {plugin!r} refuses this write: {reason}")
+                return RefusedByPluginError(f"the plugin {plugin!r} refuses this write: {reason}")
             except KeyboardInterrupt:
                 raise
             except BaseException:  # a plugin can raise anything, even SystemExit
                 if self._may_log(plugin, "crash"):
                     logger.exception("the plugin %r crashed in kvcore_check_write, so the write was refused", plugin)
-                return RefusedError(f"the plugin {plugin!r} crashed while it checked this write: see the node's log")
+                return RefusedByPluginError(
+                    f"the plugin {plugin!r} crashed while it checked this write: see the node's log"
+                )
             finally:
                 del self._running[thread]
         return None
 
-    async def find_refusals(self, writes: Iterable[ProposedWrite]) -> list[RefusedError | None]:
+    async def find_refusals(self, writes: Iterable[ProposedWrite]) -> list[RefusedByPluginError | None]:
         """Return the result of `find_refusal` for each write."""
-        refusals: list[RefusedError | None] = []
+        refusals: list[RefusedByPluginError | None] = []
         started_at = time.perf_counter()
         for write in writes:
             if len(write.value or b"") > LARGE_VALUE_BYTES:  # that can take seconds
@@ -135,7 +139,7 @@ class WriteChecks:
         return refusals
 
     async def check_all(self, writes: Iterable[ProposedWrite]) -> None:
-        """Raise `RefusedError` if a plugin refuses one of the writes."""
+        """Raise `RefusedByPluginError` if a plugin refuses one of the writes."""
         for refusal in await self.find_refusals(writes):
             if refusal is not None:
                 raise refusal

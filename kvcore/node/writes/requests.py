@@ -10,7 +10,7 @@ import msgspec
 from kvcore.errors import KvcoreError, RequestError
 from kvcore.model import JSON, MAX_TTL_S, Entry, Version
 from kvcore.node.requester import Requester
-from kvcore.validation.entries import EntryValidator
+from kvcore.wire.validation.entries import EntryValidator
 
 __all__ = (
     "ABSENT",

@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import MAX_KEY_BYTES, Capability, Store
-from kvcore.errors import RejectedError
+from kvcore.errors import RejectedByStoreError
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -352,7 +352,7 @@ async def _apply_what_is_valid(store: Store, mutations: Sequence[Mutation]) -> S
     """Apply mutations. If the store refuses the whole call, apply each alone to find out which it means."""
     try:
         return await store.apply(mutations)
-    except RejectedError as error:
+    except RejectedByStoreError as error:
         if len(mutations) == 1:
             return [ApplyResult(ApplyStatus.REJECTED, reason=str(error))]
     return [result for mutation in mutations for result in await _apply_what_is_valid(store, [mutation])]

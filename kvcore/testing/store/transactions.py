@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import Capability, Commit, Snapshot, Store, require
-from kvcore.errors import RejectedError, ResponseTooLargeError
+from kvcore.errors import RejectedByStoreError, ResponseTooLargeError
 from kvcore.model import ZERO, ApplyStatus, Entry, Mutation, successor, version_at
 from kvcore.testing.samples import MEDIA_TYPES, VALUES, edge_case_keys, make_key_of_size, version
 from kvcore.testing.store.fixtures import (
@@ -168,7 +168,7 @@ class TransactionTests(StoreFixtures):
             refused = {keys[-2]: Entry(version(2), bytes(store.limits.max_value_bytes + 1))}
         await self.write_entries(store, {keys[0]: _OLD})
         reader = await self.open_reader(store)
-        with pytest.raises(RejectedError):
+        with pytest.raises(RejectedByStoreError):
             await commit_entries(store, dict.fromkeys(keys, _NEW) | refused, {digest: b"result"})
         snapshot = await read_snapshot(store, keys, [digest], read_only=True)
         assert snapshot == Snapshot({keys[0]: _OLD})

@@ -56,7 +56,7 @@ class BatchWriter:
         """Apply mutations of different keys.
 
         Raises:
-            RejectedError: The database refuses one of them.
+            RejectedByStoreError: The database refuses one of them.
             OverloadedError, UnavailableError: The outcome is "unknown" if any of them may have been applied.
         """
         limits = (await self._database.get_server()).limits

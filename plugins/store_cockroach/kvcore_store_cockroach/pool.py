@@ -31,7 +31,7 @@ from kvcore.plugin import (
     IdentityTracker,
     PoolStats,
     ReadOnlyError,
-    RejectedError,
+    RejectedByStoreError,
     ServerState,
     UnavailableError,
     exponential_delays,
@@ -153,7 +153,7 @@ class Database:
         `on_in_doubt` is called each time that the statement may have run, but its reply was lost.
 
         Raises:
-            RejectedError: The database will never accept the parameters. The statement did not run.
+            RejectedByStoreError: The database will never accept the parameters. The statement did not run.
             OverloadedError, UnavailableError: The statement cannot run now.
         """
         return await self.call(
@@ -178,11 +178,11 @@ class Database:
                 async with self._connection() as connection:
                     return await action(connection)
             except UnicodeEncodeError as error:
-                raise RejectedError(f"text cannot be written as UTF-8 ({error})") from error
+                raise RejectedByStoreError(f"text cannot be written as UTF-8 ({error})") from error
             except psycopg.Error as error:
                 failure = classify_error(error)
             if failure.retry is Retry.REFUSED:
-                raise RejectedError(str(failure))
+                raise RejectedByStoreError(str(failure))
             if failure.retry is Retry.IN_DOUBT:
                 on_in_doubt()
             if failure.retry is Retry.NEVER or attempt == _MAX_ATTEMPTS:

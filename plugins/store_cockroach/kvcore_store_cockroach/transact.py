@@ -13,7 +13,7 @@ from typing import Any, Final
 from psycopg.rows import TupleRow
 from psycopg.types.numeric import Int8
 
-from kvcore.plugin import ZERO, Commit, Entry, RejectedError, Snapshot, Transaction, UnavailableError
+from kvcore.plugin import ZERO, Commit, Entry, RejectedByStoreError, Snapshot, Transaction, UnavailableError
 from kvcore_store_cockroach.apply import NO_FENCES, build_entry_parameters, split
 from kvcore_store_cockroach.connection import Connection
 from kvcore_store_cockroach.pool import Database
@@ -96,7 +96,7 @@ class TransactionRunner:
     async def _commit(self, connection: Connection, snapshot: Snapshot, commit: Commit) -> None:
         for mutation in commit.writes:
             if reason := connection.server.limits.size_error(mutation):
-                raise RejectedError(reason)
+                raise RejectedByStoreError(reason)
         script = b""
         for name, parameters in self._build_statements(snapshot, commit):
             script += await connection.render(name, parameters)
@@ -130,5 +130,5 @@ class TransactionRunner:
 async def _send(connection: Connection, script: bytes) -> Sequence[TupleRow]:
     """Run a script, and return the rows of its last statement."""
     if connection.server.kind == "CockroachDB" and len(script) > _MAX_COCKROACH_MESSAGE_BYTES:
-        raise RejectedError("the keys of the transaction are too large for CockroachDB")
+        raise RejectedByStoreError("the keys of the transaction are too large for CockroachDB")
     return await connection.send(script)

@@ -30,7 +30,7 @@ from kvcore.plugin import (
     Mutation,
     PurgeResult,
     RecordId,
-    RejectedError,
+    RejectedByStoreError,
     ScanPage,
     Snapshot,
     Store,
@@ -103,7 +103,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         commit = decide(self._read_snapshot(transaction))
         for mutation in commit.writes:
             if reason := self.limits.size_error(mutation):
-                raise RejectedError(reason)
+                raise RejectedByStoreError(reason)
         self._commit(commit)
 
     async def scan(self, key_range: KeyRange, limit: int) -> ScanPage:

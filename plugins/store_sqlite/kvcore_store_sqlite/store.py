@@ -40,7 +40,7 @@ from kvcore.plugin import (
     Mutation,
     PurgeResult,
     RecordId,
-    RejectedError,
+    RejectedByStoreError,
     ScanPage,
     Snapshot,
     Store,
@@ -187,7 +187,7 @@ class SqliteStore(Store):
             commit = decide(read_snapshot(self._connection, transaction))
             for mutation in commit.writes:
                 if reason := _LIMITS.size_error(mutation):
-                    raise RejectedError(reason)
+                    raise RejectedByStoreError(reason)
             write_commit(self._connection, commit, self._now_ms())
             return None, bool(commit.writes or commit.results)
 

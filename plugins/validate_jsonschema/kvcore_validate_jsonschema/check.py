@@ -17,7 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO, cast
 
-from kvcore.plugin import JSON, LARGE_VALUE_BYTES, ProposedWrite, RefusedError, SettingsError
+from kvcore.plugin import JSON, LARGE_VALUE_BYTES, ProposedWrite, RefusedByPluginError, SettingsError
 from kvcore_validate_jsonschema import child
 
 __all__ = ("build_check",)
@@ -37,7 +37,7 @@ def build_check(files: Mapping[str, str]) -> Callable[[ProposedWrite], None]:
         validator = large if len(write.value) > LARGE_VALUE_BYTES else small
         reason = validator.validate(index, write.value) if write.media_type == JSON else f"it must be {JSON}"
         if reason:
-            raise RefusedError(f"the value does not match the schema of {prefixes[index]!r}: {reason}")
+            raise RefusedByPluginError(f"the value does not match the schema of {prefixes[index]!r}: {reason}")
 
     return check
 

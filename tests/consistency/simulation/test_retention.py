@@ -15,7 +15,7 @@ from kvcore.node import retention, worker
 from kvcore.node.cache import coordinator, invalidator
 from kvcore.node.history.deletions import Deletions
 from kvcore.node.listing.prefixes import PrefixOperations
-from kvcore.node.writes.path import WritePath
+from kvcore.node.writes.unconditional import WritePath
 from kvcore_store_memory import store
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.retention import simulate_retention

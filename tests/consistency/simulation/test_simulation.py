@@ -16,7 +16,7 @@ from kvcore.backends import IdentityTracker
 from kvcore.errors import ConditionFailedError
 from kvcore.node.cache.coordinator import Leases
 from kvcore.node.cache.invalidator import Invalidator
-from kvcore.node.reads.path import ReadPath
+from kvcore.node.reads import ReadPath
 from kvcore.node.service import KeyValueService
 from kvcore.node.transactions import evaluation
 from kvcore_cache_memory.cache import MemoryCache

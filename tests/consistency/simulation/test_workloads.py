@@ -11,9 +11,9 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import Commit, Snapshot, Transaction
-from kvcore.node.transactions import evaluation, path
+from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.evaluation import Evaluation
-from kvcore.node.transactions.path import TransactionPath
+from kvcore.node.transactions.groups import TransactionPath
 from kvcore_store_memory.store import MemoryStore
 from tests.consistency.simulation.network import StoreLink
 from tests.consistency.simulation.simulation import simulate
@@ -110,7 +110,7 @@ def test_without_a_rollback(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("fault", ["reset", "delay", "partition"])
 def test_without_unknown_outcomes(monkeypatch: pytest.MonkeyPatch, fault: str) -> None:
     """A refused increment counts if the node takes a missing response of the store for a refusal."""
-    monkeypatch.setattr(path, "_with_advice", lambda pending, error: error.with_outcome("not-applied"))
+    monkeypatch.setattr(groups, "_with_advice", lambda pending, error: error.with_outcome("not-applied"))
     assert_noticed(monkeypatch, "(not-applied) counts 1 times", "counters", faults=[fault])
 
 

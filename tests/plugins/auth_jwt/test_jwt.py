@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import get_default_algorithms
 
-from kvcore.access import Authenticator, Grant
+from kvcore.backends.authenticator import Authenticator, Grant
 from kvcore.config import resolve
 from kvcore.errors import SettingsError
 from kvcore.registry import load_plugins
@@ -358,7 +358,7 @@ async def test_a_broken_file_leaves_the_keys_in_force(
     provider: Provider, key: Key, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, content: str | None
 ) -> None:
     """If the file breaks or disappears, tokens are still accepted; the failure is logged and counted once."""
-    monkeypatch.setattr("kvcore.reloading._INTERVAL_S", 0.0)
+    monkeypatch.setattr("kvcore.system.reloading._INTERVAL_S", 0.0)
     failures: list[None] = []
     settings = JwtSettings(keys=str(provider.file), issuer="https://id.example", audience="kvcore")
     token = key.sign({"exp": 4_000_000_000, "nbf": None, "iat": None})

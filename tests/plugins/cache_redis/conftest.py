@@ -14,7 +14,7 @@ from deploy.servers import RedisServers, ServerProcess
 from deploy.servers.group import find_executable
 from deploy.servers.ports import free_port
 from deploy.servers.reaper import Reaper
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_cache_redis import RedisSettings
 from kvcore_cache_redis.cache import RedisCache, open_redis
 from tests.support.fixtures import required

@@ -10,7 +10,7 @@ import pytest
 
 from deploy.servers import ServerProcess
 from kvcore.backends import BackendFactory, Cache
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing import CacheConformance
 from kvcore_cache_redis import RedisSettings, kvcore_caches
 

@@ -15,7 +15,7 @@ from deploy.servers.redis import redis_command
 from kvcore.backends import Finding, InstallRequest, RefreshRequest, ReserveRequest
 from kvcore.errors import UnavailableError
 from kvcore.model import Entry
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing.samples import version
 from kvcore.testing.waiting import eventually
 from kvcore_cache_redis import RedisSettings

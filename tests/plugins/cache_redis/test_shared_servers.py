@@ -12,7 +12,7 @@ from deploy.servers.ports import free_port
 from deploy.servers.redis import redis_command
 from kvcore.backends import RefreshRequest, ReserveRequest
 from kvcore.node.runtime import Node
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually
 from kvcore_cache_redis.cache import open_redis
 from tests.plugins.cache_redis.test_cache import LONG_TTL_MS, VALUE, MakeSettings, StartRedis, count, fill

@@ -11,7 +11,7 @@ import pytest
 from aio_pika.abc import AbstractChannel
 
 from deploy.servers import RabbitCluster
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_queue_rabbitmq import RabbitSettings
 from kvcore_queue_rabbitmq.queue import RabbitQueue
 from tests.plugins.queue_rabbitmq.queue_operations import connected_queue

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import BackendFactory, Queue
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing import QueueConformance
 from kvcore_queue_rabbitmq import FACTORY
 from kvcore_queue_rabbitmq.settings import RabbitSettings

@@ -18,7 +18,7 @@ from deploy.servers import RabbitCluster
 from deploy.servers.ports import free_port
 from kvcore.backends import Finding
 from kvcore.errors import SettingsError, UnavailableError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually
 from kvcore_queue_rabbitmq import FACTORY, RabbitSettings
 from kvcore_queue_rabbitmq.doctor import diagnose

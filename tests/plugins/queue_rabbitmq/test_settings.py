@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvcore.errors import SettingsError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_queue_rabbitmq import RabbitSettings
 
 

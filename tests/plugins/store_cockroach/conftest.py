@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from deploy.servers import Database
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import connect
 from kvcore_store_cockroach.schema import migrate

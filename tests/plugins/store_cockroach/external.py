@@ -11,7 +11,7 @@ from urllib.parse import quote, urlencode
 import psycopg
 
 from deploy.servers import database_class
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.target import Target
 

@@ -12,7 +12,7 @@ import psycopg
 import pytest
 
 from kvcore.backends import Commit
-from kvcore.errors import RejectedError, UnavailableError
+from kvcore.errors import RejectedByStoreError, UnavailableError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings, pool
@@ -40,9 +40,9 @@ async def test_a_refused_mutation_rejects_its_call(
     """The error has the reason, and nothing is written. The core finds the mutation."""
     await execute("ALTER TABLE kvcore_entries ADD CONSTRAINT small CHECK (octet_length(value) < 100)")
     mutations = [put("a"), Mutation("b", entry), put("c")]
-    with pytest.raises(RejectedError, match=reason):
+    with pytest.raises(RejectedByStoreError, match=reason):
         await store.apply(mutations)
-    with pytest.raises(RejectedError, match=reason):
+    with pytest.raises(RejectedByStoreError, match=reason):
         await store.transact(locking("a", "b", "c"), lambda _: Commit(mutations))
     assert await store.get(["a", "b", "c"]) == [None] * 3
 

@@ -11,7 +11,7 @@ import pytest
 
 from deploy.servers import Database, PostgresServer
 from kvcore.backends import BackendFactory, Finding, RecordId, Store
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing import eventually
 from kvcore.testing.store.changes import ChangeLogTests
 from kvcore_store_cockroach import CockroachSettings, kvcore_stores

@@ -14,7 +14,7 @@ from deploy.servers import Database, PostgresServer
 from deploy.servers.ports import free_port
 from kvcore.backends import Finding
 from kvcore.errors import UnavailableError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings
 from kvcore_store_cockroach.connection import Server, connect
 from kvcore_store_cockroach.doctor import diagnose

@@ -10,7 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from kvcore.errors import RejectedError, UnavailableError
+from kvcore.errors import RejectedByStoreError, UnavailableError
 from kvcore_store_cockroach import CockroachSettings, pool
 from kvcore_store_cockroach.errors import _BY_STATE, Retry, classify_error
 from kvcore_store_cockroach.pool import Database
@@ -48,7 +48,7 @@ async def test_translates_every_exception_of_the_driver(
         assert state in _BY_STATE or state[:2] in _BY_STATE
     retry = classify_error(kind("words")).retry
     in_doubt_calls: list[None] = []
-    with pytest.raises(RejectedError if retry is Retry.REFUSED else UnavailableError, match="words"):
+    with pytest.raises(RejectedByStoreError if retry is Retry.REFUSED else UnavailableError, match="words"):
         await FailingDatabase(kind("words")).run("upsert", on_in_doubt=lambda: in_doubt_calls.append(None))
     assert bool(in_doubt_calls) == (retry is Retry.IN_DOUBT)
 

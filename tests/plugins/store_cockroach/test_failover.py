@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from deploy.servers import Database, PgBouncer, ReplicatedPostgres
 from kvcore.backends import Commit, IdentityTracker, ServerState, StoreIdentity
 from kvcore.errors import ReadOnlyError, UnavailableError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import to_save

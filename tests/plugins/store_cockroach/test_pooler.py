@@ -13,7 +13,7 @@ import pytest
 from deploy.servers import Database, PgBouncer
 from kvcore.backends import BackendFactory, Commit, Store
 from kvcore.model import Entry, Mutation
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import PostgresSettings, kvcore_stores

@@ -7,7 +7,7 @@ import traceback
 import pytest
 
 from kvcore.errors import SettingsError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore_store_cockroach import CockroachSettings, PostgresSettings
 from kvcore_store_cockroach.doctor import diagnose
 from kvcore_store_cockroach.target import Target

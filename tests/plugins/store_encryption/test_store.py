@@ -19,8 +19,8 @@ from kvcore.errors import PluginError, RequestError, SettingsError
 from kvcore.model import JSON, ZERO, Entry, Limits
 from kvcore.node.runtime import open_node
 from kvcore.registry import load_plugins
-from kvcore.reloading import reload_all
-from kvcore.secret import Secret
+from kvcore.system.reloading import reload_all
+from kvcore.system.secret import Secret
 from kvcore.testing import StoreConformance
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import commit_entries, read_snapshot

@@ -15,16 +15,16 @@ import pytest
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 
 from deploy.servers.nodes import running_node
+from kvcore.backends.tracer import Tracer, get_trace_id, is_sampled, parse_traceparent, should_sample
 from kvcore.config import resolve
 from kvcore.config._secret_files import FileSecret
 from kvcore.errors import SettingsError
 from kvcore.http.app import build_app
 from kvcore.node.runtime import open_node
 from kvcore.registry import load_plugins
-from kvcore.reloading import reload_all
-from kvcore.secret import Secret
+from kvcore.system.reloading import reload_all
+from kvcore.system.secret import Secret
 from kvcore.testing.waiting import eventually
-from kvcore.tracing import Tracer, get_trace_id, is_sampled, parse_traceparent, should_sample
 from kvcore_tracing_otel import FACTORY, OtelSettings
 
 SAMPLED = f"00-{'a1' * 16}-{'b2' * 8}-01"

@@ -16,7 +16,7 @@ from kvcore.client import Client
 from kvcore.config import resolve_mapping
 from kvcore.model import LARGE_VALUE_BYTES
 from kvcore.node.writes.checks import WriteChecks
-from kvcore.plugin import ProposedWrite, RefusedError, SettingsError
+from kvcore.plugin import ProposedWrite, RefusedByPluginError, SettingsError
 from kvcore.registry import load_plugins
 from kvcore_validate_jsonschema.check import build_check
 
@@ -40,14 +40,16 @@ def test_values_must_match_the_schema_of_their_longest_prefix(kvcore_client: Cli
     """The client raises the reason. Results of patches count too, and deletions and other keys pass."""
     kvcore_client.put("users/ada", {"age": 36})
     kvcore_client.put("other", b"anything")
-    with pytest.raises(RefusedError, match=r"'validate-jsonschema'.*'users/': at /age, the value is not of type"):
+    with pytest.raises(
+        RefusedByPluginError, match=r"'validate-jsonschema'.*'users/': at /age, the value is not of type"
+    ):
         kvcore_client.put("users/ada", {"age": "old"})
-    with pytest.raises(RefusedError, match="required"):
+    with pytest.raises(RefusedByPluginError, match="required"):
         kvcore_client.merge("users/ada", {"age": None})
-    with pytest.raises(RefusedError, match="application/json"):
+    with pytest.raises(RefusedByPluginError, match="application/json"):
         kvcore_client.put("users/ada", b'{"age": 1}')
     kvcore_client.increment("users/count")
-    with pytest.raises(RefusedError, match="maximum"):
+    with pytest.raises(RefusedByPluginError, match="maximum"):
         kvcore_client.increment("users/count")
     value = kvcore_client.get("users/ada")
     assert value is not None
@@ -109,7 +111,7 @@ def test_a_hostile_value_is_refused_quickly(schema: object, value: bytes, tmp_pa
     """Without a limit, some would take hours. The next value is checked as usual."""
     check = build_check({"": save(tmp_path, schema)})
     started_at = time.monotonic()
-    with pytest.raises(RefusedError):
+    with pytest.raises(RefusedByPluginError):
         check(ProposedWrite("key", value))
     assert time.monotonic() - started_at < 5
     check(ProposedWrite("key", b"[]"))

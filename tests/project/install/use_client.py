@@ -66,7 +66,7 @@ def imitate_windows() -> None:
         for name in names.split():
             delattr(module, name)
     # Only here: other libraries would try to load DLLs.
-    vars(import_module("kvcore.transfer.files"))["sys"] = SimpleNamespace(platform="win32")
+    vars(import_module("kvcore.cli.transfer.files"))["sys"] = SimpleNamespace(platform="win32")
 
 
 def kvctl(command: str, exit_code: int = 0) -> str:

@@ -15,7 +15,7 @@ from kvcore.cli._top import compute_stats
 from kvcore.client import Health, Limits, ProcessMetrics
 from tests.support.cluster_views import RATES, make_process, make_view
 from tests.support.fake_node import FakeNode, connect_kvctl, data_response, failed_result, kvctl, problem, stored_result
-from tests.unit.transfer.memory_node import MemoryNode
+from tests.unit.cli.transfer.memory_node import MemoryNode
 
 QUEUE = {"channels": {"writes": {"waiting": 9, "unacked": None, "consumers": 0}}, "dead_letters": None}
 HEALTH = {"status": "healthy", "components": {}, "version": "1.0", "node": "a1", "profile": "memory"}

@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from kvcore.auth.tokens import hash_token, parse_tokens
 from kvcore.cli._config import format_toml
 from kvcore.cli._token import create
 from kvcore.config import describe
 from kvcore.config.settings import Token
+from kvcore.node.auth.tokens import hash_token, parse_tokens
 from kvcore.registry import load_plugins
 from tests.support.fake_node import kvctl
 

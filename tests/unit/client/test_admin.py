@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from kvcore.client import Channel, DeadLetter, EntryToRestore, QueueStats, RestoreOutcome, Setting, Value
-from kvcore.errors import RejectedError, RequestError, UnavailableError
+from kvcore.errors import RejectedByStoreError, RequestError, UnavailableError
 from tests.support.fake_node import VERSION, FakeNode, data_response, failed_result, problem, stored_result
 
 JSON = "application/json"
@@ -139,7 +139,7 @@ def test_restore_sends_versions_and_returns_a_result_for_each_key(node: FakeNode
         ]
     )
     assert (result_a, result_b) == (RestoreOutcome("a", VERSION, "restored"), RestoreOutcome("b", VERSION, "newer"))
-    assert isinstance(result_c, RejectedError)
+    assert isinstance(result_c, RejectedByStoreError)
     assert node.last_request.url.path == "/admin/restore"
     assert b'"value":{"n":1.0}' in node.last_request.content
     first, second, _ = json.loads(node.last_request.content)["entries"]

@@ -18,7 +18,7 @@ import pytest
 
 from kvcore.client import Admin, AsyncAdmin, AsyncClient, Client, ListedKey, Value
 from kvcore.errors import InvalidKeyError, KvcoreError, RequestError, UnauthenticatedError, UnavailableError
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from tests.support.fake_node import (
     VERSION,
     FakeNode,

@@ -13,11 +13,11 @@ import pytest
 from msgspec import Meta
 
 from kvcore.config import ResolvedSettings, describe, resolve
-from kvcore.environment import LOCAL_URL
 from kvcore.errors import SettingsError
 from kvcore.hookspecs import hookimpl
 from kvcore.registry import load_plugins
-from kvcore.secret import Secret
+from kvcore.system.environment import LOCAL_URL
+from kvcore.system.secret import Secret
 from tests.support.fake_plugins import FakePlugin, FakeSettings
 from tests.support.fakes import FakeStore
 

@@ -11,7 +11,7 @@ import pytest
 from kvcore.config import describe, resolve, resolve_mapping
 from kvcore.plugin import PluginError, Secret, SettingsError, hookimpl, load_plugin_settings
 from kvcore.registry import PluginRegistry, load_plugins
-from kvcore.secret import redact
+from kvcore.system.secret import redact
 
 
 class HookSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):

@@ -7,14 +7,14 @@ from typing import Any
 
 import pytest
 
-from kvcore.access import UNRESTRICTED, Grant
+from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.config.settings import AuthSettings
 from kvcore.errors import ForbiddenError, UnauthenticatedError, UnavailableError
 from kvcore.http.app import _get_core_litestar
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.browsers import PageGuard
 from kvcore.http.routing import RouteTable
-from kvcore.validation.errors import InvalidRequestError
+from kvcore.wire.validation.errors import InvalidRequestError
 
 ROUTES = RouteTable(_get_core_litestar())
 GRANTS = {

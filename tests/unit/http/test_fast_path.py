@@ -18,19 +18,19 @@ import msgspec
 import pytest
 from hypothesis import strategies as st
 
-from kvcore.auth.tokens import hash_token
 from kvcore.backends.slots import Lease
+from kvcore.backends.tracer import TracerFactory
 from kvcore.errors import OverloadedError
 from kvcore.hookspecs import hookimpl
 from kvcore.http.server.fast_path import FastPath
 from kvcore.http.server.protocol import HttpProtocol
 from kvcore.http.server.run import NodeServer
-from kvcore.logs import LineHandler
 from kvcore.model import Entry, Version, version_at
+from kvcore.node.auth.tokens import hash_token
 from kvcore.node.cache.invalidator import Invalidator
+from kvcore.node.logs import LineHandler
 from kvcore.node.runtime import Node
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
-from kvcore.tracing import TracerFactory
 from tests.support.fake_plugins import FakePlugin, fake_plugins
 from tests.support.fakes import EPOCH_MS, FakeCache, FakeStore, loop_ms
 from tests.support.virtual_time import VirtualTimeLoop

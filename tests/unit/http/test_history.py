@@ -14,11 +14,11 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from kvcore.auth.tokens import hash_token
 from kvcore.backends import KeyRange, ScanPage
 from kvcore.errors import DiskFullError, SettingsError, UnavailableError
 from kvcore.http.large_bodies import Throttle
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
+from kvcore.node.auth.tokens import hash_token
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.history.rows import row_bytes
 from kvcore.node.requester import CURRENT_REQUESTER, Requester

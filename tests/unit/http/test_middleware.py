@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.logs import LineHandler, hash_key
+from kvcore.node.logs import LineHandler, hash_key
 from tests.unit.http.nodes import serve_node
 
 

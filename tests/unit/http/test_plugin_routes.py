@@ -17,7 +17,7 @@ from litestar.params import FromPath, FromQuery
 from litestar.response import Redirect, Stream
 from litestar.types import Receive, Scope, Send
 
-from kvcore.access import Grant
+from kvcore.backends.authenticator import Grant
 from kvcore.config import resolve
 from kvcore.hookspecs import hookimpl
 from kvcore.http.app import build_app

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvcore.access import ANONYMOUS, UNRESTRICTED, Grant
+from kvcore.backends.authenticator import ANONYMOUS, UNRESTRICTED, Grant
 from kvcore.config import resolve
 from kvcore.errors import OverloadedError, RateLimitedError, SettingsError
 from kvcore.http import rate_limit

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvcore.access import UNRESTRICTED, Grant
+from kvcore.backends.authenticator import UNRESTRICTED, Grant
 from kvcore.config.settings import LimitSettings
 from kvcore.http.headers import parse_write_headers
 from kvcore.http.requests import parse_put, parse_query
@@ -24,10 +24,10 @@ from kvcore.http.routes.kv import build_read_response
 from kvcore.model import Entry, version_at
 from kvcore.node.service import ReadResult, TransactionRequest, Write
 from kvcore.node.transactions.saved_results import key_digest, request_fingerprint
-from kvcore.validation.errors import InvalidRequestError
-from kvcore.validation.strict_json import check_json
 from kvcore.wire.keys import ListQuery
 from kvcore.wire.kv import KeyReadQuery, NoQuery, RawPutQuery, WriteQuery
+from kvcore.wire.validation.errors import InvalidRequestError
+from kvcore.wire.validation.strict_json import check_json
 
 
 @pytest.mark.parametrize(

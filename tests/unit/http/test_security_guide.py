@@ -15,8 +15,8 @@ from typing import Any
 import httpx
 import pytest
 
-from kvcore.auth.tokens import hash_token, new_token
 from kvcore.errors import SettingsError
+from kvcore.node.auth.tokens import hash_token, new_token
 from kvcore.wire.problems import PROBLEMS
 from tests.plugins.auth_jwt.test_jwt import CLAIMS, Key, Provider
 from tests.unit.http.test_web_pages import BROWSER, FOREIGN, FRIEND, PUBLIC, build_plugin, serve

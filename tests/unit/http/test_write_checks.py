@@ -13,15 +13,15 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from kvcore.auth.tokens import hash_token
 from kvcore.config import resolve_mapping
 from kvcore.errors import PluginError
 from kvcore.http.app import build_routes
 from kvcore.http.server.fast_path import FastPath
 from kvcore.model import Entry, Mutation, version_at
+from kvcore.node.auth.tokens import hash_token
 from kvcore.node.runtime import Node, open_node
 from kvcore.node.service import TransactionRequest
-from kvcore.plugin import DeadLetter, KeyValueService, Patch, ProposedWrite, RefusedError, Write, hookimpl
+from kvcore.plugin import DeadLetter, KeyValueService, Patch, ProposedWrite, RefusedByPluginError, Write, hookimpl
 from kvcore.registry import load_plugins
 from tests.support.fake_plugins import FakePlugin
 from tests.support.fakes import EPOCH_MS
@@ -117,7 +117,7 @@ class Guard(FakePlugin):
 def refuse_k(write: ProposedWrite) -> None:
     """Refuse the key "k", but no prefix."""
     if write.key == "k" and not write.is_prefix:
-        raise RefusedError("k is locked")
+        raise RefusedByPluginError("k is locked")
 
 
 @asynccontextmanager
@@ -184,7 +184,7 @@ async def test_every_method_of_the_service_is_checked() -> None:
             "restore": service.restore({"k": Entry(OLD, b"2")}, caller="ada"),
         }
         results = await asyncio.gather(*calls.values(), return_exceptions=True)
-        assert {type(result[0] if isinstance(result, list) else result) for result in results} == {RefusedError}
+        assert {type(result[0] if isinstance(result, list) else result) for result in results} == {RefusedByPluginError}
         assert {write.caller for write in guard.seen[1:]} == {"ada"}
         assert await is_unchanged(node, guard)
         assert [item.key for item in (await service.scan("", limit=10)).items] == ["k"]
@@ -229,12 +229,12 @@ async def test_a_refused_deletion_by_prefix_deletes_nothing_and_sets_no_fence(re
     def check(write: ProposedWrite) -> None:
         key = {"the prefix": "", "a key on a later page": "k", "a queued key": "queued"}[refused]
         if write.value is None and (write.key, write.is_prefix) == (key, not key):
-            raise RefusedError("no")
+            raise RefusedByPluginError("no")
 
     async with open_guarded(check) as (node, _, guard):
         await node.service.write([Write("a", b"1")], ack="stored")
         await node.service.write([Write("queued", b"1")], ack="accepted")
-        with pytest.raises(RefusedError):
+        with pytest.raises(RefusedByPluginError):
             await node.service.delete_prefix("", limit=1, ack="stored")
         assert "fence" not in guard.opened["FakeStore"].faults.calls
         assert {item.key for item in (await node.service.scan("", limit=10)).items} >= {"a", "k"}
@@ -249,7 +249,7 @@ async def test_a_retry_gets_its_first_result_although_the_check_has_changed() ->
         guard.check = refuse_k
         assert await node.service.transact(operations, idempotency_key=b"applied") == first
         for _ in range(2):
-            with pytest.raises(RefusedError, match=r"operation 1: .*k is locked"):
+            with pytest.raises(RefusedByPluginError, match=r"operation 1: .*k is locked"):
                 await node.service.transact(operations, idempotency_key=b"refused")
             guard.check = lambda write: None
 
@@ -262,7 +262,7 @@ async def test_a_check_that_crashes_refuses_only_its_write(
     async with open_guarded(lambda write: bug() if write.key == "k" else None) as (node, _, _):
         writes = await node.service.write([Write("k", b"2"), Write("other", b"2")])
         patches = await node.service.patch([Patch("k", 1), Patch("counter", 1)])
-    assert [isinstance(result, RefusedError) for result in [*writes, *patches]] == [True, False, True, False]
+    assert [isinstance(result, RefusedByPluginError) for result in [*writes, *patches]] == [True, False, True, False]
     assert caplog.text.count("the plugin 'fake' crashed") == 1
 
 

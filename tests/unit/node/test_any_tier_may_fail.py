@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from kvcore.errors import RejectedError, UnavailableError
+from kvcore.errors import RejectedByStoreError, UnavailableError
 from kvcore.node.service import PRESENT
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, write_status
@@ -150,7 +150,7 @@ async def test_a_write_that_makes_the_store_fail_is_refused_alone(bug: BaseExcep
     writes = (cluster.service.put(f"key {n}", value) for n, value in enumerate(values))
     results = await asyncio.gather(*writes, return_exceptions=True)
     assert [n for n, result in enumerate(results) if isinstance(result, Exception)] == [30]
-    assert isinstance(results[30], RejectedError)
+    assert isinstance(results[30], RejectedByStoreError)
     assert (await cluster.service.get("key 30")).entry == cluster.store.entries["key 30"]
 
 

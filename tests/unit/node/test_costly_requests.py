@@ -17,7 +17,7 @@ from kvcore.errors import ConditionFailedError, OverloadedError, TooMuchWorkErro
 from kvcore.http.routes.batch import parse_batch
 from kvcore.model import Entry
 from kvcore.node.service import ABSENT, Check, Get, Operation, Patch, TransactionRequest, Write
-from kvcore.node.transactions import evaluation, path
+from kvcore.node.transactions import evaluation, groups
 from kvcore.node.transactions.json_values import JsonWork
 from tests.support.fake_cluster import FakeCluster
 from tests.support.fakes import FakeStore
@@ -64,7 +64,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> CountingStore:
         return store.work[-1]
 
     monkeypatch.setattr(evaluation, "JsonWork", start_work)
-    monkeypatch.setattr(path, "time", SimpleNamespace(perf_counter=itertools.count(step=0.01).__next__))
+    monkeypatch.setattr(groups, "time", SimpleNamespace(perf_counter=itertools.count(step=0.01).__next__))
     return store
 
 
@@ -184,7 +184,7 @@ async def test_a_merge_patch_of_a_request_is_checked_once(
     store: CountingStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The HTTP layer checks a large body in a thread. The service would do it again, on the event loop."""
-    monkeypatch.setattr(path, "check_json", lambda _: pytest.fail("checked again"))
+    monkeypatch.setattr(groups, "check_json", lambda _: pytest.fail("checked again"))
     operations, _ = parse_batch(b'{"operations":[{"op":"patch","key":"a","merge":{"y":1}}]}', LimitSettings())
     (result,) = await (await serve(store)).patch(operations)
     assert unwrap(result).value == SMALL_MERGE

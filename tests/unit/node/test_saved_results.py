@@ -9,9 +9,9 @@ import pytest
 
 from kvcore.backends import SavedResult
 from kvcore.errors import ConditionFailedError, WrongTypeError
-from kvcore.idempotency import generate_idempotency_key
 from kvcore.model import Entry
 from kvcore.node.service import ABSENT, PRESENT, Check, Get, Operation, Patch, TransactionRequest, Write
+from kvcore.wire.idempotency import generate_idempotency_key
 from tests.support.fake_cluster import FakeCluster
 from tests.unit.node.test_idempotency import describe
 

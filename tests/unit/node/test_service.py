@@ -19,7 +19,7 @@ from kvcore.errors import (
     InvalidKeyError,
     KeyTooLongError,
     OverloadedError,
-    RejectedError,
+    RejectedByStoreError,
     RequestError,
     UnavailableError,
     ValueTooLargeError,
@@ -557,7 +557,7 @@ async def test_a_write_that_the_store_rejects_says_why() -> None:
     cluster = FakeCluster()
     cluster.store.rejected_values.add(b"poison")
     async with cluster.run_worker():
-        with pytest.raises(RejectedError, match="poison"):
+        with pytest.raises(RejectedByStoreError, match="poison"):
             await cluster.service.put("key", b"poison", ack="stored")
-        with pytest.raises(RejectedError, match="poison"):
+        with pytest.raises(RejectedByStoreError, match="poison"):
             await cluster.service.restore("key", Entry(Version("0001".ljust(24, "0")), b"poison"))

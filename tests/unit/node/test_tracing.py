@@ -11,11 +11,18 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvcore.backends.tracer import (
+    EMPTY_CONTEXT,
+    REQUEST_CONTEXT,
+    RequestContext,
+    merge_contexts,
+    parse_traceparent,
+    start_span,
+)
 from kvcore.config.settings import LogSettings, StoreSettings
-from kvcore.logs import LineHandler, hash_key
 from kvcore.model import ApplyResult, Mutation
+from kvcore.node.logs import LineHandler, hash_key
 from kvcore.node.tiers.tier import Tier
-from kvcore.tracing import EMPTY_CONTEXT, REQUEST_CONTEXT, RequestContext, merge_contexts, parse_traceparent, start_span
 from tests.support.fake_cluster import FakeCluster, make_settings
 from tests.support.fakes import FakeStore
 

@@ -18,7 +18,7 @@ from kvcore.errors import (
     KeyNotFoundError,
     KvcoreError,
     OverloadedError,
-    RejectedError,
+    RejectedByStoreError,
     RequestError,
     ResponseTooLargeError,
     UnavailableError,
@@ -179,7 +179,7 @@ async def test_a_failure_is_saved(value: bytes | None, operations: list[Operatio
     assert (str(first), vars(first)) == (str(second), vars(second))
 
 
-@pytest.mark.parametrize("error", [RejectedError("no"), DiskFullError("full")])
+@pytest.mark.parametrize("error", [RejectedByStoreError("no"), DiskFullError("full")])
 async def test_a_refusal_fails_only_its_request(error: KvcoreError) -> None:
     """The deletes of the group succeed, and no lease remains."""
     cluster = FakeCluster(store=(store := ScriptedStore()))

@@ -39,7 +39,7 @@ from kvcore.backends import (
     build_change_record,
 )
 from kvcore.backends.slots import Reservation
-from kvcore.errors import RejectedError
+from kvcore.errors import RejectedByStoreError
 from kvcore.model import (
     ZERO,
     ApplyResult,
@@ -50,7 +50,7 @@ from kvcore.model import (
     version_base,
     version_ms,
 )
-from kvcore.secret import Secret
+from kvcore.system.secret import Secret
 from kvcore.testing import StoreConformance
 from kvcore.testing.store.transactions import TransactionTests
 from kvcore_cache_memory import FACTORY as CACHE
@@ -794,7 +794,7 @@ class _LockingStore(MemoryStore):
     async def _send(self, commit: Commit) -> None:
         for mutation in commit.writes:
             if reason := self.limits.size_error(mutation):
-                raise RejectedError(reason)
+                raise RejectedByStoreError(reason)
         self._commit(commit)
 
     @asynccontextmanager
@@ -1043,7 +1043,7 @@ class _RefusesAWholeCall(MemoryStore):
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         for mutation in mutations:
             if reason := self.limits.size_error(mutation):
-                raise RejectedError(reason)
+                raise RejectedByStoreError(reason)
         return await super().apply(mutations)
 
 

@@ -1,0 +1,46 @@
+"""Checking the keys of an import for a dry run, with the code that a node checks requests with."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+
+from kvcore.cli.transfer.entries import Item
+from kvcore.cli.transfer.importer import Result
+from kvcore.errors import KvcoreError
+from kvcore.model import Entry, Limits, Version, to_unix_ms
+from kvcore.wire.kv import EmbeddedValue
+from kvcore.wire.validation.entries import EntryValidator, check_expiry, parse_embedded_value
+
+__all__ = ("DryRunWriter",)
+
+
+class DryRunWriter:
+    """Returns the results that `ItemWriter` would return, as far as they are known without writing anything.
+
+    `limits` are those of the node.
+    """
+
+    def __init__(self, limits: Limits, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:
+        self._validator = EntryValidator(limits)
+        self._keep_versions = keep_versions
+        self._now_s = now_s
+
+    def __call__(self, items: Sequence[Item]) -> list[Result]:
+        """Check items and return the result of each."""
+        return [self._check_item(item) for item in items]
+
+    def _check_item(self, item: Item) -> Result:
+        now_ms, expires_at_ms = int(self._now_s() * 1000), to_unix_ms(item.expires_at)
+        try:
+            self._validator.check_key(item.key)
+            if self._keep_versions:
+                entry = Entry(Version(item.version or ""), item.value, expires_at_ms=expires_at_ms)
+                self._validator.check_restored(entry, now_ms)
+            else:
+                self._validator.check_value(item.value)
+                check_expiry(expires_at_ms, now_ms)
+            parse_embedded_value(EmbeddedValue(binary_value=item.value), item.media_type)
+        except KvcoreError as error:
+            return error
+        return "written"

@@ -1,0 +1,144 @@
+"""A key and its value as one JSON object: a line of an export, or an entry from an export of etcd or Consul.
+
+A JSON value is copied into the line as it was written, so numbers keep all digits. All other values are in base64.
+
+etcd and Consul also use base64. Their entries are recognized by the members that they always have. Sources:
+`etcdctl get -w json` of etcd 3.5, and `command/kv/impexp` and `api/kv.go` of Consul.
+"""
+
+from __future__ import annotations
+
+import json
+from datetime import datetime
+from typing import Annotated, Any, Final
+
+import msgspec
+from msgspec import UNSET, Meta, Raw, UnsetType
+
+from kvcore.client import Value
+from kvcore.errors import RequestError
+from kvcore.model import JSON
+from kvcore.wire.decoding import convert, json_decoder
+
+__all__ = ("OCTET_STREAM", "Item", "encode_line", "parse_item")
+
+OCTET_STREAM: Final = "application/octet-stream"
+
+
+class Item(msgspec.Struct, frozen=True, gc=False):
+    """A key to be imported.
+
+    `version` and `expires_at` are those from the file. `dropped` names what kvcore cannot store, such as "leases".
+    """
+
+    key: str
+    value: bytes
+    media_type: str
+    version: str | None = None
+    expires_at: datetime | None = None
+    dropped: str = ""
+
+
+class ExportLine(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True, gc=False):
+    """A line of an export."""
+
+    key: str
+    value: Raw | UnsetType = UNSET
+    value_base64: bytes | UnsetType = UNSET
+    media_type: str | UnsetType = UNSET
+    version: str | UnsetType = UNSET
+    expires_at: Annotated[datetime, Meta(tz=True)] | None = None
+
+
+class EtcdEntry(msgspec.Struct, frozen=True):
+    """A key of etcd. Empty members are left out, and the gRPC gateway writes numbers as text."""
+
+    key: bytes
+    value: bytes = b""
+    lease: int | str = 0
+
+
+class ConsulEntry(msgspec.Struct, frozen=True):
+    """A key of Consul."""
+
+    key: str
+    value: bytes | None
+    flags: int
+
+
+_ETCD_MEMBERS: Final = frozenset(("key", "create_revision", "mod_revision", "version"))
+_CONSUL_MEMBERS: Final = frozenset(("key", "flags", "value"))
+_encode: Final = msgspec.json.Encoder().encode
+_decode: Final = json_decoder(ExportLine).decode
+
+
+def encode_line(key: str, value: Value) -> bytes:
+    """Return a key and its value as a line of an export."""
+    is_inline = value.media_type == JSON and _fits_in_a_line(value.data)
+    line = ExportLine(
+        key=key,
+        value=Raw(value.data) if is_inline else UNSET,
+        value_base64=UNSET if is_inline else value.data,
+        media_type=value.media_type,
+        version=value.version,
+        expires_at=value.expires_at,
+    )
+    return _encode(line) + b"\n"
+
+
+def parse_item(entry: str, media_type: str = OCTET_STREAM) -> Item:
+    """Return the key in an entry. `media_type` is that of values from etcd and Consul, which do not have one.
+
+    Raises:
+        RequestError: the entry is not valid; the message says why.
+    """
+    try:
+        data = entry.encode()
+        try:
+            return _line_to_item(_decode(data))
+        except msgspec.ValidationError:
+            item = _parse_etcd_or_consul(json.loads(data), media_type)
+            if item is None:
+                raise
+            return item
+    except UnicodeError:
+        raise RequestError("this is not valid UTF-8") from None
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        raise RequestError(str(error)) from None
+
+
+def _line_to_item(line: ExportLine) -> Item:
+    if isinstance(line.value, Raw):
+        if line.value_base64 is not UNSET or (line.media_type or JSON) != JSON:
+            raise RequestError(f"value is always {JSON}; give a value of another type as value_base64 only")
+        value, media_type = bytes(line.value), JSON
+        if b"\n" in value:  # added by a program such as jq: an export has each value on one line
+            value = msgspec.json.format(value, indent=-1)
+    elif isinstance(line.value_base64, bytes):
+        value, media_type = line.value_base64, line.media_type or OCTET_STREAM
+    else:
+        raise RequestError("value or value_base64 is missing")
+    return Item(line.key, value, media_type, line.version or None, line.expires_at)
+
+
+def _parse_etcd_or_consul(entry: Any, media_type: str) -> Item | None:
+    """Return the key in an entry of etcd or Consul, or None if it is neither."""
+    if not isinstance(entry, dict):
+        return None
+    members = {name.lower(): member for name, member in entry.items()}  # the API of Consul writes "Key", not "key"
+    if members.keys() >= _ETCD_MEMBERS:
+        etcd = convert(members, EtcdEntry)
+        return Item(etcd.key.decode(), etcd.value, media_type, dropped="leases" if int(etcd.lease) else "")
+    if members.keys() >= _CONSUL_MEMBERS:
+        consul = convert(members, ConsulEntry)
+        return Item(consul.key, consul.value or b"", media_type, dropped="flags" if consul.flags else "")
+    return None
+
+
+def _fits_in_a_line(value: bytes) -> bool:
+    """Return True if JSON can be read back from a line unchanged. White space around a value would be lost."""
+    try:
+        value.decode()
+    except UnicodeDecodeError:
+        return False
+    return bool(value) and b"\n" not in value and b"\r" not in value and value.strip() == value

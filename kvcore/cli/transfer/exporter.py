@@ -1,0 +1,130 @@
+"""Export: all keys with a prefix as JSON lines, in the order of their bytes."""
+
+from __future__ import annotations
+
+import gzip
+import os
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import msgspec
+
+from kvcore.cli.transfer.entries import encode_line
+from kvcore.cli.transfer.files import fsync_path, replace_file, translate_write_errors, zstd
+from kvcore.client import Client, ListedKey
+from kvcore.errors import SettingsError
+from kvcore.wire.decoding import json_decoder
+
+__all__ = ("ExportSummary", "export", "export_file")
+
+
+class ExportSummary(msgspec.Struct, kw_only=True):
+    """How many keys were exported, and the size of their lines."""
+
+    keys: int = 0
+    bytes: int = 0
+    seconds: float = 0.0
+
+
+class _Progress(msgspec.Struct, forbid_unknown_fields=True):
+    """How far an export has come: the cursor of the next page, and the size of the file before that page."""
+
+    prefix: str
+    summary: ExportSummary = msgspec.field(default_factory=ExportSummary)
+    cursor: str | None = None
+    file_bytes: int = 0
+
+
+ProgressCallback = Callable[[ExportSummary], object]
+
+
+def export(
+    client: Client, prefix: str, write: Callable[[bytes], object], on_progress: ProgressCallback
+) -> ExportSummary:
+    """Export the keys that begin with a prefix. `write` gets the lines of one page after the other.
+
+    Raises:
+        KvcoreError: the node is unavailable, or refuses the request.
+    """
+    return _export(client, _Progress(prefix), write, on_progress)
+
+
+def export_file(
+    client: Client, prefix: str, path: Path, on_progress: ProgressCallback, *, resume: bool = False
+) -> ExportSummary:
+    """Export into a file. It is compressed if its name ends in .gz or .zst.
+
+    The file is called `FILE.part` until it is complete, so an old backup is only replaced by a complete one. With
+    `resume`, an interrupted export continues.
+
+    Raises:
+        KvcoreError: the node is unavailable, or refuses the request.
+        SettingsError: the file cannot be written, or the saved progress does not match it.
+    """
+    part_path, progress_path = path.with_name(f"{path.name}.part"), path.with_name(f"{path.name}.part.progress")
+
+    def write(data: bytes) -> None:
+        with part_path.open("ab") as file:
+            progress.file_bytes += file.write(_compress(data, path.suffix))
+        fsync_path(part_path)  # before the progress says that this page is done
+        if progress.cursor is not None:
+            replace_file(progress_path, msgspec.json.encode(progress))
+
+    with translate_write_errors(part_path):
+        if not resume:
+            progress_path.unlink(missing_ok=True)
+        part_path.touch(mode=0o600)
+        progress = _load_progress(progress_path, part_path, prefix) if progress_path.exists() else _Progress(prefix)
+        os.truncate(part_path, progress.file_bytes)
+        summary = _export(client, progress, write, on_progress)
+        progress_path.unlink(missing_ok=True)
+        part_path.replace(path)
+        fsync_path(path.parent)
+    return summary
+
+
+def _export(
+    client: Client, progress: _Progress, write: Callable[[bytes], object], on_progress: ProgressCallback
+) -> ExportSummary:
+    started_at, summary = time.monotonic(), progress.summary
+    while True:
+        page = client.page(progress.prefix, values=True, cursor=progress.cursor)
+        lines = [line for entry in page.items if (line := _export_line(client, entry))]
+        progress.cursor = page.cursor
+        summary.keys += len(lines)
+        summary.bytes += sum(map(len, lines))
+        write(b"".join(lines))
+        summary.seconds = time.monotonic() - started_at
+        on_progress(summary)
+        if page.cursor is None:
+            return summary
+
+
+def _export_line(client: Client, entry: ListedKey) -> bytes | None:
+    """Return a key as a line, or None if it was deleted since it was listed."""
+    value = entry.value
+    if value is None or len(value.data) != entry.size_bytes:  # a listing leaves out white space around JSON
+        value = client.get(entry.key, from_store=True)
+    return encode_line(entry.key, value) if value else None
+
+
+def _load_progress(progress_path: Path, part_path: Path, prefix: str) -> _Progress:
+    try:
+        progress = json_decoder(_Progress).decode(progress_path.read_bytes())
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise SettingsError(
+            f"cannot read the progress in {progress_path}: {error}. Start again without --resume"
+        ) from None
+    if progress.prefix != prefix or part_path.stat().st_size < progress.file_bytes:
+        raise SettingsError(f"{part_path} has another prefix, or was changed. Start again without --resume")
+    return progress
+
+
+def _compress(data: bytes, suffix: str) -> bytes:
+    """Compress a page. Both formats allow a file to have many such parts."""
+    if suffix == ".gz":
+        return gzip.compress(data, compresslevel=6)
+    if suffix == ".zst":
+        return zstd.compress(data, options={zstd.CompressionParameter.checksum_flag: True})
+    return data

@@ -1,0 +1,314 @@
+"""Import: writing the entries of a file in batches, and continuing after an interruption.
+
+Several batches are sent at the same time, but their results are counted in the order of the file. So the number of
+counted entries says where to continue.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import time
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from itertools import chain, islice
+from pathlib import Path
+from typing import Final, Literal
+
+import msgspec
+
+from kvcore.cli.transfer.entries import OCTET_STREAM, Item, parse_item
+from kvcore.cli.transfer.files import fsync_path, replace_file, translate_write_errors
+from kvcore.cli.transfer.reader import Record, Source, read_records
+from kvcore.client import Client, EntryToRestore, Put
+from kvcore.errors import KvcoreError, RequestError, SettingsError, UnavailableError, UnsupportedError
+from kvcore.wire.decoding import convert, json_decoder
+
+__all__ = ("BatchWriter", "ImportOptions", "ImportSummary", "Importer", "ItemWriter", "Result")
+
+_MAX_BATCH_ITEMS: Final = 1000
+_MAX_BATCH_CHARS: Final = 2 << 20
+_MAX_CONCURRENT_BATCHES: Final = 3
+
+Result = Literal["written", "expired", "newer"] | KvcoreError
+"""What happened to an entry. "newer": the node has a newer version. An error: it cannot be written as it is."""
+BatchWriter = Callable[[Sequence[Item]], list[Result]]
+"""Writes items and returns their results. Raises KvcoreError if the node is unavailable or refuses everything."""
+Batch = list[tuple[Record, Item | Result]]
+"""Records, each with the item to send, or with its result if there is nothing to send."""
+
+
+class ImportOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """How to import. `prefix` is put before each key. `media_type` is for values of etcd and Consul."""
+
+    prefix: str = ""
+    keep_versions: bool = False
+    media_type: str = OCTET_STREAM
+
+
+class SkipCounts(msgspec.Struct, kw_only=True):
+    """How many entries were not written because they had expired, or because the node has a newer version."""
+
+    expired: int = 0
+    newer: int = 0
+
+
+class ImportSummary(msgspec.Struct, kw_only=True):
+    """How many entries were read, and what happened to them.
+
+    `bytes` is the size of the written keys and values. `dropped` counts what kvcore cannot store, such as leases.
+    `seconds` are those of this run; all other statistics include the interrupted runs before it.
+    """
+
+    read: int = 0
+    written: int = 0
+    skipped: SkipCounts = msgspec.field(default_factory=SkipCounts)
+    failed: int = 0
+    dropped: dict[str, int] = {}
+    bytes: int = 0
+    seconds: float = 0.0
+
+
+class Progress(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
+    """The saved progress of an import. `file` identifies the file by its size and time of change."""
+
+    file: tuple[int, int]
+    options: ImportOptions
+    summary: ImportSummary
+    failed_bytes: int
+
+
+class ItemWriter:
+    """Writes items to a node: as new writes, or with `keep_versions` with the versions that they have."""
+
+    def __init__(self, client: Client, *, keep_versions: bool, now_s: Callable[[], float] = time.time) -> None:
+        self._client = client
+        self._keep_versions = keep_versions
+        self._now_s = now_s
+
+    def __call__(self, items: Sequence[Item]) -> list[Result]:
+        """Write items and return the result of each.
+
+        If the node rejects the batch, bisect it to find the invalid items.
+
+        Raises:
+            KvcoreError: the node is unavailable, or refuses every request.
+        """
+        if not items:
+            return []
+        try:
+            return self._restore(items) if self._keep_versions else self._put(items)
+        except UnsupportedError:
+            raise
+        except RequestError as error:
+            if len(items) == 1:
+                return [error]
+        middle = len(items) // 2
+        return self(items[:middle]) + self(items[middle:])
+
+    def _put(self, items: Sequence[Item]) -> list[Result]:
+        operations = [
+            Put(item.key, item.value, media_type=item.media_type, ttl_s=_ttl_s(item, self._now_s())) for item in items
+        ]
+        # With ack="accepted" the store could still reject a write that was counted as written.
+        results = self._client.batch(operations, ack="stored")
+        for result in results:
+            if isinstance(result, UnavailableError):
+                raise result
+        return [result if isinstance(result, KvcoreError) else "written" for result in results]
+
+    def _restore(self, items: Sequence[Item]) -> list[Result]:
+        entries = [
+            EntryToRestore(item.key, item.value, item.media_type, item.version or "", item.expires_at) for item in items
+        ]
+        results = self._client.admin.restore(entries)
+        return [
+            result if isinstance(result, KvcoreError) else "written" if result.detail == "restored" else result.detail
+            for result in results
+        ]
+
+
+def _ttl_s(item: Item, now_s: float) -> int | None:
+    return None if item.expires_at is None else max(1, math.ceil(item.expires_at.timestamp() - now_s))
+
+
+class Importer:
+    """Imports a file.
+
+    Entries that fail are kept in `failed_path`. The progress is saved in `progress_path`, unless that is None.
+
+    Raises:
+        SettingsError: `failed_path` exists already, or the saved progress is of another file or has other options.
+    """
+
+    def __init__(
+        self,
+        source: Source,
+        options: ImportOptions,
+        failed_path: Path,
+        progress_path: Path | None,
+        *,
+        resume: bool = False,
+        now_s: Callable[[], float] = time.time,
+    ) -> None:
+        self._source = source
+        self._options = options
+        self._failed_path = failed_path
+        self._progress_path = progress_path
+        self._now_s = now_s
+        self._file_id = (source.stat.st_size, source.stat.st_mtime_ns) if source.stat else (0, 0)
+        progress = self._load_progress(progress_path) if resume and progress_path else None
+        self.summary = progress.summary if progress else ImportSummary()
+        self._resume_offset = self.summary.read
+        if failed_path.exists():
+            if progress is None:
+                raise SettingsError(
+                    f"{failed_path} contains entries that failed in an earlier import. Import it, or move or delete it"
+                )
+            # What failed after the progress was saved will fail again.
+            os.truncate(failed_path, min(progress.failed_bytes, failed_path.stat().st_size))
+
+    def run(self, write: BatchWriter, on_progress: Callable[[ImportSummary], object]) -> ImportSummary:
+        """Import the file with `write`, and call `on_progress` after each batch.
+
+        Raises:
+            KvcoreError: no entry at the beginning is valid, or the node is unavailable or refuses every request.
+        """
+        started_at = time.monotonic()
+        batches = self._batches()
+        first = next(batches, [])
+        if first and not self._resume_offset and all(isinstance(result, RequestError) for _, result in first):
+            raise SettingsError(f"no entry of the file can be imported; the first one: {first[0][1]}")
+        self._save_progress()
+        in_flight: deque[tuple[Batch, set[str], Future[list[Result]]]] = deque()
+
+        def finish_oldest() -> None:
+            batch, _, results = in_flight.popleft()
+            self._record_results(batch, results.result())
+            self.summary.seconds = time.monotonic() - started_at
+            on_progress(self.summary)
+
+        pool = ThreadPoolExecutor(_MAX_CONCURRENT_BATCHES)
+        try:
+            for batch in chain([first], batches):
+                items = [item for _, item in batch if isinstance(item, Item)]
+                keys = {item.key for item in items}
+                # If a key is in the file twice, the last value must win.
+                while len(in_flight) == _MAX_CONCURRENT_BATCHES or any(
+                    not keys.isdisjoint(others) for _, others, _ in in_flight
+                ):
+                    finish_oldest()
+                in_flight.append((batch, keys, pool.submit(write, items)))
+            while in_flight:
+                finish_oldest()
+        except UnavailableError as error:
+            raise error.after(may_have_applied=True) from None  # the error is that of one entry or batch among many
+        finally:
+            pool.shutdown(wait=False, cancel_futures=True)  # after Ctrl-C, do not wait for a node that is down
+        if self._progress_path:
+            self._progress_path.unlink()
+        return self.summary
+
+    def _batches(self) -> Iterator[Batch]:
+        """Yield the entries that were not imported before."""
+        batch: Batch = []
+        chars = 0
+        for record in islice(read_records(self._source.text), self._resume_offset, None):
+            if batch and (len(batch) == _MAX_BATCH_ITEMS or chars + len(record.text) > _MAX_BATCH_CHARS):
+                yield batch
+                batch, chars = [], 0
+            batch.append(self._prepare(record))
+            chars += len(record.text)
+        if batch:
+            yield batch
+
+    def _prepare(self, record: Record) -> tuple[Record, Item | Result]:
+        if record.text.startswith('{"failed_line"'):
+            record = _unwrap_failed_entry(record)
+        if record.problem:
+            return record, RequestError(record.problem)
+        try:
+            item = parse_item(record.text, self._options.media_type)
+        except RequestError as error:
+            return record, error
+        if self._options.keep_versions and not item.version:
+            return record, RequestError("the entry has no version, which --keep-versions needs")
+        if item.expires_at and item.expires_at.timestamp() <= self._now_s():
+            return record, "expired"
+        return record, msgspec.structs.replace(item, key=self._options.prefix + item.key)
+
+    def _record_results(self, batch: Batch, results: Sequence[Result]) -> None:
+        """Count the results of a batch, keep the entries that failed, and save the progress."""
+        summary, remaining = self.summary, iter(results)
+        failed = b""
+        for record, item in batch:
+            result = next(remaining) if isinstance(item, Item) else item
+            summary.read += 1
+            if result == "expired":
+                summary.skipped.expired += 1
+            elif result == "newer":
+                summary.skipped.newer += 1
+            elif isinstance(item, Item) and result == "written":
+                summary.written += 1
+                summary.bytes += len(item.key.encode()) + len(item.value)
+                if item.dropped:
+                    summary.dropped[item.dropped] = summary.dropped.get(item.dropped, 0) + 1
+            else:
+                summary.failed += 1
+                failed += _encode_failed_entry(record, str(result))
+        if failed:
+            with translate_write_errors(self._failed_path):
+                self._failed_path.touch(mode=0o600)
+                with self._failed_path.open("ab") as file:
+                    file.write(failed)
+        self._save_progress()
+
+    def _save_progress(self) -> None:
+        if self._progress_path is None:
+            return
+        failed_bytes = 0
+        if self._failed_path.exists():
+            fsync_path(self._failed_path)  # before the progress says that these entries are done
+            failed_bytes = self._failed_path.stat().st_size
+        progress = Progress(file=self._file_id, options=self._options, summary=self.summary, failed_bytes=failed_bytes)
+        replace_file(self._progress_path, msgspec.json.encode(progress))
+
+    def _load_progress(self, path: Path) -> Progress | None:
+        """Return the progress of an interrupted import, or None if there is none."""
+        try:
+            progress = json_decoder(Progress).decode(path.read_bytes())
+        except FileNotFoundError:
+            return None
+        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise SettingsError(f"cannot read the progress in {path}: {error}. Start again without --resume") from None
+        if (progress.file, progress.options) != (self._file_id, self._options):
+            raise SettingsError(
+                f"{path} is the progress of an import with other options, or the file has changed since. Use the same"
+                " options, or start again without --resume"
+            )
+        return progress
+
+
+class FailedEntry(msgspec.Struct, frozen=True):
+    """An entry that could not be imported, as a line of the file that keeps them."""
+
+    failed_line: int
+    reason: str
+    line: str
+
+
+def _encode_failed_entry(record: Record, reason: str) -> bytes:
+    failed = msgspec.structs.asdict(FailedEntry(record.number, reason, record.text))
+    # Surrogate escapes, which stand for invalid bytes, become escapes of JSON.
+    return json.dumps(failed, ensure_ascii=False).encode(errors="backslashreplace") + b"\n"
+
+
+def _unwrap_failed_entry(record: Record) -> Record:
+    """Return the entry that a line of a file of failed entries contains."""
+    try:
+        failed = convert(json.loads(record.text), FailedEntry)
+    except (msgspec.MsgspecError, ValueError, RecursionError) as error:
+        return Record(record.number, record.text, str(error))
+    return Record(failed.failed_line, failed.line)

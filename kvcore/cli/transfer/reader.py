@@ -1,0 +1,183 @@
+"""Reading the entries of a file of any size: JSON lines, a JSON array, or the document that `etcdctl` writes.
+
+Each entry is extracted as raw text. So an invalid one does not affect the others, and can be kept unchanged.
+"""
+
+from __future__ import annotations
+
+import gzip
+import io
+import json
+import re
+import sys
+import zlib
+from collections.abc import Iterator
+from itertools import count
+from pathlib import Path
+from types import TracebackType
+from typing import IO, Any, Final, Self, TypeAlias, cast
+
+import msgspec
+
+from kvcore.cli.transfer.files import zstd
+from kvcore.errors import SettingsError
+
+__all__ = ("Record", "Source", "open_text", "read_lines", "read_records")
+
+MAX_RECORD_CHARS: Final = 129 << 20
+"""Enough for 64 MiB, the largest value of SQLite and PostgreSQL. A file of failed entries can escape each character."""
+_CHUNK_CHARS: Final = 64 * 1024
+_SPACE: Final = " \t\r\n\ufeff"  # `cat` leaves byte order marks between files
+_SEPARATORS: Final = frozenset(f"{_SPACE},")
+_TOO_LONG: Final = f"longer than {MAX_RECORD_CHARS >> 20} Mi characters"
+_TRUNCATED: Final = f"cut off, not valid JSON, or {_TOO_LONG}; the rest of the file was not read"
+
+_READ_ERRORS: Final = (EOFError, OSError, UnicodeDecodeError, zlib.error, zstd.ZstdError)
+"""What reading a truncated or damaged file raises."""
+
+_ARRAY: Final = re.compile(r"\[")
+_ETCD: Final = re.compile(r'\{\s*"header"\s*:')
+_ETCD_KEYS: Final = re.compile(r'"kvs"\s*:\s*\[')
+_INDENTED: Final = re.compile(r"\{\s*\n")
+_decoder: Final = json.JSONDecoder()
+
+TextStream: TypeAlias = "io.TextIOWrapper[Any]"
+
+
+class Record(msgspec.Struct, frozen=True, gc=False):
+    """An entry as it is in the file. `number` counts lines, or the elements of an array, from 1.
+
+    `problem` says why the entry could not be read completely. Bytes that are not UTF-8 are in `text` as surrogate
+    escapes (PEP 383).
+    """
+
+    number: int
+    text: str
+    problem: str = ""
+
+
+class Source:
+    """A file to read entries from, or stdin if `name` is "-".
+
+    Raises:
+        SettingsError: the file cannot be read.
+    """
+
+    def __init__(self, name: str) -> None:
+        path = None if name == "-" else Path(name)
+        try:
+            self._file: IO[bytes] = path.open("rb") if path else sys.stdin.buffer
+        except OSError as error:
+            raise SettingsError(f"cannot read {name}: {error.strerror}") from None
+        self.path = path if path and path.is_file() else None
+        """The path of a regular file. Stdin and pipes cannot be read again."""
+        self.stat = self.path.stat() if self.path else None
+        try:
+            self.text = open_text(self._file)
+        except _READ_ERRORS as error:
+            self._file.close()
+            raise SettingsError(f"cannot read {name}: {error}") from None
+
+    def position_bytes(self) -> int:
+        """Return how many bytes of the file have been read, before decompression."""
+        return self._file.tell() if self.path else 0
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
+        self._file.close()
+
+
+def open_text(file: IO[bytes]) -> TextStream:
+    """Return the text in a file: decompressed if it is gzip or zstd, in UTF-8, UTF-16 or UTF-32."""
+    data: Any = io.BufferedReader(cast("io.RawIOBase", file))  # stdin may be a stream without peek()
+    magic = data.peek(4)
+    if magic.startswith(b"\x1f\x8b"):
+        data = gzip.GzipFile(fileobj=data)
+    elif magic.startswith(b"\x28\xb5\x2f\xfd"):
+        data = zstd.ZstdFile(data)
+    encoding = json.detect_encoding(data.peek(4)[:4])
+    return io.TextIOWrapper(data, encoding, errors="surrogateescape", newline="\n")
+
+
+def read_records(text: TextStream) -> Iterator[Record]:
+    """Yield the entries of a text stream. If it is damaged, the last record says so."""
+    number = 0
+    try:
+        start = text.buffer.peek(1).decode(text.encoding, "ignore").lstrip(_SPACE)
+        if start.startswith("["):
+            records = _read_array(text, _ARRAY)
+        elif _ETCD.match(start):
+            records = _read_array(text, _ETCD_KEYS)
+        elif _INDENTED.match(start):
+            records = _read_elements(text, "", in_array=False)
+        else:
+            records = read_lines(text)
+        for record in records:
+            number = record.number
+            yield record
+    except _READ_ERRORS as error:
+        yield Record(number + 1, "", f"the file is damaged from here on: {error}")
+
+
+def read_lines(text: TextStream) -> Iterator[Record]:
+    """Yield the lines of a text stream that are not blank."""
+    for number in count(1):
+        line = text.readline(MAX_RECORD_CHARS)
+        if len(line) == MAX_RECORD_CHARS and line[-1] != "\n":
+            while (rest := text.readline(MAX_RECORD_CHARS)) and rest[-1] != "\n":
+                pass
+            yield Record(number, "", _TOO_LONG)
+        elif not line:
+            return
+        elif line := line.strip(_SPACE):
+            yield Record(number, line)
+
+
+def _read_array(text: TextStream, opening: re.Pattern[str]) -> Iterator[Record]:
+    buffer = text.read(_CHUNK_CHARS)
+    if match := opening.search(buffer):
+        yield from _read_elements(text, buffer[match.end() :], in_array=True)
+    elif _end_of_element(buffer, buffer.index("{")) is None:  # else there are no keys, and etcd leaves out "kvs"
+        yield Record(1, "", _TRUNCATED)
+
+
+def _read_elements(text: TextStream, buffer: str, *, in_array: bool) -> Iterator[Record]:
+    """Yield the JSON values of a text stream that begins with `buffer`: up to the end of the array, or of the text."""
+    position, number = 0, 1
+    while True:
+        while buffer[position : position + 1] in _SEPARATORS:
+            position += 1
+        if in_array and buffer[position : position + 1] == "]":
+            if "{" in buffer[position:] + text.read(_CHUNK_CHARS):
+                yield Record(number, "", "there is more data after the end of the array, which was not read")
+            return
+        end = _end_of_element(buffer, position)
+        if end and end < len(buffer):
+            yield Record(number, buffer[position:end])
+            position, number = end, number + 1
+        elif len(buffer) - position <= MAX_RECORD_CHARS and (
+            chunk := text.read(max(_CHUNK_CHARS, len(buffer) - position))
+        ):
+            buffer, position = (
+                buffer[position:] + chunk,
+                0,
+            )  # twice as long each time, so that no element is parsed often
+        else:
+            break
+    if end:
+        yield Record(number, buffer[position:])
+        number += 1
+    if in_array or (position < len(buffer) and not end):
+        yield Record(number, "", _TRUNCATED)
+
+
+def _end_of_element(buffer: str, position: int) -> int | None:
+    """Return where the JSON value at a position ends, or None if it is incomplete or invalid."""
+    try:
+        return _decoder.raw_decode(buffer, position)[1]
+    except (ValueError, RecursionError):
+        return None

@@ -1,0 +1,82 @@
+"""Opens the authenticator that the settings choose, and refuses to expose a node without tokens."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from kvcore.backends.authenticator import Authenticator
+from kvcore.config import ResolvedSettings
+from kvcore.config.settings import AUTH_NONE, AUTH_TOKENS
+from kvcore.errors import SettingsError
+from kvcore.node.auth.tokens import TokenAuthenticator
+from kvcore.registry import PluginRegistry
+from kvcore.system.environment import is_loopback
+
+__all__ = ("build_token_authenticator", "check_exposure", "is_open_by_default", "open_authenticator")
+
+
+@asynccontextmanager
+async def open_authenticator(
+    resolved: ResolvedSettings, plugins: PluginRegistry, *, on_error: Callable[[], None]
+) -> AsyncIterator[Authenticator | None]:
+    """Yield the authenticator. None: requests need no token.
+
+    `on_error` is called for each change of a token file that cannot be read.
+
+    Raises:
+        SettingsError: the settings cannot work, or there is no token.
+    """
+    mode = resolved.settings.auth.mode
+    if resolved.authentication is None or mode is None:
+        yield build_token_authenticator(resolved, on_error=on_error)
+        return
+    async with plugins.choose("auth", mode).open(resolved.authentication, on_error) as authenticator:
+        yield authenticator
+
+
+def build_token_authenticator(
+    resolved: ResolvedSettings, *, on_error: Callable[[], None] = lambda: None
+) -> TokenAuthenticator | None:
+    """Return the authenticator for the tokens of `kvctl token`. None: requests need no such token.
+
+    `on_error` is called for each change of `auth.file` that cannot be read.
+
+    Raises:
+        SettingsError: `auth.file` cannot be read, or there is no token.
+    """
+    auth = resolved.settings.auth
+    if auth.mode == AUTH_TOKENS or (auth.mode is None and not is_open_by_default(resolved)):
+        if auth.file is not None and not Path(auth.file).exists():
+            source = resolved.sources["auth.file"]
+            raise SettingsError(
+                f"auth.file = {auth.file!r} ({source}): the file does not exist; create it with `kvctl token create`"
+            )
+        return TokenAuthenticator(auth.tokens, auth.file, on_error=on_error)
+    restricted = [name for name in auth.__struct_fields__ if name.startswith("open_") and not getattr(auth, name)]
+    if auth.mode is None and restricted:
+        raise SettingsError(f"auth.{restricted[0]} = false needs a token; create one with kvctl token create")
+    return None
+
+
+def is_open_by_default(resolved: ResolvedSettings) -> bool:
+    """Return True if requests need no token because none are configured."""
+    auth = resolved.settings.auth
+    return auth.mode is None and auth.file is None and not auth.tokens
+
+
+def check_exposure(resolved: ResolvedSettings) -> None:
+    """Check that other machines cannot use a node that has no tokens by mistake.
+
+    Raises:
+        SettingsError: they could.
+    """
+    host = resolved.settings.http.host
+    if is_open_by_default(resolved) and not is_loopback(host):
+        source = resolved.sources.get("http.host", "default")
+        raise SettingsError(
+            f"http.host = {host!r} ({source}): other machines could read and write everything, since there are no tokens;"
+            " create one with `kvctl token create NAME --scope read --scope write --file tokens.toml` and set"
+            f' auth.file = "tokens.toml"; or set auth.mode = "{AUTH_NONE}" to allow this'
+        )

@@ -1,0 +1,204 @@
+"""The log of a node or worker: one line for each event, as JSON or for people.
+
+Modules log with `logging`, and structlog formats the lines. They have the ids of the current request and trace, and
+keys as digests. Whatever a message contains, it is one line of printable text.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+import re
+import select
+import sys
+from collections.abc import Iterator, Mapping, MutableMapping
+from typing import Any, Final, TextIO
+
+import structlog
+from structlog.typing import Processor
+
+from kvcore.backends.tracer import REQUEST_CONTEXT, get_trace_id
+from kvcore.config.settings import LogSettings
+from kvcore.system.secret import redact
+
+__all__ = (
+    "LineHandler",
+    "announce",
+    "configure",
+    "hash_key",
+    "is_json_format",
+    "line_handler",
+    "log_fields",
+    "set_node_name",
+)
+
+_WRITE_TIMEOUT_MS: Final = 100
+_HASH_DIGITS: Final = 16
+_LEVEL_COLORS: Final = {"debug": "\x1b[2m", "warning": "\x1b[33m", "error": "\x1b[31m", "critical": "\x1b[1;31m"}
+_UNPRINTABLE: Final = re.compile(r"[^ -~]")
+_PLAIN: Final = re.compile(r"[\w.:/@*+-]+", re.ASCII)
+_announcements = logging.getLogger("kvcore.announcements")
+
+
+def log_fields(*, key: str = "", traceparent: str | None = None, **others: str | float) -> dict[str, Any]:
+    """Return `extra` for a log call: the key and other fields.
+
+    `traceparent` is that of a single write. Default: the trace of the current request.
+    """
+    fields: dict[str, Any] = {"key": key} if key else {}
+    if traceparent is not None:
+        fields["trace_id"] = get_trace_id(traceparent)
+    return {"fields": fields | others}
+
+
+def announce(line: str) -> None:
+    """Log a line that other programs wait for, at every `log.level`. In text it has no time and level."""
+    _announcements.info("%s", line)
+
+
+def hash_key(key: str) -> str:
+    """Return the first 16 hex digits of the SHA-256 of a key."""
+    return hashlib.sha256(key.encode("utf-8", "surrogatepass")).hexdigest()[:_HASH_DIGITS]
+
+
+def configure(settings: LogSettings, stream: TextIO | None = None) -> None:
+    """Write the log of this process to a stream. Default: standard error.
+
+    `log.level` applies to kvcore and its plugins. Libraries log from "info" on, since some log passwords at "debug".
+    """
+    stream = stream or sys.__stderr__
+    handler = logging.NullHandler() if stream is None else line_handler(settings, stream, os.environ)
+    logging.basicConfig(handlers=[handler], level=settings.level.upper(), force=True)
+    _announcements.setLevel(logging.INFO)
+    logging.captureWarnings(capture=True)
+
+
+def line_handler(settings: LogSettings, stream: TextIO, environment: Mapping[str, str]) -> LineHandler:
+    """Return a handler that writes to a stream with a file descriptor, in the format of the settings."""
+    is_terminal = stream.isatty()
+    is_json = settings.format == "json" or (settings.format == "auto" and not is_terminal)
+    use_color = is_terminal and not environment.get("NO_COLOR") and environment.get("TERM") != "dumb"
+    handler = LineHandler(stream.fileno(), is_json=is_json, use_color=use_color, plain_keys=settings.keys == "plain")
+    handler.addFilter(lambda record: record.levelno >= logging.INFO or record.name.startswith("kvcore"))
+    return handler
+
+
+def set_node_name(tag: str) -> None:
+    """Add the name of the node or worker to all further lines."""
+    for handler in _line_handlers():
+        handler.node = tag
+
+
+def is_json_format() -> bool:
+    """Return True if this process logs JSON."""
+    return any(handler.is_json for handler in _line_handlers())
+
+
+def _line_handlers() -> Iterator[LineHandler]:
+    return (handler for handler in logging.getLogger().handlers if isinstance(handler, LineHandler))
+
+
+class LineHandler(logging.Handler):
+    """Writes lines to a file descriptor, without ever waiting long for a slow reader.
+
+    If a pipe is full for 0.1 s, lines are dropped until it has room again. Then a line says how many.
+    """
+
+    def __init__(
+        self, descriptor: int, *, is_json: bool = False, use_color: bool = False, plain_keys: bool = False
+    ) -> None:
+        super().__init__()
+        self.node = ""
+        self.is_json = is_json
+        self._use_color = use_color
+        self._plain_keys = plain_keys
+        self._descriptor = descriptor
+        self._writable = select.poll()
+        self._writable.register(descriptor, select.POLLOUT)
+        self._lost = 0
+        self._has_partial_line = False
+        render: Processor = structlog.processors.JSONRenderer() if is_json else self._render_text
+        self.setFormatter(
+            structlog.stdlib.ProcessorFormatter(
+                foreign_pre_chain=[
+                    structlog.stdlib.add_log_level,
+                    structlog.stdlib.add_logger_name,
+                    structlog.processors.TimeStamper(fmt="iso", utc=True, key="time"),
+                ],
+                processors=[self._add_fields, structlog.processors.format_exc_info, _redact_line, render],
+            )
+        )
+
+    def _add_fields(self, _: Any, __: str, event: MutableMapping[str, Any]) -> dict[str, Any]:
+        """Return the fields of a line in their order, without empty ones."""
+        context = REQUEST_CONTEXT.get()
+        fields = {"node": self.node, "request_id": context.request_id}
+        if len(context.traceparents) == 1:  # a batched call for several requests has the trace of none
+            fields["trace_id"] = get_trace_id(context.traceparent)
+        fields |= getattr(event["_record"], "fields", {})
+        if "key" in fields and not self._plain_keys:
+            fields["key"] = hash_key(fields["key"])
+        line = {name: event[name] for name in ("time", "level", "logger")} | {"message": event["event"]}
+        line |= {name: value for name, value in fields.items() if value != ""}
+        return line | ({"exc_info": event["exc_info"]} if "exc_info" in event else {})
+
+    def _render_text(self, _: Any, __: str, line: MutableMapping[str, Any]) -> str:
+        time, level, logger, message = (line.pop(name) for name in ("time", "level", "logger", "message"))
+        trace = line.pop("exception", "")
+        message = _escape(message)
+        if logger == _announcements.name:
+            return message
+        fields = "".join(f" {name}={_quote(str(value))}" for name, value in line.items())
+        label = f"{level.upper():7}"
+        if self._use_color:
+            label, fields = f"{_LEVEL_COLORS.get(level, '')}{label}\x1b[0m", f"\x1b[2m{fields}\x1b[0m" if fields else ""
+        text = f"{time} {label} {logger}: {message}{fields}"
+        return "\n    ".join([text, *map(_escape, trace.splitlines())])
+
+    def emit(self, record: logging.LogRecord) -> None:
+        """Write a record, or count it as lost."""
+        try:
+            line = self.format(record)
+        except Exception as error:  # noqa: BLE001 - a wrong log call must not fail a request
+            location = f"{record.pathname}:{record.lineno}"
+            line = self.format(_record(f"cannot format a line of {location} ({type(error).__name__}): {record.msg!r}"))
+        if self._lost and self._write(self.format(_record(f"{self._lost} lines were lost: the reader is too slow")), 0):
+            self._lost = 0
+        if self._lost or not self._write(line, _WRITE_TIMEOUT_MS):
+            self._lost += 1
+
+    def _write(self, line: str, timeout_ms: int) -> bool:
+        """Write a line in pieces that a pipe takes at once. Return False if it did not take all of them."""
+        data = (b"\n" if self._has_partial_line else b"") + f"{line}\n".encode(errors="backslashreplace")
+        sent = 0
+        try:
+            while sent < len(data) and self._writable.poll(timeout_ms):
+                sent += os.write(self._descriptor, data[sent : sent + select.PIPE_BUF])
+        except OSError:
+            pass  # the reader is gone
+        if sent:
+            self._has_partial_line = sent < len(data)
+        return sent == len(data)
+
+
+def _redact_line(_: Any, __: str, line: MutableMapping[str, Any]) -> dict[str, Any]:
+    return {**line, **{name: redact(line[name]) for name in ("message", "exception") if name in line}}
+
+
+def _record(message: str) -> logging.LogRecord:
+    return logging.LogRecord(__name__, logging.WARNING, __file__, 0, message, None, None)
+
+
+def _escape(text: str) -> str:
+    """Return a string with escapes for line ends, control characters and marks that change the text's direction."""
+    if text.isprintable():
+        return text
+    return _UNPRINTABLE.sub(lambda match: match[0] if match[0].isprintable() else ascii(match[0])[1:-1], text)
+
+
+def _quote(value: str) -> str:
+    """Return a value in quotation marks, unless it is plain."""
+    if _PLAIN.fullmatch(value):
+        return value
+    return '"' + _escape(value.replace("\\", "\\\\").replace('"', '\\"')) + '"'

@@ -1,0 +1,505 @@
+"""The read path: the cache, then the store, from which the cache is filled.
+
+A node that misses a key in the cache asks there for the lease on filling it. The holder reads the store and fills the
+cache; the others wait for that for a moment. So however many readers miss a key at once, the store is asked once.
+
+Expiry is decided by the time *before* a server is asked. A key may be renewed while a slow reply is on its way. By the
+time after the reply, its old entry would have expired, although the key has existed at every moment. The cache
+learns of a renewal after the store, so a cached value that has just expired is checked with the store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from functools import partial
+from itertools import repeat
+from typing import Any, Final, Literal
+
+import msgspec
+
+from kvcore.backends import Store
+from kvcore.backends.wrapper import find_unreadable
+from kvcore.config.settings import Settings
+from kvcore.errors import (
+    CircuitOpenError,
+    KvcoreError,
+    OverloadedError,
+    RequestError,
+    ResponseTooLargeError,
+    UnavailableError,
+    VersionNotReachedError,
+    copy_error,
+    read_only_call,
+)
+from kvcore.model import ZERO, Entry, Version
+from kvcore.node.cache.coordinator import CacheCoordinator, EntryCallback
+from kvcore.node.clock import HybridClock
+from kvcore.node.memory import RESERVATION, MemoryReservation, NoRoomError, response_bytes
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.poison import isolated
+from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.system.backoff import exponential_delays
+from kvcore.wire.validation.entries import EntryValidator
+
+__all__ = ("ReadPath", "ReadResult")
+
+logger = logging.getLogger(__name__)
+
+_MIN_POLL_DELAY_S: Final = 0.002
+_MAX_POLL_DELAY_S: Final = 0.2
+_MAX_POLLS_PER_S: Final = 2500
+"""How often all waiting requests together ask the store for a version."""
+_FILL_WAIT_S: Final = 0.2
+"""How long a reader waits for another reader's fill. Then it asks the store itself."""
+
+CacheStatus = Literal["hit", "miss", "stale", "bypass", "unconfirmed"]
+
+
+class ReadResult(msgspec.Struct, frozen=True, gc=False):
+    """The result of a read. `entry` is None if the key does not exist. `cache` says how the cache was used."""
+
+    entry: Entry | None
+    cache: CacheStatus
+
+
+class ReadPath:
+    """Reads many keys. A key that was never written has version `ZERO`.
+
+    Results come in chunks, so that a caller need not hold many large values at once.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        clock: HybridClock,
+        cache: CacheCoordinator,
+        store: Tier[Store],
+        validator: EntryValidator,
+        metrics: Metrics,
+    ) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._cache = cache
+        self._validator = validator
+        self._invalidator = cache.invalidator
+        self._metrics = metrics
+        self._reads = metrics.reads.results
+        self._max_staleness_ms = 1000 * settings.cache.max_staleness_s
+        # Requests that wait for a version may take half of the concurrency limit, so that others are served meanwhile.
+        self._version_waiters, self._max_version_waiters = 0, max(1, settings.limits.concurrent_requests // 2)
+        self._store_get = store.guarded("get", check_result_count(store.backend.get, may_end_early=True))
+        observer = metrics.tiers.batch_observer
+        self._store_batcher: Batcher[str, Entry] = store.batcher(
+            isolated(self._load), item_size=len, coalesce=True, observe=observer("store", "get")
+        )
+        self._version_batcher: Batcher[str, Version] = store.batcher(
+            isolated(store.guarded("versions", check_result_count(store.backend.versions))),
+            item_size=len,
+            coalesce=True,
+            observe=observer("store", "versions"),
+        )
+        self._fill_batcher: Batcher[str, Entry | None] = store.batcher(
+            isolated(partial(cache.fill, load=self._load)),
+            item_size=len,
+            coalesce=True,
+            observe=observer("store", "fill"),
+        )
+
+    async def aclose(self) -> None:
+        """Wait for running calls."""
+        batchers: tuple[Batcher[Any, Any], ...] = (self._fill_batcher, self._store_batcher, self._version_batcher)
+        for batcher in batchers:
+            await batcher.aclose()
+
+    async def read(
+        self, keys: Sequence[str], *, min_version: Version, wait_s: float, from_store: bool, max_bytes: float
+    ) -> list[ReadResult | KvcoreError]:
+        """Return a result or an error for each key. See `KeyValueService.read`."""
+        if min_version != ZERO and self._clock.is_ahead(min_version):
+            raise RequestError(f"min_version {min_version} is in the future: send a version from an ETag")
+        reservation = RESERVATION.get()
+        while True:
+            counter = _ValueCounter(max_bytes, min_version, reservation)
+            results = await self._read_once(keys, min_version, wait_s, from_store, counter.count)
+            if reservation is None or not counter.lacks_room:
+                return results
+            del results  # wait without the values
+            reservation.give_back(counter.taken_bytes)
+            try:
+                await reservation.reserve(counter.estimate(len(keys)))
+            except NoRoomError as error:
+                return [copy_error(error) for _ in keys]
+
+    async def _read_once(
+        self, keys: Sequence[str], min_version: Version, wait_s: float, from_store: bool, on_entry: EntryCallback
+    ) -> list[ReadResult | KvcoreError]:
+        hits: Sequence[ReadResult | None] = [None] * len(keys)
+        if self._cache.is_in_process and not from_store:
+            hits = await self.read_hits(keys, [min_version] * len(keys), on_entry)
+        results: dict[str, ReadResult | KvcoreError] = {}
+        if others := [key for key, hit in zip(keys, hits, strict=True) if hit is None]:
+            async for chunk in self.iter_reads(
+                others, min_version=min_version, wait_s=wait_s, from_store=from_store, on_entry=on_entry
+            ):
+                results |= chunk
+        return [hit or results[key] for key, hit in zip(keys, hits, strict=True)]
+
+    async def read_hits(
+        self, keys: Sequence[str], min_versions: Sequence[Version], on_entry: EntryCallback | None = None
+    ) -> list[ReadResult | None]:
+        """Return the results that the cache alone can give. See `KeyValueService.read_hits`."""
+        if not (keys and self._cache.exists and self._invalidator.trusts_cache()) or self._validator.invalid_keys(keys):
+            return [None] * len(keys)
+        now_ms = self._clock.now_ms()
+        try:
+            entries = await self._cache.read_all(keys)
+        except UnavailableError:
+            return [None] * len(keys)
+        if min_versions.count(ZERO) < len(keys):  # `read` refuses those that are in the future
+            future = self._clock.future_version()
+            entries = [
+                entry if version < future and version[24:] < future else None
+                for entry, version in zip(entries, min_versions, strict=False)
+            ]
+        hits = self._find_hits(entries, min_versions, now_ms, on_entry)
+        return hits if len(hits) == len(keys) else hits + [None] * (len(keys) - len(hits))
+
+    def _find_hits(
+        self,
+        entries: Iterable[Entry | KvcoreError | None],
+        min_versions: Iterable[Version],
+        now_ms: int,
+        on_entry: EntryCallback | None = None,
+    ) -> list[ReadResult | None]:
+        """Return the result for each reply of a trusted cache, and count it. None: it is not a hit."""
+        hits: list[ReadResult | None] = []
+        versions: list[Version] = []
+        reads = self._reads
+        for entry, min_version in zip(entries, min_versions):  # noqa: B905 - a keyword makes this hot call slower
+            if (
+                isinstance(entry, Entry)
+                and entry.version >= min_version
+                and ((is_live := entry.is_live(now_ms)) or not self._may_be_renewed(entry, now_ms))
+                and (not on_entry or _accepts(on_entry, entry))
+            ):
+                hits.append(ReadResult(entry if is_live else None, "hit"))
+                reads["hit" if is_live else "negative"].value += 1
+                versions.append(entry.version)
+            else:
+                hits.append(None)
+        self._clock.observe_all(versions)
+        return hits
+
+    def _may_be_renewed(self, entry: Entry, now_ms: int) -> bool:
+        """Return True if a value has expired so recently that the cache may not show a timely renewal yet."""
+        return entry.value is not None and now_ms - (entry.expires_at_ms or 0) < self._max_staleness_ms
+
+    async def iter_reads(
+        self,
+        keys: Sequence[str],
+        *,
+        min_version: Version,
+        wait_s: float,
+        from_store: bool,
+        on_entry: EntryCallback | None,
+        inline: bool = False,
+    ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
+        """Yield results by key: first those from the cache, then those from the store. For `inline`, see `Batcher`."""
+        if invalid := self._validator.invalid_keys(keys):
+            yield invalid
+            keys = [key for key in keys if key not in invalid]
+        remaining: dict[str, CacheStatus] = {}
+        expired: dict[str, Entry] = {}
+        now_ms = self._clock.now_ms()
+        if from_store or not self._cache.exists:
+            self._reads["bypass"].inc(len(keys))
+            remaining = dict.fromkeys(keys, "bypass")
+        elif self._invalidator.trusts_cache():
+            async for chunk in self._cache.read(keys, on_entry, inline=inline):
+                yield self._collect_hits(list(chunk), min_version, now_ms, remaining, expired)
+                del chunk  # it may have an outdated value, and the wait for a newer one may be long
+            if expired:
+                yield await self._revalidate(expired, min_version, now_ms, remaining)
+        else:
+            # The values add up while the store is asked, so they count even if the caller would hold none.
+            count = on_entry or _ValueCounter(math.inf, min_version, RESERVATION.get()).count
+            cached = {key: entry async for chunk in self._cache.read(keys, count) for key, entry in chunk}
+            yield await self._revalidate(cached, min_version, now_ms, remaining)
+            del cached
+            # Another reader's fill could be stale too, so do not wait for one.
+            remaining = {
+                key: "bypass" if cache_status == "miss" else cache_status for key, cache_status in remaining.items()
+            }
+        if remaining:
+            async for results in self._read_remaining(remaining, min_version, wait_s, now_ms, on_entry):
+                yield results
+
+    async def _read_remaining(
+        self,
+        remaining: Mapping[str, CacheStatus],
+        min_version: Version,
+        wait_s: float,
+        now_ms: int,
+        on_entry: EntryCallback | None,
+    ) -> AsyncIterator[Mapping[str, ReadResult | KvcoreError]]:
+        """Yield the results that the cache could not give. `remaining` has the reason for each key."""
+        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+        miss_reads = self._read_through([key for key in remaining if remaining[key] == "miss"], deadline_at, on_entry)
+        bypass_reads = self._from_store([key for key in remaining if remaining[key] != "miss"], deadline_at, on_entry)
+        if min_version == ZERO:
+            for chunks in (miss_reads, bypass_reads):
+                async for entries in chunks:
+                    yield self._build_results(entries, remaining, now_ms)
+        else:
+            entries = await _merge_chunks(miss_reads, min_version) | await _merge_chunks(bypass_reads, min_version)
+            results = self._build_results(entries, remaining, now_ms)
+            yield results | await self._reread_outdated(entries, remaining, min_version, wait_s, on_entry)
+
+    def _collect_hits(
+        self,
+        cached: Sequence[tuple[str, Entry | KvcoreError | None]],
+        min_version: Version,
+        now_ms: int,
+        remaining: dict[str, CacheStatus],
+        expired: dict[str, Entry],
+    ) -> dict[str, ReadResult | KvcoreError]:
+        """Return the results that the cache has.
+
+        Add values that have just expired to `expired`, and the other keys to `remaining`, with the reason.
+        """
+        results: dict[str, ReadResult | KvcoreError] = {}
+        hits = self._find_hits([entry for _, entry in cached], repeat(min_version), now_ms)
+        for (key, entry), hit in zip(cached, hits, strict=True):
+            if hit is not None:
+                results[key] = hit
+            elif isinstance(entry, (ResponseTooLargeError, NoRoomError)):
+                results[key] = entry
+            elif isinstance(entry, Entry) and entry.version >= min_version:
+                expired[key] = Entry(entry.version)  # its value is of no use
+            elif isinstance(entry, KvcoreError):
+                remaining[key] = "bypass"
+                self._reads["bypass" if isinstance(entry, CircuitOpenError) else "error"].value += 1
+            else:
+                reason: Literal["miss", "stale"] = "miss" if entry is None else "stale"
+                remaining[key] = reason
+                self._reads[reason].value += 1
+        return results
+
+    async def _revalidate(
+        self,
+        cached: Mapping[str, Entry | KvcoreError | None],
+        min_version: Version,
+        now_ms: int,
+        remaining: dict[str, CacheStatus],
+    ) -> dict[str, ReadResult | KvcoreError]:
+        """Do what `_collect_hits` does, for entries that are not trusted.
+
+        An entry is served only if the store has no newer one, or is down. Reading only the store would miss accepted
+        writes.
+        """
+        entries = {
+            key: entry for key, entry in cached.items() if isinstance(entry, Entry) and entry.version >= min_version
+        }
+        results = self._collect_hits(
+            [item for item in cached.items() if item[0] not in entries], min_version, now_ms, remaining, {}
+        )
+        cache_status: CacheStatus = "unconfirmed"
+        stored_versions: dict[str, Version] = {}
+        if not self._invalidator.store_is_down:
+            deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+            try:
+                stored_versions, cache_status = await self.versions(list(entries), deadline_at), "stale"
+            except OverloadedError as error:
+                return results | dict.fromkeys(entries, error)
+            except UnavailableError as error:
+                logger.debug("serving unconfirmed entries: %s", error)
+        self._reads[cache_status].inc(len(entries))
+        current = {key: entry for key, entry in entries.items() if entry.version >= stored_versions.get(key, ZERO)}
+        remaining.update((key, "stale") for key in entries if key not in current)
+        return results | self._build_results(current, dict.fromkeys(current, cache_status), now_ms)
+
+    def _build_results(
+        self, entries: Mapping[str, Entry | KvcoreError], cache_statuses: Mapping[str, CacheStatus], now_ms: int
+    ) -> dict[str, ReadResult | KvcoreError]:
+        """Return the results for entries from the store."""
+        self._clock.observe_all([entry.version for entry in entries.values() if isinstance(entry, Entry)])
+        results: dict[str, ReadResult | KvcoreError] = {}
+        for key, entry in entries.items():
+            if isinstance(entry, Entry):
+                results[key] = ReadResult(entry if entry.is_live(now_ms) else None, cache_statuses[key])
+            elif isinstance(entry, UnavailableError):
+                results[key] = entry.with_outcome("not-applied")  # a read changes nothing
+            else:
+                results[key] = entry
+        return results
+
+    async def _reread_outdated(
+        self,
+        entries: Mapping[str, Entry | KvcoreError],
+        cache_statuses: Mapping[str, CacheStatus],
+        min_version: Version,
+        wait_s: float,
+        on_entry: EntryCallback | None,
+    ) -> dict[str, ReadResult | KvcoreError]:
+        """Wait for the entries that are older than `min_version`, and read them again."""
+        outdated = {
+            key: min_version
+            for key, entry in entries.items()
+            if isinstance(entry, Entry) and entry.version < min_version
+        }
+        if not outdated:
+            return {}
+        timed_out = await self.wait_for_versions(outdated, wait_s)
+        error = VersionNotReachedError(
+            f"the key has not reached version {min_version} within {wait_s:g} s: try again, or wait longer"
+        )
+        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.read_deadline_s
+        reached, now_ms = [key for key in outdated if key not in timed_out], self._clock.now_ms()
+        newer = await _merge_chunks(self._from_store(reached, deadline_at, on_entry), ZERO)
+        return self._build_results(dict.fromkeys(timed_out, error) | newer, cache_statuses, now_ms)
+
+    async def wait_for_versions(self, min_versions: Mapping[str, Version], wait_s: float) -> set[str]:
+        """Wait until the store has these versions, or newer ones.
+
+        Return the keys for which it does not have them in time.
+
+        Raises:
+            OverloadedError: too many requests wait for a version.
+            UnavailableError: the store does not respond.
+        """
+        loop = asyncio.get_running_loop()
+        deadline_at, delays = loop.time() + wait_s, exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S)
+        missing = await self._missing_versions(min_versions)
+        if not missing:
+            return set()
+        if self._version_waiters >= self._max_version_waiters:
+            self._metrics.http.count_limit_hit("waiting-readers")
+            raise OverloadedError("too many requests wait for a version: try again")
+        self._version_waiters += 1
+        try:
+            while missing and loop.time() < deadline_at:
+                # A store does not tell when a version arrives.
+                await asyncio.sleep(
+                    min(max(next(delays), self._version_waiters / _MAX_POLLS_PER_S), deadline_at - loop.time())
+                )
+                missing = await self._missing_versions(missing)
+        finally:
+            self._version_waiters -= 1
+        return set(missing)
+
+    async def _missing_versions(self, min_versions: Mapping[str, Version]) -> dict[str, Version]:
+        with read_only_call():
+            versions = await self.versions(list(min_versions))
+        return {key: min_versions[key] for key, version in versions.items() if version < min_versions[key]}
+
+    async def _from_store(
+        self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None = None
+    ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
+        """Yield what the store has, without the use of the cache. `deadline_at` is a time of the event loop."""
+        async for chunk in self._store_batcher.iter_results(keys, deadline_at, on_entry):
+            yield dict(chunk)
+
+    async def versions(self, keys: Sequence[str], deadline_at: float | None = None) -> dict[str, Version]:
+        """Return the versions that the store has, or its horizon for a key without a row.
+
+        Raises:
+            UnavailableError: the store does not respond.
+        """
+        versions: dict[str, Version] = {}
+        for key, version in zip(keys, await self._version_batcher.many(keys, deadline_at), strict=True):
+            if isinstance(version, KvcoreError):
+                raise version
+            versions[key] = version
+        return versions
+
+    async def _read_through(
+        self, keys: Sequence[str], deadline_at: float, on_entry: EntryCallback | None = None
+    ) -> AsyncIterator[dict[str, Entry | KvcoreError]]:
+        """Yield what the store has, and fill the cache with it. Keys that another reader fills come a moment later."""
+        loop = asyncio.get_running_loop()
+        delays, fill_deadline_at = exponential_delays(_MIN_POLL_DELAY_S, _MAX_POLL_DELAY_S), loop.time() + _FILL_WAIT_S
+        while keys and loop.time() < fill_deadline_at:
+            async for chunk in self._fill_batcher.iter_results(keys, deadline_at, on_entry):
+                by_key = {key: entry for key, entry in chunk if entry is not None}
+                keys = [key for key in keys if key not in by_key]
+                yield by_key
+            if not keys:
+                return
+            await asyncio.sleep(next(delays))  # another node's fill cannot be awaited
+            async for chunk in self._cache.read(keys, on_entry):
+                by_key = {key: entry for key, entry in chunk if isinstance(entry, Entry)}
+                keys = [key for key in keys if key not in by_key]
+                yield by_key
+        async for by_key in self._from_store(keys, deadline_at, on_entry):
+            yield by_key
+
+    async def _load(self, keys: Sequence[str]) -> list[Entry | KvcoreError]:
+        pairs = zip(keys, await self._store_get(keys), strict=False)
+        return [Entry(ZERO) if entry is None else find_unreadable(key, entry) or entry for key, entry in pairs]
+
+
+class _ValueCounter:
+    """Counts the values of a read as they arrive, and stops it at `max_bytes` or when its reservation cannot grow.
+
+    A single value is never too large. Values that are older than `min_version` are dropped, so they do not count.
+    """
+
+    def __init__(self, max_bytes: float, min_version: Version, reservation: MemoryReservation | None) -> None:
+        self._max_bytes = max_bytes
+        self._min_version = min_version
+        self._reservation = reservation
+        self._total = self._count = self.taken_bytes = 0
+        self.lacks_room = False
+
+    def count(self, entry: Entry | None) -> None:
+        """Count an entry.
+
+        Raises:
+            ResponseTooLargeError: it exceeds `max_bytes`.
+            NoRoomError: the node has no room for it now.
+        """
+        if entry is None or entry.value is None or entry.version < self._min_version:
+            return
+        if self.lacks_room:
+            raise NoRoomError(response_bytes(len(entry.value)))
+        if self._total and self._total + len(entry.value) > self._max_bytes:
+            raise ResponseTooLargeError(
+                f"the values of one batch may have {self._max_bytes} bytes together: read this key in another request"
+            )
+        self._total += len(entry.value)
+        self._count += 1
+        if self._reservation is not None:
+            size_bytes = response_bytes(len(entry.value))
+            if not self._reservation.take(size_bytes):
+                self.lacks_room = True
+                raise NoRoomError(size_bytes)
+            self.taken_bytes += size_bytes
+
+    def estimate(self, key_count: int) -> int:
+        """Return the room for all keys, if the others are like those so far."""
+        expected_bytes = min(self._total * key_count / self._count, self._max_bytes)
+        return response_bytes(max(self._total, math.ceil(expected_bytes)))
+
+
+def _accepts(on_entry: EntryCallback, entry: Entry) -> bool:
+    try:
+        on_entry(entry)
+    except KvcoreError:
+        return False
+    return True
+
+
+async def _merge_chunks(
+    chunks: AsyncIterator[dict[str, Entry | KvcoreError]], min_version: Version
+) -> dict[str, Entry | KvcoreError]:
+    """Return all entries. Those that are older than `min_version` lose their values."""
+    return {
+        key: Entry(entry.version) if isinstance(entry, Entry) and entry.version < min_version else entry
+        async for chunk in chunks
+        for key, entry in chunk.items()
+    }

@@ -1,1 +1,0 @@
-"""Reads: from the cache, or else from the store, which then fills the cache."""

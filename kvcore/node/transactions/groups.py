@@ -1,0 +1,485 @@
+"""Transactions, patches and conditional writes. Concurrent requests form a group, which is one commit of the store.
+
+`evaluation` decides what a group writes. This module does the I/O before and after.
+
+Work on JSON holds the store's locks, and the event loop. So an ordinary group does only a little of it, and defers a
+request that needs more as *costly*. Costly requests wait apart from all others. Their groups run one at a time, callers
+take turns, and a pause follows each group. So they take at most half of the time, however many there are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import takewhile
+from typing import Final
+from weakref import WeakValueDictionary
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from kvcore.backends import Commit, Snapshot, Store, Transaction
+from kvcore.backends.tracer import REQUEST_CONTEXT
+from kvcore.config.settings import Settings
+from kvcore.errors import (
+    BackendError,
+    DiskFullError,
+    KvcoreError,
+    OverloadedError,
+    RejectedByStoreError,
+    RequestError,
+    ResponseTooLargeError,
+    UnavailableError,
+    copy_error,
+)
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
+from kvcore.node.cache.coordinator import CacheCoordinator, Leases
+from kvcore.node.clock import HybridClock
+from kvcore.node.history.commits import HistoryStore
+from kvcore.node.history.rows import Draft, record_versions
+from kvcore.node.memory import RESERVATION, response_bytes
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.tiers.batcher import Batcher
+from kvcore.node.tiers.poison import bisect
+from kvcore.node.tiers.tier import Tier
+from kvcore.node.transactions.evaluation import (
+    Deferral,
+    Evaluation,
+    PendingTransaction,
+    ResponseBudget,
+    operation_error,
+    response_too_large_error,
+)
+from kvcore.node.transactions.json_values import COUNTER_RANGE
+from kvcore.node.transactions.operations import Check, Operation, Patch, TransactionRequest, TransactionResult
+from kvcore.node.writes.apply import WriteObserver
+from kvcore.node.writes.backlog import Backlog
+from kvcore.node.writes.checks import WriteChecks
+from kvcore.node.writes.requests import Write, check_ttl, check_write
+from kvcore.wire.validation.entries import EntryValidator
+from kvcore.wire.validation.strict_json import check_json
+
+__all__ = ("ResultCallback", "TransactionPath")
+
+ResultCallback = Callable[[int, TransactionResult], None]
+"""Called with the position and the result of a request, while others of the same call wait for accepted writes."""
+
+_Group = Sequence[PendingTransaction]
+_GroupResults = Sequence[TransactionResult | Deferral]
+_GroupBatcher = Batcher[PendingTransaction, TransactionResult | Deferral]
+
+_LIST_BYTES: Final = 96 << 10
+"""Enough for the longest key and its list of versions, which do not count towards what a request may read."""
+_BUDGET_MESSAGE: Final = "the patches of this batch return too many bytes: send this one again in another request"
+
+
+class _Call:
+    """The results of one call of `TransactionPath.run`, by position. `deadline_at` is a time of the event loop."""
+
+    def __init__(self, deadline_at: float, on_early_result: ResultCallback | None) -> None:
+        self.deadline_at = deadline_at
+        self.results: dict[int, TransactionResult] = {}
+        self._on_early_result = on_early_result
+        self._deliver: ResultCallback | None = None
+
+    def finish(self, position: int, pending: PendingTransaction, result: TransactionResult) -> None:
+        """Set the result of a request."""
+        if isinstance(result, UnavailableError):
+            result = _with_advice(pending, result.after(may_have_applied=pending.in_doubt))
+        self.results[position] = result
+        if self._deliver is not None:
+            self._deliver(position, result)
+
+    def deliver_early(self) -> None:
+        """Pass on each result as soon as it is known, because some requests need more time."""
+        if self._deliver is None and self._on_early_result is not None:
+            self._deliver = self._on_early_result
+            for position, result in self.results.items():
+                self._deliver(position, result)
+
+
+class TransactionPath:
+    """Checks requests, and commits them in groups. `observer` gets their writes."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        clock: HybridClock,
+        cache: CacheCoordinator,
+        store: Tier[Store],
+        validator: EntryValidator,
+        checks: WriteChecks | None,
+        backlog: Backlog,
+        history: HistoryStore,
+        metrics: Metrics,
+        observer: WriteObserver,
+    ) -> None:
+        self._settings = settings
+        self._limits = settings.limits
+        self._max_bytes = max(settings.limits.page_bytes, settings.limits.max_value_bytes)
+        self._clock = clock
+        self._cache = cache
+        self._validator = validator
+        self._checks = checks
+        self._backlog = backlog
+        self._history = history
+        self._metrics = metrics.writes
+        self._observer = observer
+        refusals = (ResponseTooLargeError, RejectedByStoreError)
+        self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
+        self._transact_costly = store.for_large_values(settings.limits).guarded(
+            "transact", store.backend.transact, refusals=refusals
+        )
+        # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
+        operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)
+
+        def item_size(pending: PendingTransaction) -> int:
+            # A large request counts as one full group, or two of them would leave no room for a third to wait.
+            count = len(pending.operations) + len(pending.history_keys) * store.tuning.batch // history.page_keys
+            return min(max(pending.size_bytes, operation_bytes * count), store.tuning.batch_bytes)
+
+        def build_batcher(in_flight: int | None = None) -> _GroupBatcher:
+            return store.batcher(
+                self._run_group,
+                item_size=item_size,
+                observe=metrics.tiers.batch_observer("store", "transact"),
+                in_flight=in_flight,
+            )
+
+        # Readers have their own groups, so they never wait for a lock.
+        self._readers, self._writers = build_batcher(), build_batcher()
+        self._build_batcher = build_batcher
+        # By caller, and by whether they only read. Each has one group at a time that waits for its turn.
+        self._costly: WeakValueDictionary[tuple[str, bool], _GroupBatcher] = WeakValueDictionary()
+        self._costly_turn = asyncio.Lock()
+        self._pause_ends_at = 0.0
+
+    async def aclose(self) -> None:
+        """Wait for running calls."""
+        await self._readers.aclose()
+        await self._writers.aclose()
+        for batcher in list(self._costly.values()):
+            await batcher.aclose()
+
+    async def run(
+        self,
+        requests: Sequence[TransactionRequest],
+        *,
+        is_batch: bool,
+        max_bytes: int | None = None,
+        on_early_result: ResultCallback | None = None,
+    ) -> list[TransactionResult]:
+        """Return the result of each request. See `KeyValueService.transact`, and `patch` there for `max_bytes`.
+
+        Without `is_batch`, each request is a single patch or conditional write.
+        """
+        budget = ResponseBudget(max_bytes, RESERVATION.get())
+        deadline_at = asyncio.get_running_loop().time() + self._limits.write_deadline_s
+        traceparent = REQUEST_CONTEXT.get().traceparent
+        call = _Call(deadline_at, on_early_result)
+        waiting: dict[int, PendingTransaction] = {}
+        for position, request in enumerate(requests):
+            try:
+                self._check_request(request, is_batch=is_batch)
+            except RequestError as error:
+                call.results[position] = error
+                continue
+            if request.operations:
+                pending = PendingTransaction(request, deadline_at, traceparent, budget, is_batch=is_batch)
+                waiting[position] = pending
+                if self._history.settings.prefixes:
+                    pending.history_keys = self._history.with_history(sorted(pending.write_keys))
+                    pending.is_costly |= len(pending.history_keys) > self._history.page_keys
+            else:
+                call.results[position] = []
+        await self._submit(call, waiting)
+        results = [call.results[position] for position in range(len(requests))]
+        self._metrics.count_transactions(results)
+        return results
+
+    async def _submit(self, call: _Call, waiting: Mapping[int, PendingTransaction]) -> None:
+        """Run requests in their groups until each has a result."""
+        parts: dict[_GroupBatcher, dict[int, PendingTransaction]] = {}
+        for position, pending in waiting.items():
+            parts.setdefault(self._batcher_of(pending), {})[position] = pending
+        if len(parts) != 1:
+            await asyncio.gather(*(self._submit(call, part) for part in parts.values()))
+            return
+        (batcher,) = parts
+        outcomes = await batcher.many(list(waiting.values()), call.deadline_at)
+        deferred: dict[int, tuple[PendingTransaction, Deferral]] = {}
+        for (position, pending), outcome in zip(waiting.items(), outcomes, strict=True):
+            if isinstance(outcome, Deferral):
+                pending.is_costly |= outcome.is_costly
+                deferred[position] = pending, outcome
+            else:
+                call.finish(position, pending, outcome)
+        if deferred:
+            call.deliver_early()
+            # A version that only the queue has, or nobody, must not delay the requests that the cache can serve.
+            slow = {position: pair for position, pair in deferred.items() if pair[1].needs_workers}
+            large = {position: pair for position, pair in deferred.items() if pair[1].needed_bytes}
+            fast = {
+                position: pair for position, pair in deferred.items() if not (position in slow or position in large)
+            }
+            await asyncio.gather(*(self._resume(call, part) for part in (fast, slow, large) if part))
+
+    def _batcher_of(self, pending: PendingTransaction) -> _GroupBatcher:
+        if not pending.is_costly:
+            return self._readers if is_read_only(pending) else self._writers
+        key = pending.caller, is_read_only(pending)
+        return self._costly.get(key) or self._costly.setdefault(key, self._build_batcher(in_flight=1))
+
+    async def _resume(self, call: _Call, deferred: Mapping[int, tuple[PendingTransaction, Deferral]]) -> None:
+        """Bring the store up to date or wait for room, and run requests again.
+
+        They wait outside their groups, which hold locks.
+        """
+        waiting = {position: pending for position, (pending, _) in deferred.items()}
+        cached = _newest(deferral.cached for _, deferral in deferred.values())
+        expected = _newest(deferral.expected for _, deferral in deferred.values())
+        needed_bytes = sum(deferral.needed_bytes for _, deferral in deferred.values())
+        try:
+            await self._backlog.catch_up(cached, expected, call.deadline_at)
+            if needed_bytes and (reservation := RESERVATION.get()) is not None:
+                # The patches of a batch stop soon after the limit, so they need no room for all their values.
+                await reservation.reserve(min(needed_bytes, response_bytes(2 * self._max_bytes)))
+        except UnavailableError as error:
+            for position, pending in waiting.items():
+                call.finish(position, pending, copy_error(error))
+            return
+        for pending, deferral in deferred.values():
+            if deferral.cached or deferral.expected:
+                pending.may_defer = False
+        await self._submit(call, waiting)
+
+    def _check_request(self, request: TransactionRequest, *, is_batch: bool) -> None:
+        if len(request.operations) > self._limits.batch_operations:
+            raise RequestError(f"a transaction may have at most {self._limits.batch_operations} operations")
+        for index, operation in enumerate(request.operations):
+            try:
+                self._check_operation(operation, is_batch=is_batch)
+            except RequestError as error:
+                raise operation_error(error, index, is_batch=is_batch) from None
+
+    def _check_operation(self, operation: Operation, *, is_batch: bool) -> None:
+        if is_batch and isinstance(operation, (Write, Patch)) and operation.idempotency_key:
+            raise RequestError("a transaction has one idempotency key for all operations: send Idempotency-Key")
+        if isinstance(operation, Write):
+            check_write(operation, self._validator)
+            return
+        self._validator.check_key(operation.key)
+        if isinstance(operation, Patch):
+            self._check_patch(operation)
+        elif isinstance(operation, Check):
+            if (operation.condition is None) == (operation.value is None):
+                raise RequestError("a check needs exactly one condition")
+            self._validator.check_value(operation.value or b"")
+
+    def _check_patch(self, patch: Patch) -> None:
+        if patch.ttl_s is not UNSET:
+            check_ttl(patch.ttl_s)
+        elif patch.increment is None and patch.merge is None:
+            raise RequestError("a patch needs increment, merge or ttl")
+        if patch.merge is not None:
+            if patch.increment is not None:
+                raise RequestError("a patch takes either increment or merge")
+            self._validator.check_value(patch.merge)
+            if not patch.is_merge_checked:
+                check_json(patch.merge)
+        elif patch.increment is not None and patch.increment not in COUNTER_RANGE:
+            raise RequestError("increment must be a signed 64-bit integer")
+
+    async def _run_group(self, group: _Group) -> _GroupResults:
+        """Return the results of the first requests, or of all."""
+        return await bisect(self._commit_in_turn if group[0].is_costly else self._commit, group, self._recover)
+
+    async def _commit_in_turn(self, group: _Group) -> _GroupResults:
+        """Commit a group of costly requests, after those that came first and their pause."""
+        async with self._costly_turn:
+            await asyncio.sleep(self._pause_ends_at - asyncio.get_running_loop().time())
+            return await self._commit(group)
+
+    async def _recover(self, group: _Group, error: KvcoreError) -> _GroupResults | None:
+        """Return the results of a group that has failed. None: the store changed nothing, and may accept a part."""
+        if is_refusal(error) and _reduce_history(group, error):
+            return await self._run_group(group)
+        if len(group) > 1 and is_refusal(error):
+            return None
+        if isinstance(error, ResponseTooLargeError) and group[0].refusal is None:
+            # An earlier copy of the request may have succeeded, so look for its result without the values.
+            group[0].refusal, group[0].value_keys = response_too_large_error(self._max_bytes), set()
+            return await self._run_group(group)
+        if not isinstance(error, UnavailableError) or error.outcome == "not-applied":
+            return [copy_error(error) for _ in group]
+        # The commit may have succeeded. A request with an idempotency key can run again, and finds its result if so.
+        if isinstance(error, BackendError) and len(group) > 1 and all(pending.digest for pending in group):
+            for pending in group:
+                pending.in_doubt = True
+            return None  # one value may trigger a bug in the store
+        return [self._repeat_once(pending) or copy_error(error) for pending in group]
+
+    def _repeat_once(self, pending: PendingTransaction) -> Deferral | None:
+        """Let a request with an idempotency key outlive a broken connection.
+
+        After a timeout, a repeat only adds load.
+        """
+        age_s = asyncio.get_running_loop().time() - (pending.deadline_at - self._limits.write_deadline_s)
+        if not pending.digest or pending.in_doubt or age_s >= self._settings.store.deadline_s / 2:
+            return None
+        pending.in_doubt = True
+        return Deferral()
+
+    async def _commit(self, group: _Group) -> _GroupResults:
+        """Look at the keys in the cache, run the group in the store, and refresh the cache."""
+        if over_budget := list(takewhile(lambda pending: pending.budget.remaining_bytes < 0, group)):
+            # Not a RequestError: that is final, but an earlier copy of the request may have been applied.
+            return [OverloadedError(_BUDGET_MESSAGE) for _ in over_budget]
+        if group[0].budget.is_costly and not group[0].is_costly:
+            return [Deferral(is_costly=True) for _ in takewhile(lambda pending: pending.budget.is_costly, group)]
+        group = list(takewhile(lambda pending: pending.budget.remaining_bytes >= 0, group))
+        keys = sorted({operation.key for pending in group for operation in pending.operations})
+        transaction = Transaction(
+            keys=keys,
+            value_keys=frozenset(key for pending in group for key in pending.value_keys),
+            max_bytes=self._max_bytes,
+            digests=sorted({pending.digest for pending in group if pending.digest}),
+            read_only=is_read_only(group[0]),
+            deadline_s=self._settings.store.deadline_s,
+        )
+        if self._history.settings.prefixes:
+            transaction = self._add_history(transaction, group)
+        write_keys = {key for pending in group for key in pending.write_keys}
+        with await self._cache.reserve(sorted(write_keys)) as leases:
+            # A lease on a key that is only read would cancel another reader's fill.
+            cached = leases.versions | await self._backlog.peek([key for key in keys if key not in write_keys])
+            evaluation = await self._evaluate(group, transaction, cached)
+            for pending, result in zip(group, evaluation.results, strict=False):
+                pending.budget.charge(result)
+            await self._finish(evaluation, keys, cached, leases)
+        return evaluation.results
+
+    def _add_history(self, transaction: Transaction, group: _Group) -> Transaction:
+        """Return a transaction with the rows that keep the versions of its keys."""
+        rows, lists = self._history.version_rows({key for pending in group for key in pending.history_keys})
+        replaced = (key for pending in group if pending.reads_replaced for key in pending.history_keys)
+        return replace(
+            transaction,
+            keys=[*transaction.keys, *sorted(rows)],
+            value_keys=transaction.value_keys.union(lists, replaced),
+            max_bytes=transaction.max_bytes + len(lists) * _LIST_BYTES,
+        )
+
+    async def _evaluate(self, group: _Group, transaction: Transaction, cached: Mapping[str, Version]) -> Evaluation:
+        """Call the store, which runs the group on its snapshot and commits the result."""
+        clock, loop_time, now_ms = self._clock.fork(), asyncio.get_running_loop().time, self._clock.now_ms()
+        validator = EntryValidator(self._validator.limits)
+        evaluation: Evaluation | None = None
+        draft: Draft | None = None
+        busy_s = 0.0
+
+        def decide(snapshot: Snapshot) -> Commit:
+            nonlocal evaluation, draft, busy_s
+            started_at = time.perf_counter()
+            evaluation = Evaluation(
+                snapshot,
+                cached,
+                clock=clock,
+                now_ms=now_ms,
+                has_queue=self._backlog.has_queue,
+                validator=validator,
+                checks=self._checks,
+                max_bytes=self._max_bytes,
+            )
+            evaluation.run(group, loop_time())
+            writes, draft = list(evaluation.writes.values()), None
+            if evaluation.history:
+                draft = Draft(snapshot, clock)
+                record_versions(draft, evaluation.history, self._history.settings, transaction.value_keys)
+                writes += draft.rows.values()
+            busy_s += time.perf_counter() - started_at
+            return Commit(writes, evaluation.saved_results)
+
+        try:
+            await (self._transact_costly if group[0].is_costly else self._transact)(transaction, decide)
+        except UnavailableError as error:
+            if not transaction.read_only:
+                self._cache.record_failed_write(error)
+            raise
+        finally:
+            self._clock.absorb(clock)
+            if group[0].is_costly:
+                # Another request needs many iterations of the event loop, and must not meet such a group in each.
+                self._pause_ends_at = loop_time() + busy_s
+        if evaluation is None:
+            raise BackendError("the store did not run the transaction")
+        if draft is not None:
+            self._history.count(draft)
+        return evaluation
+
+    async def _finish(
+        self, evaluation: Evaluation, keys: Sequence[str], cached: Mapping[str, Version], leases: Leases
+    ) -> None:
+        """Refresh the written keys, and the others if they may be stale, as after a commit whose reply was lost."""
+        writes = [replace(write, lease_id=leases.id_of(key)) for key, write in evaluation.writes.items()]
+        results = [ApplyResult(ApplyStatus.APPLIED, write.entry.version) for write in writes]
+        unwritten = {key: evaluation.version(key) for key in keys if key not in evaluation.writes}
+        self._clock.observe_all(unwritten.values())
+        outdated = {
+            key: version
+            for key, version in unwritten.items()
+            if cached.get(key, ZERO if key in leases.open else version) < version
+        }
+        if (writes or outdated) and await self._cache.refresh(writes, results, outdated):
+            leases.open.difference_update(evaluation.writes, outdated)
+        if writes:
+            self._metrics.by_destination["store"].inc(len(writes))
+            self._observer.add(writes, results)
+
+
+def is_read_only(pending: PendingTransaction) -> bool:
+    """Return True if a request commits nothing, not even its result."""
+    return not (pending.write_keys or pending.digest)
+
+
+def is_refusal(error: KvcoreError) -> bool:
+    """Return True if the store changed nothing, and may accept a part of the group."""
+    return isinstance(error, RequestError) or (isinstance(error, DiskFullError) and error.outcome == "not-applied")
+
+
+def _reduce_history(group: _Group, error: KvcoreError) -> bool:
+    """Leave out the history that has made a group fail. Return True if the group should run again."""
+    if not any(pending.history_keys for pending in group):
+        return False
+    if isinstance(error, ResponseTooLargeError) and len(group) == 1 and group[0].reads_replaced:
+        group[0].reads_replaced = False
+        return True
+    operations = (operation for pending in group for operation in pending.operations)
+    if isinstance(error, DiskFullError) and not any(map(_is_put, operations)):  # deletes must make room
+        for pending in group:
+            pending.history_keys = ()
+        return True
+    return False
+
+
+def _is_put(operation: Operation) -> bool:
+    return isinstance(operation, Patch) or (isinstance(operation, Write) and operation.value is not None)
+
+
+def _newest(mappings: Iterable[Mapping[str, Version]]) -> dict[str, Version]:
+    """Return the highest version of each key, in the order of the keys."""
+    return dict(sorted(item for versions in mappings for item in versions.items()))
+
+
+def _with_advice(pending: PendingTransaction, error: UnavailableError) -> UnavailableError:
+    """Return the error of a request, with advice if it may have been committed."""
+    if not pending.write_keys or error.outcome == "not-applied":
+        return error.with_outcome("not-applied")
+    if pending.digest:
+        return error.with_message(f"{error}; sending it again with the same Idempotency-Key is safe")
+    if not pending.is_batch and isinstance(pending.operations[0], Write):  # a condition could fail because of it
+        advice = "read the key before sending it again" if pending.read_keys else "sending it again is safe"
+        return error.with_message(f"{error}; {advice}")
+    return error.with_message(f"{error}; without an Idempotency-Key, sending it again may apply it twice")

@@ -1,0 +1,250 @@
+"""Unconditional writes: reserve the slots in the cache, give each write a version, send it, and retry if necessary.
+
+`queued` sends to the queue, and `direct` to the store. `kvcore.backends.slots` explains the order of the steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import Final
+
+import msgspec
+
+from kvcore.backends.tracer import REQUEST_CONTEXT
+from kvcore.config.settings import Settings
+from kvcore.errors import ClockSkewError, KvcoreError, RejectedByStoreError, RequestError, UnavailableError
+from kvcore.model import LARGE_VALUE_BYTES, ZERO, Ack, ApplyResult, ApplyStatus, Entry, Mutation, Version
+from kvcore.node.cache.coordinator import CacheCoordinator, Leases
+from kvcore.node.clock import HybridClock
+from kvcore.node.metrics.families import Metrics
+from kvcore.node.requester import Requester, abandoned_error, get_requester, poll_requesters
+from kvcore.node.writes.checks import ProposedWrite, WriteChecks
+from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.queued import QueuedWriter
+from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult, check_write
+from kvcore.system.backoff import exponential_delays
+from kvcore.wire.validation.entries import EntryValidator
+
+__all__ = ("WritePath",)
+
+_MIN_RETRY_DELAY_S: Final = 0.002
+_MAX_RETRY_DELAY_S: Final = 0.02
+
+_Send = Callable[
+    [Sequence[Mutation], float, Sequence[Requester]], Awaitable[Sequence[ApplyResult | KvcoreError | None]]
+]
+_Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult | KvcoreError]]]
+
+
+class _PendingWrite(msgspec.Struct, gc=False):
+    """A write that is in progress. `superseded_by` is the version that has stopped its last attempt."""
+
+    write: Write
+    position: int
+    result: WriteResult | KvcoreError | None = None
+    superseded_by: Version = ZERO
+
+
+class WritePath:
+    """Turns writes into mutations, and sends them until each has a result. Without a queue, `queued_writer` is None."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        *,
+        clock: HybridClock,
+        cache: CacheCoordinator,
+        validator: EntryValidator,
+        checks: WriteChecks | None,
+        direct_writer: DirectWriter,
+        queued_writer: QueuedWriter | None,
+        metrics: Metrics,
+    ) -> None:
+        self._settings = settings
+        self._clock = clock
+        self._cache = cache
+        self._validator = validator
+        self._checks = checks
+        self._direct_writer = direct_writer
+        self._queued_writer = queued_writer
+        self._metrics = metrics.writes
+
+    async def aclose(self) -> None:
+        """Wait for running calls."""
+        if self._queued_writer is not None:
+            await self._queued_writer.aclose()
+        await self._direct_writer.aclose()
+
+    async def write(
+        self, writes: Iterable[Write], *, ack: Ack, caller: str, on_early_result: EarlyResultCallback | None = None
+    ) -> list[WriteResult | KvcoreError]:
+        """Return a result or an error for each write, none of which has a condition. See `KeyValueService.write`."""
+        pending_writes = list(map(_PendingWrite, writes, itertools.count()))
+        for pending in pending_writes:
+            try:
+                check_write(pending.write, self._validator)
+            except RequestError as error:
+                pending.result = error
+        if self._checks is not None:
+            await _run_checks(self._checks, _without_result(pending_writes), caller)
+        loop = asyncio.get_running_loop()
+        deadline_at, started_ms = loop.time() + self._settings.limits.write_deadline_s, self._clock.now_ms()
+        delays = exponential_delays(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+        remaining = _without_result(pending_writes)
+        while remaining and loop.time() < deadline_at:
+            await self._attempt(remaining, ack, started_ms, deadline_at)
+            attempted, remaining = remaining, _without_result(remaining)
+            if remaining:
+                for pending in attempted:
+                    if on_early_result is not None and isinstance(pending.result, WriteResult):
+                        on_early_result(pending.position, pending.result)
+                self._metrics.retries.inc(len(remaining))
+                await asyncio.sleep(next(delays))  # other writers need time to finish
+        return [
+            pending.result if isinstance(pending.result, WriteResult) else _build_error(pending.result)
+            for pending in pending_writes
+        ]
+
+    async def restore(
+        self, entries: Mapping[str, Entry], caller: str, apply: _Apply | None = None
+    ) -> list[RestoreStatus | KvcoreError]:
+        """Store entries with their original versions, or let `apply` do so. See `KeyValueService.restore`."""
+        results: dict[str, RestoreStatus | KvcoreError] = {}
+        mutations: list[Mutation] = []
+        for key, entry in entries.items():
+            try:
+                self._validator.check_key(key)
+                self._validator.check_restored(entry, self._clock.now_ms())
+                self._clock.observe(entry.version)  # later writes to the key are newer
+            except (RequestError, ClockSkewError) as error:
+                results[key] = error
+                continue
+            if entry.is_live(self._clock.now_ms()):
+                mutations.append(Mutation(key, entry, traceparent=REQUEST_CONTEXT.get().traceparent, restored=True))
+            else:
+                results[key] = RestoreStatus(entry.version, "expired")
+        if self._checks is not None:
+            now_ms = self._clock.now_ms()
+            refusals = await self._checks.find_refusals(
+                ProposedWrite.from_entry(mutation.key, mutation.entry, caller, now_ms) for mutation in mutations
+            )
+            results |= {mutation.key: error for mutation, error in zip(mutations, refusals, strict=True) if error}
+            mutations = [mutation for mutation in mutations if mutation.key not in results]
+        for mutation, result in zip(mutations, await (apply or self._apply)(mutations), strict=True):
+            if isinstance(result, KvcoreError):
+                results[mutation.key] = result
+            elif result.status is ApplyStatus.REJECTED:
+                results[mutation.key] = RejectedByStoreError(f"the store refuses this entry: {result.reason}")
+            else:
+                results[mutation.key] = RestoreStatus(
+                    result.version, "restored" if result.status is ApplyStatus.APPLIED else "newer"
+                )
+        return [results[key] for key in entries]
+
+    async def _apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult | KvcoreError]:
+        deadline_at = asyncio.get_running_loop().time() + self._settings.limits.write_deadline_s
+        requester = get_requester()
+        poll_requesters([requester])
+        return await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
+
+    async def _attempt(self, writes: list[_PendingWrite], ack: Ack, started_ms: int, deadline_at: float) -> None:
+        """Send writes once, and set the results of those that need no other attempt."""
+        queued_writer = self._queued_writer
+        send: _Send = self._direct_writer.store
+        if queued_writer and ack == "accepted" and not _has_large_value(writes):
+            send = queued_writer.accept
+        with await self._cache.reserve([pending.write.key for pending in writes]) as leases:
+            mutations, requesters = self._build_mutations(writes, leases, started_ms)
+            if len(mutations) < len(writes):
+                writes = _without_result(writes)
+            results = await send(mutations, deadline_at, requesters)
+            for pending, mutation, result in zip(writes, mutations, results, strict=True):
+                if result is None:
+                    pending.result = WriteResult(mutation.entry.version, stored=False)
+                elif isinstance(result, ApplyResult):
+                    pending.result = self._handle_result(pending, mutation, result)
+                else:
+                    pending.result = result
+                    continue
+                if mutation.lease_id:  # the writer has filled, dropped or released it
+                    leases.open.discard(mutation.key)
+
+    def _build_mutations(
+        self, writes: list[_PendingWrite], leases: Leases, started_ms: int
+    ) -> tuple[list[Mutation], list[Requester]]:
+        """Give each write a version above all that are known of its key. Return the mutations and their clients.
+
+        Writes that are abandoned, or cannot have a version, get an error.
+        """
+        traceparent, now_ms = REQUEST_CONTEXT.get().traceparent, self._clock.now_ms()
+        current = get_requester()
+        requesters = [pending.write.requester or current for pending in writes]
+        poll_requesters(requesters)  # after reading the clock: see `kvcore.node.requester`
+        mutations: list[Mutation] = []
+        for pending, requester in zip(writes, requesters, strict=True):
+            if requester.is_gone:
+                pending.result = abandoned_error()
+                continue
+            write = pending.write
+            try:
+                if (newest := max(leases.versions.get(write.key, ZERO), pending.superseded_by)) != ZERO:
+                    self._clock.observe(newest)
+                version = self._clock.stamp(now_ms)
+            except ClockSkewError as error:
+                pending.result = error
+                continue
+            expires_at_ms = None if write.ttl_s is None else started_ms + 1000 * write.ttl_s
+            entry = Entry(version, write.value, write.media_type, expires_at_ms)
+            trace = write.traceparent or traceparent
+            mutations.append(Mutation(write.key, entry, trace, lease_id=leases.id_of(write.key)))
+        if len(mutations) < len(writes):
+            requesters = [pending.write.requester or current for pending in _without_result(writes)]
+        return mutations, requesters
+
+    def _handle_result(
+        self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult
+    ) -> WriteResult | KvcoreError | None:
+        """Return the result of a write from the store's result. None: it must be sent again."""
+        if result.status is ApplyStatus.APPLIED:
+            return WriteResult(mutation.entry.version, stored=True)
+        if result.status is ApplyStatus.REJECTED:
+            return RejectedByStoreError(f"the store refuses this write: {result.reason}")
+        if result.status is ApplyStatus.UNKNOWN:
+            return UnavailableError("the write was sent twice, and may have been applied and overwritten since")
+        # The write was superseded. If the winner is concurrent, the write counts as applied just before it, and nobody
+        # can tell. But the winner may be an earlier write from a node whose clock is ahead, and must then be replaced.
+        # It is concurrent if this node stamped it, or if this attempt already had a version above the one that the
+        # store had during the request. Without this rule, writes to a hot key would be sent again until they time out.
+        # A fence or the horizon is no winner: only they give a reason.
+        is_concurrent = pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
+        pending.superseded_by = result.version
+        return WriteResult(mutation.version, stored=True) if is_concurrent and not result.reason else None
+
+
+async def _run_checks(checks: WriteChecks, writes: list[_PendingWrite], caller: str) -> None:
+    """Set the results of the writes that a plugin refuses."""
+    refusals = await checks.find_refusals(
+        ProposedWrite(write.key, write.value, write.media_type, write.ttl_s, caller)
+        for write in (pending.write for pending in writes)
+    )
+    for pending, refusal in zip(writes, refusals, strict=True):
+        pending.result = refusal
+
+
+def _has_large_value(writes: list[_PendingWrite]) -> bool:
+    return any(len(pending.write.value or b"") > LARGE_VALUE_BYTES for pending in writes)
+
+
+def _without_result(writes: list[_PendingWrite]) -> list[_PendingWrite]:
+    return [pending for pending in writes if pending.result is None]
+
+
+def _build_error(error: KvcoreError | None) -> KvcoreError:
+    """Return the error of a write, with advice if it may have happened. None: its deadline passed between attempts."""
+    if error is None:
+        return UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
+    if isinstance(error, UnavailableError) and error.outcome == "unknown":
+        return error.with_message(f"{error}; sending it again is safe")
+    return error

@@ -1,0 +1,1 @@
+"""What kvcore needs from the operating system: files, certificates, signals, the environment and installed extras."""

@@ -1,0 +1,117 @@
+"""Exports: the file has every key once, and appears under its name only when it is complete."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import httpx
+import pytest
+
+from kvcore.cli.transfer.entries import parse_item
+from kvcore.cli.transfer.exporter import export, export_file
+from kvcore.cli.transfer.reader import Source
+from kvcore.errors import SettingsError
+from tests.support.fake_node import VERSION, FakeNode, data_response
+from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
+
+KEYS = [f"k/{number:05}" for number in range(2200)]
+
+
+@pytest.fixture
+def node() -> MemoryNode:
+    """Return a node with keys for several pages."""
+    node = MemoryNode()
+    for key in [*KEYS, "other"]:
+        node.put(key, b'{"of":"%s"}' % key.encode())
+    return node
+
+
+def export_to(path: Path, node: MemoryNode, prefix: str = "k/", *, resume: bool = False) -> None:
+    """Export into a file."""
+    with make_client(node) as client:
+        export_file(client, prefix, path, lambda summary: None, resume=resume)
+
+
+def export_bytes(node: MemoryNode | FakeNode, prefix: str = "") -> bytes:
+    """Return an export."""
+    chunks: list[bytes] = []
+    with make_client(node) as client:
+        export(client, prefix, chunks.append, lambda summary: None)
+    return b"".join(chunks)
+
+
+def test_every_key_with_the_prefix_is_exported_once(node: MemoryNode) -> None:
+    """They are in order, over all pages."""
+    assert [parse_item(line.decode()).key for line in export_bytes(node, "k/").splitlines()] == KEYS
+
+
+@pytest.mark.parametrize(("name", "program"), [("out.jsonl", "cat"), ("out.gz", "zcat"), ("out.zst", "zstdcat")])
+def test_other_programs_can_read_the_file(node: MemoryNode, tmp_path: Path, name: str, program: str) -> None:
+    """This includes an export without keys. Nothing else is left in the folder."""
+    for _ in range(2):
+        export_to(tmp_path / name, node)
+        process = subprocess.run([program, tmp_path / name], capture_output=True, check=True)
+        assert process.stdout == export_bytes(node, "k/")
+        assert [path.name for path in tmp_path.iterdir()] == [name]
+        node.entries.clear()
+
+
+def test_a_failed_export_leaves_the_old_file(node: MemoryNode, tmp_path: Path) -> None:
+    """A backup is replaced only by a complete one, and the keys that were exported are kept beside it."""
+    path = tmp_path / "out.jsonl"
+    path.write_bytes(b"old")
+    with node.expect_failure(httpx.ConnectError("gone"), after=2):
+        export_to(path, node)
+    assert path.read_bytes() == b"old"
+    assert (tmp_path / "out.jsonl.part").read_bytes().startswith(b'{"key":"k/00000"')
+    with pytest.raises(SettingsError, match="none"):
+        export_to(tmp_path / "none" / "out.jsonl", node)
+
+
+@pytest.mark.parametrize("name", ["out.jsonl", "out.gz", "out.zst"])
+def test_an_interrupted_export_continues(node: MemoryNode, tmp_path: Path, name: str) -> None:
+    """It keeps the complete pages, drops half a page, and refuses another prefix."""
+    path, expected = tmp_path / name, export_bytes(node, "k/")
+    with node.expect_failure(httpx.ConnectError("gone"), after=2):
+        export_to(path, node)
+    with (tmp_path / f"{name}.part").open("ab") as part:
+        part.write(b"half a page")
+    node.put(KEYS[0], b'"not read again"')
+    with pytest.raises(SettingsError, match="another prefix"):
+        export_to(path, node, "other", resume=True)
+    export_to(path, node, resume=True)
+    with Source(str(path)) as source:
+        assert source.text.read().encode() == expected
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_only_the_owner_can_read_an_export(node: MemoryNode, tmp_path: Path) -> None:
+    """Exports hold all data, also on machines where new files are readable for everybody."""
+    umask = os.umask(0)
+    try:
+        export_to(tmp_path / "all.jsonl", node)
+    finally:
+        os.umask(umask)
+    assert [file.stat().st_mode & 0o077 for file in tmp_path.iterdir()] == [0]
+
+
+def test_white_space_around_json_is_kept(node: MemoryNode) -> None:
+    """A listing does not have it, so the value is read again; a key that is deleted meanwhile is left out."""
+    node.put("k/00001", b" 1\n")
+    node.put("k/00002", b"\t2")
+    node.on_request = lambda request: (
+        node.entries.pop("k/00002") if request.url.params.get("key") == "k/00002" else None
+    )
+    items = [parse_item(line.decode()) for line in export_bytes(node, "k/0000").splitlines()]
+    assert [item.key for item in items] == [key for key in KEYS[:10] if key != "k/00002"]
+    assert items[1].value == b" 1\n"
+
+
+def test_an_empty_page_does_not_end_an_export() -> None:
+    """A node may send one if many keys were deleted."""
+    node = FakeNode()
+    line = {"key": "a", "version": VERSION, "size": 1, "media_type": "application/json", "value": 1}
+    node.respond_with(data_response([], cursor="c"), data_response([line], cursor=None))
+    assert export_bytes(node).count(b"\n") == 1

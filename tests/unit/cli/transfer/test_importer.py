@@ -1,0 +1,295 @@
+"""Imports: each line is written, skipped or kept as failed, also when the import was interrupted."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from threading import Barrier, Event
+
+import httpx
+import msgspec
+import pytest
+
+from kvcore.cli.transfer.dry_run import DryRunWriter
+from kvcore.cli.transfer.entries import Item
+from kvcore.cli.transfer.importer import Importer, ImportOptions, ImportSummary, ItemWriter
+from kvcore.cli.transfer.reader import Source
+from kvcore.client import Limits
+from kvcore.errors import RequestError, SettingsError, UnavailableError
+from kvcore.model import JSON
+from tests.unit.cli.transfer.memory_node import MemoryNode, make_client
+
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
+OLD, NEW = "0198f3a7c2d10000a1b2c3d4", "0298f3a7c2d10000a1b2c3d4"
+
+
+@pytest.fixture
+def node() -> MemoryNode:
+    """Return a node without keys."""
+    return MemoryNode()
+
+
+class ImportRunner:
+    """Imports a file into a node, as the command does."""
+
+    def __init__(self, node: MemoryNode, folder: Path) -> None:
+        self.path = folder / "input.jsonl"
+        self.failed = folder / "failed.jsonl"
+        self.progress = folder / "progress"
+        self._node = node
+
+    def __call__(
+        self,
+        data: bytes | None = None,
+        *,
+        resume: bool = False,
+        on_progress: Callable[[ImportSummary], object] = lambda summary: None,
+        **options: object,
+    ) -> ImportSummary:
+        """Import the file; `data`: its new contents."""
+        if data is not None:
+            self.path.write_bytes(data)
+        import_options = ImportOptions(**options)  # type: ignore[arg-type]  # as the test gives them
+        with Source(str(self.path)) as source, make_client(self._node) as client:
+            importer = Importer(source, import_options, self.failed, self.progress, resume=resume, now_s=NOW.timestamp)
+            return importer.run(
+                ItemWriter(client, keep_versions=import_options.keep_versions, now_s=NOW.timestamp), on_progress
+            )
+
+    def failures(self) -> list[int]:
+        """Return the numbers of the failed lines."""
+        lines = self.failed.read_bytes().splitlines() if self.failed.exists() else []
+        return [json.loads(line)["failed_line"] for line in lines]
+
+
+@pytest.fixture
+def run(node: MemoryNode, tmp_path: Path) -> ImportRunner:
+    """Return a function that imports a file."""
+    return ImportRunner(node, tmp_path)
+
+
+def line(key: str, **members: object) -> bytes:
+    """Return a line for a key."""
+    return json.dumps({"key": key, "value": 1, **members}).encode() + b"\n"
+
+
+def lines(count: int) -> bytes:
+    """Return lines for keys that begin with k."""
+    return b"".join(line(f"k{number}") for number in range(count))
+
+
+def test_values_are_written_unchanged(node: MemoryNode, run: ImportRunner) -> None:
+    """JSON keeps its digits and white space, bytes their media type; nothing else is left in the folder."""
+    acks: list[str | None] = []
+    node.on_request = lambda request: acks.append(request.url.params.get("ack"))
+    summary = run(
+        b'{"key":"a","value":{"n":1.0}}\n'
+        b'{"key":"b","value_base64":"IDEg","media_type":"application/json"}\n'
+        b'{"key":"c","value_base64":"AP8=","media_type":"image/png"}\n'
+    )
+    assert {key: (value.data, value.media_type) for key, value in node.entries.items()} == {
+        "a": (b'{"n":1.0}', JSON),
+        "b": (b" 1 ", JSON),
+        "c": (b"\x00\xff", "image/png"),
+    }
+    assert (summary.read, summary.written, summary.failed, summary.bytes) == (3, 3, 0, 3 + 9 + 3 + 2)
+    assert list(run.path.parent.iterdir()) == [run.path]
+    assert acks == ["stored"]  # what is only queued could still fail, and nobody would know
+
+
+def test_a_failed_line_is_kept_and_affects_no_other(node: MemoryNode, run: ImportRunner) -> None:
+    """A line fails if it cannot be read, or is refused, alone or with its whole batch."""
+    node.invalid_keys, node.forbidden_keys = {"invalid"}, {"secret/1"}
+    data = [line("a"), b"{nonsense\n", b"\n", line("invalid"), line("secret/1"), b'{"key":"\xff"}\n', line("c")]
+    summary = run(b"".join(data) + b'{"key":"d"')
+    assert sorted(node.entries) == ["a", "c"]
+    assert (summary.read, summary.written, summary.failed) == (7, 2, 5)
+    assert run.failures() == [2, 4, 5, 6, 8]
+    with pytest.raises(SettingsError, match=str(run.failed)):
+        run(line("a"))  # it would replace the failed lines
+
+
+def test_failed_lines_can_be_imported(node: MemoryNode, run: ImportRunner) -> None:
+    """The file of failed lines can be imported like any other, whatever format the lines had."""
+    node.invalid_keys = {"e"}
+    etcd = '{"key":"ZQ==","value":"MQ==","create_revision":1,"mod_revision":1,"version":1}'
+    run(f'{etcd}\n{{"key":"a","value":1}}\n'.encode() + b'"\xff"\n')
+    failed = run.failed.read_bytes()
+    run.failed.unlink()
+    node.invalid_keys = set()
+    summary = run(failed)
+    assert (summary.written, summary.failed, run.failures()) == (1, 1, [3])
+    assert {key: value.data for key, value in node.entries.items()} == {"a": b"1", "e": b"1"}
+    assert failed.endswith(run.failed.read_bytes())
+
+
+def test_a_file_without_valid_entries_is_refused(node: MemoryNode, run: ImportRunner) -> None:
+    """It has probably another format; nothing is sent, and no file is left."""
+    for data in (b'{"a":"test","b":{"n": 1}}', b'[{"id":1,"name":"x"}]', b"[1,2]", b"SQLite format 3\0", b"a,b\n1,2\n"):
+        with pytest.raises(SettingsError, match="the first one"):
+            run(data)
+    assert (node.requests, list(run.path.parent.iterdir())) == ([], [run.path])
+
+
+@pytest.mark.parametrize("between", [1, 1500])
+def test_the_last_value_of_a_key_wins(node: MemoryNode, run: ImportRunner, between: int) -> None:
+    """A key may be in a file twice, in the same batch or in another one that would be sent at the same time."""
+    overtaken = Event()
+
+    def delay_the_first(request: httpx.Request) -> None:
+        if b'"value":"old"' in request.content:
+            assert not overtaken.wait(0.5)  # time for a batch that must not come yet
+        else:
+            overtaken.set()
+
+    node.on_request = delay_the_first
+    assert run(line("a", value="old") + lines(between) + line("a", value=2)).written == between + 2
+    assert node.entries["a"].data == b"2"
+
+
+def test_a_key_expires_when_it_would_have(node: MemoryNode, run: ImportRunner) -> None:
+    """The remaining time is rounded up to whole seconds; keys that have expired are skipped."""
+    times = {"later": 90.5, "soon": 0.2, "now": 0, "past": -5}
+    summary = run(b"".join(line(key, expires_at=(NOW + timedelta(seconds=s)).isoformat()) for key, s in times.items()))
+    assert node.ttls == {"later": 91, "soon": 1}
+    assert (summary.written, summary.skipped.expired, summary.failed) == (2, 2, 0)
+
+
+def test_versions_can_be_kept(node: MemoryNode, run: ImportRunner) -> None:
+    """A newer version on the node stays, and a line without a version fails."""
+    node.put("newer", b"0", version=NEW)
+    expires_at = NOW + timedelta(days=1)
+    data = line("a", version=OLD, expires_at=expires_at.isoformat()) + line("newer", version=OLD) + line("none")
+    summary = run(data, keep_versions=True)
+    assert (node.entries["a"].version, node.entries["a"].expires_at) == (OLD, expires_at)
+    assert (node.entries["newer"].data, node.entries["newer"].version) == (b"0", NEW)
+    assert (summary.written, summary.skipped.newer, run.failures()) == (1, 1, [3])
+
+
+def test_exports_of_etcd_and_consul_can_be_imported(node: MemoryNode, run: ImportRunner) -> None:
+    """An element that cannot be read affects no other, and what kvcore does not have is counted."""
+    bad = b'{"key":1,"value":""},{"key":"x","value":{"no":"thing"},"flags":0},"text",7'
+    data = b'[{"key":"a","flags":7,"value":"MQ=="},%s,{"key":"b","flags":0,"value":""}]' % bad
+    summary = run(data, prefix="consul/")
+    assert (summary.written, summary.dropped, run.failures()) == (2, {"flags": 1}, [2, 3, 4, 5])
+    assert {key: value.data for key, value in node.entries.items()} == {"consul/a": b"1", "consul/b": b""}
+    run.failed.unlink()
+    revisions = b'"create_revision":1,"mod_revision":1,"version":1'
+    etcd = b'{"header":{},"kvs":[{"key":"/w==",%s},{"key":"ZQ==",%s,"lease":5,"value":"MQ=="}]}' % (
+        revisions,
+        revisions,
+    )
+    assert run(etcd, media_type=JSON).dropped == {"leases": 1}
+    assert (node.entries["e"].data, node.entries["e"].media_type) == (b"1", JSON)
+    assert run.failures() == [1]  # its key is not UTF-8
+
+
+def test_a_dry_run_refuses_what_a_node_would() -> None:
+    """Limits, keys, values, media types, expiry and versions are checked as a node does."""
+    limits = Limits(max_key_bytes=10, max_value_bytes=100)
+    good = Item("k", b"1", JSON, version=OLD)
+    replace = msgspec.structs.replace
+    bad = [
+        replace(good, key=""),
+        replace(good, key="a\0"),
+        replace(good, key="ключи!"),
+        replace(good, value=b"1" * 101),
+        replace(good, value=b'{"a":1,"a":2}'),
+        replace(good, value=b"1e999"),
+        replace(good, media_type="none"),
+        replace(good, expires_at=datetime(2999, 1, 1, tzinfo=UTC)),
+        replace(good, version="1"),
+        replace(good, version="f" * 24),
+        replace(good, version="f" * 24 + OLD),
+        replace(good, version=OLD + "f" * 24),
+    ]
+    results = DryRunWriter(limits, keep_versions=True, now_s=NOW.timestamp)([good, *bad])
+    assert results[0] == "written"
+    assert all(isinstance(result, RequestError) for result in results[1:]), results
+
+
+def test_batches_are_limited_and_sent_at_the_same_time(node: MemoryNode, run: ImportRunner) -> None:
+    """A batch has up to 1,000 keys or 2 MiB, and several are under way at once."""
+    run(lines(2001))
+    assert node.requests.count("/batch") == 3
+    barrier = Barrier(2, timeout=60)
+    node.on_request = lambda request: barrier.wait()
+    assert run(b"".join(line(f"k{number}", value="x" * 500_000) for number in range(8))).written == 8
+    assert node.requests.count("/batch") == 5
+
+
+@pytest.mark.parametrize("error", [httpx.ConnectError("gone"), KeyboardInterrupt()])
+def test_an_interrupted_import_can_be_resumed(node: MemoryNode, run: ImportRunner, error: BaseException) -> None:
+    """What was written is not sent again, and counts and failed lines are those of both runs together."""
+    data = lines(4500).splitlines(keepends=True)
+    data[10] = data[4000] = b"no\n"
+    first_batch_keys = {json.loads(data[number])["key"] for number in (0, 1000)}
+
+    def fail_after_two_batches(request: httpx.Request) -> None:
+        # Batches are sent at the same time, so a later one can arrive first.
+        if json.loads(request.content)["operations"][0]["key"] not in first_batch_keys:
+            raise error
+
+    node.on_request = fail_after_two_batches
+    with pytest.raises(UnavailableError if isinstance(error, httpx.HTTPError) else KeyboardInterrupt):
+        run(b"".join(data))
+    node.on_request = lambda request: None
+    first = set(node.entries)
+    assert 0 < len(first) < 2500
+    with run.failed.open("ab") as file:
+        file.write(b'{"failed_line":1500,"rea')  # a killed process has written more than the progress says
+    node.entries.clear()
+    summary = run(resume=True)
+    assert (len(first | set(node.entries)), len(first & set(node.entries))) == (4498, 0)
+    assert (summary.read, summary.written, summary.failed) == (4500, 4498, 2)
+    assert run.failures() == [11, 4001]
+    assert not run.progress.exists()
+
+
+def test_a_failed_line_that_cannot_be_kept_ends_the_import(run: ImportRunner, tmp_path: Path) -> None:
+    """On a full disk, for example; the line is kept and counted when the import is resumed."""
+    run.failed = tmp_path / "none" / "failed.jsonl"
+    with pytest.raises(SettingsError):
+        run(line("a") + b"no\n" + line("b"))
+    run.failed.parent.mkdir()
+    summary = run(resume=True)
+    assert (summary.read, summary.written, summary.failed, run.failures()) == (3, 2, 1, [2])
+
+
+def test_an_import_resumes_only_with_the_same_file_and_options(node: MemoryNode, run: ImportRunner) -> None:
+    """Otherwise lines would be skipped without being imported."""
+    data = lines(3000) + b"no\n"
+    with node.expect_failure(httpx.ConnectError("gone"), after=1):
+        run(data)
+    with pytest.raises(SettingsError):
+        run(resume=True, prefix="other/")
+    for path, content in (
+        (run.progress, b"{}"),
+        (run.path, data + line("more")),
+    ):
+        before, mtime_ns = path.read_bytes(), path.stat().st_mtime_ns
+        path.write_bytes(content)
+        with pytest.raises(SettingsError):
+            run(resume=True)
+        path.write_bytes(before)
+        os.utime(path, ns=(mtime_ns, mtime_ns))
+    assert run(resume=True).failed == 1
+
+
+def test_progress_is_saved_before_the_first_line(run: ImportRunner) -> None:
+    """A process may be killed at any time; without progress, resuming begins at the first line."""
+    progress_exists: list[bool] = []
+    run(line("a"), resume=True, on_progress=lambda summary: progress_exists.append(run.progress.exists()))
+    assert progress_exists == [True]
+
+
+def test_a_file_that_cannot_be_read_is_named(tmp_path: Path) -> None:
+    """This includes a folder, and compressed data that ends at once."""
+    (tmp_path / "cut.gz").write_bytes(gzip.compress(b"{}")[:10])
+    for path in (tmp_path / "none", tmp_path, tmp_path / "cut.gz"):
+        with pytest.raises(SettingsError, match=str(path)), Source(str(path)):
+            pass

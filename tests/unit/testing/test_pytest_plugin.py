@@ -1,0 +1,94 @@
+"""The fixtures for applications, in a project of their own."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.slow
+
+APPLICATION_TESTS = """
+import asyncio, logging, statistics, sys, time
+import pytest
+
+assert not {"httpx", "litestar", "uvicorn", "kvcore.client"} & set(sys.modules)
+cpu_times, urls, streams = [], [], []
+
+@pytest.fixture
+def anyio_backend():
+    return "asyncio"
+
+def test_logging_is_unchanged(request):
+    def snapshot():
+        loggers = map(logging.getLogger, ("", "kvcore", "uvicorn.access", "uvicorn.error"))
+        return [(logger.level, logger.propagate, logger.handlers[:]) for logger in loggers]
+    before = snapshot()
+    request.getfixturevalue("kvcore_client").put("a", 1)
+    assert snapshot() == before
+
+@pytest.mark.parametrize("number", range(20))
+def test_empty(kvcore_client, kvcore_url, number):
+    assert list(kvcore_client.keys()) == []
+    kvcore_client.put("a", number)
+    assert kvcore_client.get("a").json() == number
+    cpu_times.append(time.process_time())
+    urls.append(kvcore_url)
+
+def test_fast():
+    median_s = statistics.median(end - start for start, end in zip(cpu_times, cpu_times[1:]))
+    print(f"CPU time per test: {median_s * 1000:.1f} ms")
+    assert median_s < 0.05
+
+def test_old_urls_are_gone(kvcore_url):
+    import httpx
+    assert httpx.put(urls[-1] + "/kv/a", json=1, trust_env=False).status_code == 404
+
+@pytest.mark.RUNNER
+@pytest.mark.parametrize("kvcore_config", [{}, {"profile": "memory"}])
+async def test_watch(kvcore_async_client, kvcore_client):
+    pages = kvcore_async_client.watch_pages()
+    await anext(pages)
+    page = asyncio.ensure_future(anext(pages))
+    await kvcore_async_client.put("a", 1)
+    assert [change.key for change in (await page).changes] == ["a"]
+    assert next(kvcore_client.watch(after="beginning")).key == "a"
+
+def test_a_stream_is_left_open(kvcore_url):
+    from urllib.request import ProxyHandler, Request, build_opener
+    streams.append(build_opener(ProxyHandler({})).open(Request(kvcore_url + "/changes", headers={"accept": "text/event-stream"})))
+
+def test_the_stream_has_ended():
+    with streams.pop() as stream:
+        assert b"draining" in stream.read()
+"""
+
+
+def run_pytest(folder: Path, source: str, *options: str) -> subprocess.CompletedProcess[str]:
+    """Run tests among settings that no node could start with."""
+    (folder / "test_application.py").write_text(source)
+    (folder / "kvcore.toml").write_text("not TOML")
+    environment = os.environ | {"KVCORE_PROFILE": "unknown", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-qs", "-Werror", "-p", "kvcore.testing.pytest_plugin", *options]
+    return subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(("runner", "plugin"), [("anyio", "anyio.pytest_plugin"), ("asyncio", "pytest_asyncio.plugin")])
+def test_each_test_gets_an_empty_node(tmp_path: Path, runner: str, plugin: str) -> None:
+    """The nodes are isolated and fast, and both clients can watch them."""
+    source = APPLICATION_TESTS.replace("RUNNER", runner)
+    options = ("-o", "asyncio_default_fixture_loop_scope=function") if runner == "asyncio" else ()
+    result = run_pytest(tmp_path, source, "-p", plugin, *options)
+    print(result.stdout, result.stderr)
+    assert result.returncode == 0
+
+
+def test_a_missing_server_is_explained(tmp_path: Path) -> None:
+    """With only the client installed, other tests pass, and the fixtures say what to install."""
+    source = "import sys\nsys.modules['uvicorn'] = None\ndef test_a(): pass\ndef test_b(kvcore_url): pass\n"
+    output = run_pytest(tmp_path, source).stdout
+    assert "1 passed, 1 error" in output
+    assert "[embedded]" in output
