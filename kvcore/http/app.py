@@ -17,7 +17,7 @@ from kvcore.errors import PluginError
 from kvcore.http.auth import AccessRule, build_authorizer
 from kvcore.http.dependencies import PUBLIC_DEPENDENCIES, build_providers
 from kvcore.http.exceptions import handle_exception
-from kvcore.http.large_bodies import BodyParser, Throttle
+from kvcore.http.large_bodies import BodyParser
 from kvcore.http.middleware import Middleware
 from kvcore.http.openapi import openapi_config
 from kvcore.http.rate_limit import Limiter
@@ -77,7 +77,6 @@ def build_app(node: Node, plugins: PluginRegistry, *, is_mounted: bool = False) 
         "limits": node.settings.limits,
         "metrics": node.metrics,
         "parser": BodyParser(),
-        "throttle": Throttle(node.settings.limits.read_deadline_s),
     }
     return _add_middleware(app, RouteTable(app, plugin_paths), node, dependencies, is_mounted=is_mounted)
 

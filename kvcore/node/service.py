@@ -390,7 +390,6 @@ class KeyValueService:
         caller: str = "",
         undo: bool = True,
         idempotency_key: bytes = b"",
-        take_turn: Callable[[], Awaitable[None]] = lambda: asyncio.sleep(0),
     ) -> DeletedKeys:
         """Delete a page of the keys that begin with a prefix. `after` is that of the previous page.
 
@@ -398,8 +397,7 @@ class KeyValueService:
         keeps the values for `history.undo_s`, and `ack` does not matter. A retry of the first page continues the same
         deletion if it has the same `idempotency_key`.
 
-        Whatever `limit` is, the first page measures and checks the whole prefix. It awaits `take_turn` before each
-        1,000 keys of that, and stops if the client has left.
+        Whatever `limit` is, the first page measures and checks the whole prefix. It stops if the client has left.
 
         Raises:
             RequestError: the prefix is not a valid beginning of a key.
@@ -417,7 +415,6 @@ class KeyValueService:
             undo=undo,
             idempotency_key=idempotency_key,
             write=write,
-            take_turn=take_turn,
         )
 
     async def undo(

@@ -18,7 +18,7 @@ from kvcore.config.settings import LimitSettings
 from kvcore.errors import ForbiddenError, KvcoreError
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import RawHeaders, bypasses_cache, check_json_type, is_idempotency_key, parse_write_headers
-from kvcore.http.large_bodies import BodyParser, Throttle
+from kvcore.http.large_bodies import BodyParser
 from kvcore.http.problems import KEY_NOT_FOUND, problem, problem_response
 from kvcore.http.requests import AnyRequest, convert_many, decode_many
 from kvcore.http.responses import NO_CACHE, Response, json_response
@@ -90,7 +90,6 @@ class BatchController(Controller):
         limits: LimitSettings,
         parser: BodyParser,
         metrics: Metrics,
-        throttle: Throttle,
     ) -> Response:
         """Do many operations.
 
@@ -98,7 +97,7 @@ class BatchController(Controller):
         response is 412 and lists them. Without `atomic`, each operation succeeds or fails alone, and they have no
         order. So only increments can share a key.
         """
-        runner, headers = BatchRunner(service, limits, metrics, throttle, grant, query.ack), request.scope["headers"]
+        runner, headers = BatchRunner(service, limits, metrics, grant, query.ack), request.scope["headers"]
         idempotency_key = runner.check_head(headers)
         operations, is_atomic = await parser(parse_batch, await body.read_many(limits), limits, idempotency_key)
         return await runner.run(operations, is_atomic, idempotency_key, headers)
@@ -110,7 +109,6 @@ class BatchRunner(msgspec.Struct, frozen=True):
     service: KeyValueService
     limits: LimitSettings
     metrics: Metrics
-    throttle: Throttle
     grant: Grant
     ack: Ack | None
 
@@ -167,7 +165,6 @@ class BatchRunner(msgspec.Struct, frozen=True):
 
     async def run_independently(self, operations: Sequence[Operation], headers: RawHeaders) -> Response:
         """Run a batch that is not atomic, with one call to the service for each kind of operation."""
-        await self.throttle.wait_for_keys(len(operations))
         results: list[Entry | WriteResult | KvcoreError | None] = [None] * len(operations)
         keys: dict[int, str] = {}
         writes: dict[int, Write] = {}

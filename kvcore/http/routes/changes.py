@@ -16,7 +16,6 @@ from kvcore.backends.wrapper import find_unreadable, strip_labels
 from kvcore.errors import KvcoreError, UnsupportedError
 from kvcore.http.auth import RequestAuthorizer, get_grant
 from kvcore.http.endpoint import endpoint
-from kvcore.http.large_bodies import PIECE_BYTES, Throttle
 from kvcore.http.middleware import LONG_LIVED, ORIGINAL_METHOD, LongLivedResponse, internal_error
 from kvcore.http.problems import problem, problem_response
 from kvcore.http.rate_limit import Limiter
@@ -45,6 +44,8 @@ _HEARTBEAT_S: Final = 3.0
 """Well below 5 seconds, the default read timeout of httpx."""
 _REAUTHORIZE_INTERVAL_S: Final = 1.0
 """For this time after a check, a token counts as valid."""
+_PIECE_BYTES: Final = 32 << 10
+"""Watchers share the bytes of a page. It is sent in pieces of this size, so that no connection copies all of it."""
 _LISTING_SEPARATOR: Final = "_"
 """In a cursor, this separates the position in the log from the cursor of a listing that is not finished."""
 _DRAINING: Final = problem(
@@ -76,7 +77,6 @@ class ChangesController(Controller):
         grant: Grant,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
-        throttle: Throttle,
     ) -> LongLivedResponse:
         """Watch the keys that begin with a prefix.
 
@@ -88,9 +88,7 @@ class ChangesController(Controller):
             node.service.validator.check_key(query.prefix)
         if node.feed is None:
             raise UnsupportedError(f"{node.tiers['store'].name} has no change feed: choose another backend")
-        return _WatchResponse(
-            node, node.feed, request.scope, query, authorizer=authorizer, limiter=limiter, throttle=throttle
-        )
+        return _WatchResponse(node, node.feed, request.scope, query, authorizer=authorizer, limiter=limiter)
 
 
 class _Page(NamedTuple):
@@ -117,7 +115,6 @@ class _WatchResponse(LongLivedResponse):
         *,
         authorizer: RequestAuthorizer,
         limiter: Limiter,
-        throttle: Throttle,
     ) -> None:
         self._node, self._feed, self._authorizer, self._limiter = node, feed, authorizer, limiter
         self._scope, self._query = scope, query
@@ -125,7 +122,6 @@ class _WatchResponse(LongLivedResponse):
         scope[LONG_LIVED] = self._is_stream or query.wait > 0
         self._limit = MAX_CHANGES if self._is_stream else query.limit
         self._has_started = False
-        self._throttle = throttle
         self._reservation = get_reservation()
         self._authorized_at = asyncio.get_running_loop().time()
         after = last_event_id(scope) or query.after or NOW
@@ -189,12 +185,11 @@ class _WatchResponse(LongLivedResponse):
 
     async def _send_parts(self, send: Send, parts: Sequence[bytes], *, more: bool) -> None:
         remaining = sum(map(len, parts))
-        if remaining <= PIECE_BYTES:
+        if remaining <= _PIECE_BYTES:
             await _send_body(send, b"".join(parts), more=more)
             return
         for piece in _split_into_pieces(parts):
             remaining -= len(piece)
-            await self._throttle.wait_for_piece()
             await _send_body(send, piece, more=more or remaining > 0)
 
     async def _hold_next_page(self, wait_s: float) -> _Page:
@@ -273,7 +268,7 @@ class _WatchResponse(LongLivedResponse):
                     page = truncate_page(page, max_bytes, with_values=True)
                     return page, await self._feed.entries([metadata.key for metadata in page.items])
             del page
-            await reservation.reserve(needed_bytes + PIECE_BYTES, has_deadline=False)  # with the key and the cursor
+            await reservation.reserve(needed_bytes + _PIECE_BYTES, has_deadline=False)  # with the key and the cursor
 
     def _encode_change(self, key: str, entry: Entry, cursor: str) -> tuple[str, bytes]:
         if entry.value is None:
@@ -301,15 +296,15 @@ def _format_json(page: _Page) -> list[bytes]:
 
 
 def _split_into_pieces(parts: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the bytes of the parts in pieces of `PIECE_BYTES`. The last one may be shorter."""
+    """Yield the bytes of the parts in pieces of `_PIECE_BYTES`. The last one may be shorter."""
     views: list[memoryview] = []
-    free_bytes = PIECE_BYTES
+    free_bytes = _PIECE_BYTES
     for part in parts:
         view = memoryview(part)
         while len(view) >= free_bytes:
             yield b"".join((*views, view[:free_bytes]))
-            view, views, free_bytes = view[free_bytes:], [], PIECE_BYTES
+            view, views, free_bytes = view[free_bytes:], [], _PIECE_BYTES
         views.append(view)
         free_bytes -= len(view)
-    if free_bytes < PIECE_BYTES:
+    if free_bytes < _PIECE_BYTES:
         yield b"".join(views)

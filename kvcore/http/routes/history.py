@@ -14,7 +14,6 @@ from kvcore.errors import NotInHistoryError
 from kvcore.http.auth import set_request_key
 from kvcore.http.endpoint import Body, endpoint
 from kvcore.http.headers import check_json_headers, check_json_type, parse_read_headers, parse_write_headers
-from kvcore.http.large_bodies import Throttle
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import Response
 from kvcore.http.routes.keys import decode_cursor, encode_cursor
@@ -29,7 +28,6 @@ from kvcore.wire.kv import Data, WriteConditions, WriteResponse
 __all__ = ("HistoryController",)
 
 _DELETION_ID: Final = re.compile("[0-9a-f]{24}")
-_PAGE_KEYS: Final = 1000
 
 
 class HistoryController(Controller):
@@ -51,7 +49,7 @@ class HistoryController(Controller):
 
     @endpoint("GET", "/history/value", operation_id="getVersion", access="token", responses={200: bytes})
     async def get_version(
-        self, request: AnyRequest, query: wire.VersionQuery, service: KeyValueService, grant: Grant, throttle: Throttle
+        self, request: AnyRequest, query: wire.VersionQuery, service: KeyValueService, grant: Grant
     ) -> Response:
         """Read a version of a key.
 
@@ -59,7 +57,6 @@ class HistoryController(Controller):
         """
         _check_read(request, grant, query.key)
         entry = await service.versions.read(query.key, query.version)
-        await throttle.wait_for_response(len(entry.value or b""))
         return build_read_response(ReadResult(entry, "bypass"), is_raw=True, now_s=int(time.time()))
 
     @endpoint(
@@ -138,7 +135,6 @@ class HistoryController(Controller):
         service: KeyValueService,
         grant: Grant,
         limits: LimitSettings,
-        throttle: Throttle,
     ) -> wire.UndoPage:
         """Restore the keys of a deletion by prefix.
 
@@ -151,7 +147,6 @@ class HistoryController(Controller):
         _check_deletion_id(data.id)  # the pattern of the schema allows a final line break
         after = None if data.cursor is None else decode_cursor("", data.cursor, data.id.encode())
         grant.check("write", (await service.deletions.get(data.id)).prefix)
-        await throttle.wait_for_keys(_PAGE_KEYS)
         result = await service.undo(data.id, after=after, dry_run=data.dry_run, caller=grant.name)
         counts = wire.UndoCounts(
             restored=result.restored,

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from base64 import b64decode, urlsafe_b64encode
 from collections.abc import Sequence
-from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -18,7 +17,6 @@ from kvcore.config.settings import LimitSettings
 from kvcore.errors import KvcoreError, OverloadedError, ResponseTooLargeError
 from kvcore.http.endpoint import endpoint
 from kvcore.http.headers import parse_read_headers, parse_write_headers
-from kvcore.http.large_bodies import Throttle
 from kvcore.http.requests import AnyRequest
 from kvcore.http.responses import NO_CACHE
 from kvcore.model import JSON, Version, to_datetime
@@ -43,8 +41,6 @@ __all__ = ("KeysController", "decode_cursor", "encode_cursor", "truncate_page")
 _DIGEST_BYTES: Final = 6
 _MAX_GROWTH_BYTES: Final = 8 << 20
 """By this much, the values of a page may be larger than the scan has found them."""
-_MEASURED_KEYS: Final = 1000
-"""A deletion first reads its whole prefix, in pages of this size."""
 _WRONG_CURSOR: Final = (
     "the cursor does not belong to this prefix, range, direction or delimiter:"
     " send it unchanged, or start again without it"
@@ -67,7 +63,6 @@ class KeysController(Controller):
         service: KeyValueService,
         grant: Grant,
         limits: LimitSettings,
-        throttle: Throttle,
     ) -> KeyPage:
         """List the keys that begin with a prefix.
 
@@ -76,7 +71,6 @@ class KeysController(Controller):
         """
         parse_read_headers(request.scope["headers"])  # refuses conditions; a page has no ETag
         grant.check("read", query.prefix)
-        await throttle.wait_for_keys(query.limit)
         if delimiters := [text for text in (query.delimiter, query.other_delimiter) if text]:
             return await _list_folder(service, query, delimiters, limits)
         return await _list_range(service, query, limits)
@@ -85,7 +79,7 @@ class KeysController(Controller):
         "DELETE", "/keys", operation_id="deleteKeys", access="token", headers=DeletePageHeaders, cache_control=NO_CACHE
     )
     async def delete_keys(
-        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant, throttle: Throttle
+        self, request: AnyRequest, query: DeletePageQuery, service: KeyValueService, grant: Grant
     ) -> DeletedPage:
         """Delete the keys that begin with a prefix.
 
@@ -96,7 +90,6 @@ class KeysController(Controller):
         if headers.condition is not None:
             raise InvalidRequestError("a request for many keys cannot have a condition")
         grant.check("write", query.prefix)
-        await throttle.wait_for_keys(query.limit)
         page = await service.delete_prefix(
             query.prefix,
             after=None if query.cursor is None else _parse_deletion_cursor(query.prefix, query.cursor),
@@ -105,7 +98,6 @@ class KeysController(Controller):
             caller=grant.name,
             undo=query.undo,
             idempotency_key=headers.idempotency_key,
-            take_turn=partial(throttle.wait_for_keys, _MEASURED_KEYS),
         )
         cursor = page.after and _build_deletion_cursor(query.prefix, page.after)
         return DeletedPage(DeletedCount(len(page.keys), page.deletion_id), cursor)

@@ -26,7 +26,7 @@ from kvcore.http.headers import (
     parse_write_headers,
     split_if_match,
 )
-from kvcore.http.large_bodies import BodyParser, Throttle
+from kvcore.http.large_bodies import BodyParser
 from kvcore.http.middleware import ORIGINAL_METHOD
 from kvcore.http.problems import KEY_NOT_FOUND, problem
 from kvcore.http.ranges import select_range
@@ -129,14 +129,12 @@ class JsonValueController(Controller):
         responses={200: ValueResponse, 304: None},
         direct=True,
     )
-    async def get_value(
-        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: Throttle
-    ) -> Response:
+    async def get_value(self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService) -> Response:
         """Read a JSON value.
 
         The `ETag` header has the version of the key.
         """
-        return await _read(service, throttle, request.scope, query.key, query, is_raw=False)
+        return await _read(service, request.scope, query.key, query, is_raw=False)
 
     @endpoint(
         "DELETE",
@@ -232,13 +230,12 @@ class RawValueController(Controller):
         path: KeyPath,
         query: ReadQuery,
         service: KeyValueService,
-        throttle: Throttle,
     ) -> Response:
         """Read any value.
 
         The response has the media type of the value, and its version in the `ETag` header.
         """
-        return await _read(service, throttle, request.scope, path.key, query, is_raw=True)
+        return await _read(service, request.scope, path.key, query, is_raw=True)
 
     @endpoint(
         "DELETE",
@@ -333,13 +330,13 @@ class RawValueController(Controller):
         direct=True,
     )
     async def get_raw_value_by_query(
-        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService, throttle: Throttle
+        self, request: AnyRequest, query: KeyReadQuery, service: KeyValueService
     ) -> Response:
         """Read any value, with the key in the query.
 
         The same as `GET /kv/{key}`. Proxies and clients normalize paths, but leave a query unchanged.
         """
-        return await _read(service, throttle, request.scope, query.key, query, is_raw=True)
+        return await _read(service, request.scope, query.key, query, is_raw=True)
 
     @endpoint(
         "DELETE",
@@ -362,7 +359,6 @@ class RawValueController(Controller):
 
 async def _read(
     service: KeyValueService,
-    throttle: Throttle,
     scope: HTTPScope,
     key: str,
     query: ReadQuery,
@@ -389,8 +385,7 @@ async def _read(
         return build_read_response(result, is_raw, now_s, not_modified=True)
     has_ranges = is_raw and ORIGINAL_METHOD not in scope  # HEAD ignores Range (RFC 9110, section 14.2)
     part = select_range(headers, entry.version, len(entry.value)) if has_ranges else None
-    await throttle.wait_for_response(len(entry.value if part is None else part))
-    return build_read_response(result, is_raw, int(time.time()), part=part)
+    return build_read_response(result, is_raw, now_s, part=part)
 
 
 def build_read_response(

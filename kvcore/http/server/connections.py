@@ -27,7 +27,6 @@ logger = logging.getLogger(__name__)
 WaitState = Literal["request", "head", "body", "response", "close"]
 """What a client can keep the node waiting for: its next request, the rest of one, reading the response, closing."""
 
-_MAX_READ_PAUSE_S: Final = 5.0
 UNCOUNTED_BYTES: Final = 16 << 10
 """Unread responses of up to this size are counted only once a second. Input of this size is never refused."""
 
@@ -188,16 +187,7 @@ class ConnectionManager(ServerState):
         self.memory = memory
         self._max_connections = raise_file_limit(settings.limits.connections)
         self._by_activity: OrderedDict[LimitedConnection, None] = OrderedDict()
-        self._costly_read_at = 0.0
         self.metrics.connections.set_function(lambda: len(self.connections))
-
-    def schedule_costly_read(self, work_s: float, now: float) -> float:
-        """Return how long a connection must pause after a read that took `work_s` to parse.
-
-        Such connections take turns, and together get a fifth of the time, unless there are very many.
-        """
-        self._costly_read_at = min(max(self._costly_read_at, now) + 5 * work_s, now + _MAX_READ_PAUSE_S)
-        return self._costly_read_at - now
 
     def mark_active(self, connection: LimitedConnection) -> None:
         """Mark a connection as the most recently active."""

@@ -36,7 +36,7 @@ from kvcore.http.headers import (
     parse_read_headers,
     parse_write_headers,
 )
-from kvcore.http.large_bodies import LARGE_BODY_BYTES, LARGE_RESPONSE_BYTES, Throttle
+from kvcore.http.large_bodies import LARGE_BODY_BYTES, LARGE_RESPONSE_BYTES
 from kvcore.http.middleware import Middleware, build_common_headers, internal_error, shutdown_response
 from kvcore.http.problems import problem_response
 from kvcore.http.requests import (
@@ -202,7 +202,6 @@ class FastPath:
         self.memory = node.memory
         # The log takes the trace of a patch or a batch from its task, which a group shares. A `Write` has its own.
         self._targets = _TARGETS if middleware.logs_requests else _TARGETS | _TRANSACTION_TARGETS
-        self.throttle = Throttle(self.limits.read_deadline_s)
         self._tracer = node.tracer
         self._loop = asyncio.get_running_loop()
         self._tasks = tasks
@@ -436,8 +435,6 @@ class _RequestGroup:
     async def _build_in_turn(self, request: FastRequest, result: ReadResult) -> Response:
         entry, headers = result.entry, request.read_headers
         not_modified = entry is not None and headers is not None and headers.has_version(entry.version)
-        if entry is not None and not not_modified:
-            await self._fast_path.throttle.wait_for_response(len(entry.value or b""))
         return build_read_response(result, self._is_raw, int(time.time()), not_modified)
 
     def _send_ready(
@@ -543,9 +540,7 @@ class _RequestGroup:
     async def _run_batches(self, requests: list[FastRequest], grant: Grant) -> None:
         """Pass all transactions to the service in one call. Other batches get a task each, if there are several."""
         fast_path, query = self._fast_path, _parse_shared_query(self._query, WriteQuery)
-        runner = BatchRunner(
-            fast_path.service, fast_path.limits, fast_path.metrics, fast_path.throttle, grant, query.ack
-        )
+        runner = BatchRunner(fast_path.service, fast_path.limits, fast_path.metrics, grant, query.ack)
         transactions: dict[FastRequest, TransactionRequest] = {}
         with self._reserve_for(requests) as parsed:
             for request in requests:

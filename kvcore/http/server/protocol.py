@@ -22,7 +22,7 @@ from kvcore.http.server.uvicorn_adapter import AsgiRequest, UvicornProtocol
 from kvcore.node.metrics.families import Limit
 from kvcore.node.requester import Requester
 
-__all__ = ("LONG_READ_BYTES", "MAX_HEAD_BYTES", "HttpProtocol")
+__all__ = ("MAX_HEAD_BYTES", "HttpProtocol")
 
 MAX_HEAD_BYTES: Final = 256 * 1024
 """Request line and headers: enough for a key of 64 KiB with every byte percent-encoded."""
@@ -34,12 +34,6 @@ _MAX_DECODED_CHARS: Final = 3072
 _MAX_PIPELINED: Final = 100
 _FEW_PIPELINED: Final = 4
 """The limit while room is short. Thousands of connections would take seconds to parse what is dropped anyway."""
-_SHORT_READ_BYTES: Final = 16 << 10
-_COSTLY_READ_S: Final = 0.005
-_COSTLY_READ_LINES: Final = 4000
-"""It takes thousands of tiny chunks or headers to need this much CPU time."""
-LONG_READ_BYTES: Final = 200_000
-"""After a longer read, other connections get a turn. uvloop would read up to 32 full buffers of 256,000 bytes."""
 # The memory of a parsed head is far more than its bytes on the wire.
 _REQUEST_BYTES: Final = 3072
 _HEADER_BYTES: Final = 192
@@ -114,23 +108,8 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
     def data_received(self, data: bytes) -> None:
         """Read what has arrived."""
         if not self._ignores_input:
-            if (size := len(data)) > _SHORT_READ_BYTES:
-                self._parse_and_yield(data)
-            else:
-                self._parse(data)
-            self._enforce_buffer_limits(size)
-
-    def _parse_and_yield(self, data: bytes) -> None:
-        """Parse a read. If that was much work, let other connections run before the next one."""
-        started_s = time.thread_time()
-        self._parse(data)
-        # The lines tell hostile input from a garbage collection that has happened to run.
-        if (work_s := time.thread_time() - started_s) > _COSTLY_READ_S and data.count(b"\n") > _COSTLY_READ_LINES:
-            self.flow.hold()
-            self.loop.call_later(self.manager.schedule_costly_read(work_s, self.loop.time()), self.flow.release)
-        elif len(data) > LONG_READ_BYTES:
-            self.flow.hold()
-            self.loop.call_soon(self.flow.release)
+            self._parse(data)
+            self._enforce_buffer_limits(len(data))
 
     def _create_parser(self) -> HttpRequestParser:
         parser = HttpRequestParser(self)
@@ -528,7 +507,7 @@ class HttpProtocol(LimitedConnection, UvicornProtocol):
         if self._is_half_closed:
             return "close"
         if self._parse_state == "body" and len(self._pending) < 2:
-            return None if self.flow.read_paused or self.flow.is_held else "body"
+            return None if self.flow.read_paused else "body"
         if self._pending:
             return None
         return "head" if self._parse_state else "request"

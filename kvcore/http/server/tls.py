@@ -19,7 +19,7 @@ from kvcore.errors import SettingsError
 from kvcore.http.problems import problem
 from kvcore.http.responses import Response
 from kvcore.http.server.connections import WaitState
-from kvcore.http.server.protocol import LONG_READ_BYTES, HttpProtocol
+from kvcore.http.server.protocol import HttpProtocol
 from kvcore.node.metrics.families import Limit
 from kvcore.system.certificates import load_authorities, load_certificate
 from kvcore.system.reloading import ReloadedFiles
@@ -101,9 +101,6 @@ class HttpsProtocol(HttpProtocol):
         super().data_received(plain)
         if self._tls.has_eof and not self.eof_received():
             self.transport.close()
-        elif len(data) > LONG_READ_BYTES and not (self.flow.is_held or self.transport.is_closing()):
-            self.flow.hold()  # tiny records are much work, however little they hold
-            self.loop.call_soon(self.flow.release)
 
     def refuse(self, response: Response, limit: Limit | None = None) -> None:
         """Respond with a problem, and close. Before the handshake has ended, the client could not read a response."""

@@ -27,30 +27,6 @@ _UVICORN_LOG: Final = logging.getLogger("uvicorn.error")
 _CHUNKED: Final = b"\r\ntransfer-encoding: chunked\r\n"
 
 
-class HoldingFlowControl(FlowControl):
-    """Lets the protocol stop reading too. The application cannot end that by asking for the body."""
-
-    is_held = False
-
-    def hold(self) -> None:
-        """Stop reading until `release`."""
-        self.is_held = True
-        self._transport.pause_reading()
-
-    def release(self) -> None:
-        """Read again, unless the application has not taken the body yet."""
-        self.is_held = False
-        if not (self.read_paused or self._transport.is_closing()):
-            self._transport.resume_reading()
-
-    def resume_reading(self) -> None:
-        """Read again, or as soon as the hold ends."""
-        if self.is_held:
-            self.read_paused = False
-        else:
-            super().resume_reading()
-
-
 class UvicornServer(uvicorn.Server):
     """A server whose connections share `state`. Subclasses extend `startup`, `handle_exit` and `shutdown`."""
 
@@ -105,7 +81,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
     """What uvicorn's server and requests need of a connection."""
 
     transport: asyncio.Transport
-    flow: HoldingFlowControl
+    flow: FlowControl
     """Tells whether reading or writing is paused."""
     client: tuple[str, int] | None
     scheme = "http"
@@ -145,7 +121,7 @@ class UvicornProtocol(asyncio.Protocol, ABC):
         """Register the connection with the server."""
         self.server_state.connections.add(cast("Any", self))  # its type names only uvicorn's own protocols
         self.transport = cast("asyncio.Transport", transport)
-        self.flow = HoldingFlowControl(self.transport)
+        self.flow = FlowControl(self.transport)
         self.client = get_remote_addr(self.transport)
         self._local_address = get_local_addr(self.transport)
 

@@ -37,7 +37,6 @@ _ITEM_BYTES: Final = 512
 _CLIENT_KEYS: Final = KeyRange(end=RESERVED_PREFIX)
 
 _WriteKeys = Callable[[Sequence[Write]], Awaitable[Sequence[WriteResult | KvcoreError]]]
-_TakeTurn = Callable[[], Awaitable[None]]
 
 
 class DeletionPosition(NamedTuple):
@@ -102,7 +101,6 @@ class PrefixOperations:
         undo: bool,
         idempotency_key: bytes,
         write: _WriteKeys,
-        take_turn: _TakeTurn,
     ) -> DeletedKeys:
         """Delete a page of keys. See `KeyValueService.delete_prefix`. `write` deletes those that are not kept."""
         self._check_prefix(prefix)
@@ -115,9 +113,7 @@ class PrefixOperations:
         deletion_id = after.deletion_id if after and undo else None
         keeps_values = undo and self._deletions.are_kept
         if after is None or (keeps_values and deletion_id is None):
-            deletion_id = await self._begin(
-                prefix, after, caller, idempotency_key, take_turn, keeps_values=keeps_values
-            )
+            deletion_id = await self._begin(prefix, after, caller, idempotency_key, keeps_values=keeps_values)
         try:
             page = await self._scan_for_deletion(key_range, limit)
             if deletion_id is None:
@@ -161,14 +157,12 @@ class PrefixOperations:
         after: DeletionPosition | None,
         caller: str,
         idempotency_key: bytes,
-        take_turn: _TakeTurn,
         *,
         keeps_values: bool,
     ) -> Version | None:
         """Prepare the first page of a deletion, or the first that keeps its values. Return the id if it does."""
 
         async def before_page() -> None:
-            await take_turn()
             check_requester(get_requester())
 
         if keeps_values:
@@ -226,7 +220,7 @@ class PrefixOperations:
     async def _scan_store(self, key_range: KeyRange, limit: int) -> ScanPage:
         return await require(self._store.backend, Capability.LISTING).scan(key_range.within(end=RESERVED_PREFIX), limit)
 
-    async def _check_keys(self, prefix: str, caller: str, before_page: _TakeTurn) -> None:
+    async def _check_keys(self, prefix: str, caller: str, before_page: Callable[[], Awaitable[None]]) -> None:
         """Raise `RefusedByPluginError` before anything is deleted, if a plugin refuses one of the first keys."""
         if self._checks is None:
             return

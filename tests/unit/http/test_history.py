@@ -16,7 +16,6 @@ from msgspec.structs import replace
 
 from kvcore.backends import KeyRange, ScanPage
 from kvcore.errors import DiskFullError, SettingsError, UnavailableError
-from kvcore.http.large_bodies import Throttle
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.auth.tokens import hash_token
 from kvcore.node.cache.coordinator import CacheCoordinator
@@ -433,12 +432,9 @@ class TestLimits:
             assert await api.undo(first["data"]["deletion_id"]) == (2, 0, {})
             assert list(await api.values()) == ["a", "b", "c"]
 
-    async def test_measuring_takes_turns_and_ends_when_the_client_leaves(self, api: Api) -> None:
+    async def test_measuring_ends_when_the_client_leaves(self, api: Api) -> None:
         """A small `limit` does not make it cheaper."""
         await api.store.apply([Mutation(f"k{number}", Entry(api.node.clock.stamp(), b"1")) for number in range(2001)])
-        with patch.object(Throttle, "wait_for_keys") as wait:
-            (await api.send("DELETE", "/keys", prefix="k", limit=1)).raise_for_status()
-        assert [call.args for call in wait.await_args_list] == [(1,), (1000,), (1000,), (1000,)]
         requester, scan, scans = Requester(), api.store.scan, list[KeyRange]()
 
         async def scan_and_leave(key_range: KeyRange, limit: int) -> ScanPage:

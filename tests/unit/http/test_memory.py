@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from typing import Any
 
 import pytest
@@ -105,42 +104,6 @@ async def test_a_group_parses_only_the_batches_that_have_room() -> None:
         holder.close()
         await server.wait_until_idle()
         assert all(transport.count_responses(200) for transport in transports)
-
-
-@pytest.mark.parametrize("fast_path", [True, False])
-@pytest.mark.parametrize(
-    "request_", [REQUESTS["many operations"], encode("GET /keys"), encode("DELETE /keys?prefix=a")]
-)
-async def test_requests_for_many_keys_take_turns(request_: bytes, fast_path: bool) -> None:
-    """They never wait for a cache and a store in this process. So all would run before the next small request."""
-    async with open_server(fast_path=fast_path) as server:
-        server.send(request_)  # fills the cache
-        await server.wait_until_idle()
-        transports = server.send(*[request_] * 40)
-        while not any(transport.written for transport in transports):
-            await asyncio.sleep(0)
-        (small,) = server.send(encode("GET /kv/0"))
-        while not small.written:
-            await asyncio.sleep(0)
-        assert sum(transport.count_responses(200) for transport in transports) < 20
-        await server.wait_until_idle()
-        assert all(transport.count_responses(200) for transport in transports)
-
-
-@pytest.mark.parametrize("fast_path", [True, False])
-@pytest.mark.parametrize(
-    "request_", [REQUESTS["many operations"], encode("GET /keys"), encode("DELETE /keys?prefix=a")]
-)
-async def test_the_wait_for_a_turn_has_a_deadline(request_: bytes, fast_path: bool) -> None:
-    """Otherwise a request would wait until a whole flood is served."""
-    async with open_server(fast_path=fast_path, limits__read_deadline_s="0.05") as server:
-        transports = server.send(*[request_] * 20)
-        while not all(transport.written for transport in transports):
-            time.sleep(0.02)  # noqa: ASYNC251 - stands for the work of a request
-            await asyncio.sleep(0)
-        refused = [transport.written for transport in transports if transport.count_responses(503)]
-        assert refused
-        assert all(b"\r\nretry-after: 1\r\n" in written and b'"not-applied"' in written for written in refused)
 
 
 @pytest.mark.parametrize("path", ["/docs/assets/swagger-ui-bundle.js", "/docs/assets/swagger-ui.css"])

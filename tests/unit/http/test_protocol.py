@@ -524,37 +524,6 @@ async def test_a_head_without_end_is_refused(payload: bytes) -> None:
     await harness.finish_requests()
 
 
-async def test_other_connections_get_a_turn_after_a_long_read() -> None:
-    """More full buffers may be waiting."""
-    harness = ProtocolHarness()
-    protocol, transport = harness.connect(CHUNKED)
-    protocol.data_received(b"1;" + b"x" * 250_000 + b"\r\nx\r\n")
-    was_reading = transport.reading_enabled
-    await asyncio.sleep(0.1)  # of virtual time
-    assert (was_reading, transport.reading_enabled) == (False, True)
-    protocol.data_received(b"0\r\n\r\n")
-    await harness.finish_requests()
-    assert transport.count_responses(200) == 1
-
-
-@pytest.mark.parametrize("chunk", [b"1\r\nx\r\n", b"2\r\nxx\r\n"], ids=["buffered", "taken by the application"])
-async def test_connections_with_tiny_chunks_take_turns(chunk: bytes) -> None:
-    """A full buffer of them takes about 50 ms to parse. So their next reads do not come at the same moment."""
-    harness = ProtocolHarness()
-    connections = [harness.connect(CHUNKED) for _ in range(3)]
-    for protocol, _ in connections:
-        protocol.data_received(chunk * 36_000)
-    counts = set()
-    while (count := sum(transport.reading_enabled for _, transport in connections)) < 3:
-        counts.add(count)
-        await asyncio.sleep(0.01)  # of virtual time
-    assert counts == {0, 1, 2}
-    for protocol, _ in connections:
-        protocol.data_received(b"0\r\n\r\n")
-    await harness.finish_requests()
-    assert [transport.count_responses(200) for _, transport in connections] == [1] * 3
-
-
 async def test_reading_stays_paused_after_a_long_read_that_the_application_has_not_taken() -> None:
     """Otherwise a body could grow without a reservation."""
 
