@@ -206,13 +206,17 @@ class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def evaluate_mutation(
-    mutation: Mutation, current: Entry | None, now_ms: int, fences: Iterable[Version] = (), horizon: Version = ZERO
+    mutation: Mutation,
+    current: Entry | None,
+    now_ms: int,
+    prefix_fences: Iterable[Version] = (),
+    purge_horizon: Version = ZERO,
 ) -> ApplyResult:
     """Decide what a store that has the entry `current` does with a mutation.
 
     If the status is APPLIED, the store writes `mutation.entry`, unless it has that version already. Otherwise it does
-    not change the key. `fences` are the versions of the fences whose prefix the key has: see `kvcore.backends.Fences`.
-    `horizon` is that of the store: see `kvcore.backends.Store.purge`.
+    not change the key. `prefix_fences` are the versions of the fences that cover the key, and `purge_horizon` is the
+    purge horizon of the store.
     """
     stored, version = ZERO if current is None else current.version, mutation.version
     if stored > version or mutation.is_probe or (mutation.restored and version_stamp(stored) > version_stamp(version)):
@@ -220,10 +224,10 @@ def evaluate_mutation(
     # No key is created below a fence. So a key that exists here did before the fence too, and the deletion finds it.
     creates_key = stored != version and (current is None or not current.is_live(now_ms))
     if creates_key and not mutation.restored:
-        if (fence := max(fences, default=ZERO)) > version:
+        if (fence := max(prefix_fences, default=ZERO)) > version:
             return ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)
-        if horizon > version:  # a tombstone or a fence that would have stopped it may be gone
-            return ApplyResult(ApplyStatus.SUPERSEDED, horizon, BELOW_HORIZON)
+        if purge_horizon > version:  # a tombstone or a fence that would have stopped it may be gone
+            return ApplyResult(ApplyStatus.SUPERSEDED, purge_horizon, BELOW_HORIZON)
     return ApplyResult(ApplyStatus.APPLIED, version)
 
 

@@ -126,7 +126,7 @@ class AcceptedWrites(Protocol):
     With a cache that lacks it, a node also stores each accepted write before it responds.
     """
 
-    async def raise_floor(self, version: Version) -> None:
+    async def raise_cache_floor(self, version: Version) -> None:
         """From now on, let `install` skip `accepted` entries below this version. The highest floor counts.
 
         A deletion by prefix calls this before `scan`, so that no older write appears behind the scan. A cache may

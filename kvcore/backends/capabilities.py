@@ -31,6 +31,6 @@ class Capability(StrEnum):
     LISTING = "listing"
     """A store lists ranges of keys: see `Listing`."""
     FENCES = "fences"
-    """A store keeps queued writes out of a deleted prefix: see `Fences`."""
+    """A store keeps queued writes out of a deleted prefix: see `PrefixFences`."""
     CHANGES = "changes"
     """A store logs which keys have changed: see `ChangeLog`."""

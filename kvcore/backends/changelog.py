@@ -47,12 +47,12 @@ class HighWatermarks(msgspec.Struct, frozen=True, kw_only=True):
             cursors then expire, and the cache is cleared.
         numbers: The number of the last record in each partition, or 0. A store has a fixed number of partitions, from 1
             to 64.
-        horizon: The horizon of the store: see `Store.purge`.
+        purge_horizon: The horizon of the store: see `Store.purge`.
     """
 
     epoch: int
     numbers: tuple[int, ...]
-    horizon: Version = ZERO
+    purge_horizon: Version = ZERO
 
 
 class ChangeLog(Protocol):

@@ -16,7 +16,7 @@ from kvcore.backends.identity import IdentityTracker
 from kvcore.backends.queue import DeadLetters, Probes, Queue
 from kvcore.backends.reports import Reports
 from kvcore.backends.status import Status
-from kvcore.backends.store import Fences, Listing, Store
+from kvcore.backends.store import Listing, PrefixFences, Store
 from kvcore.errors import PluginError, UnsupportedError
 from kvcore.system.extras import install_hint, require_server
 
@@ -123,7 +123,7 @@ def require(backend: Queue, capability: Literal[Capability.PROBES]) -> Probes: .
 @overload
 def require(backend: Store, capability: Literal[Capability.LISTING]) -> Listing: ...
 @overload
-def require(backend: Store, capability: Literal[Capability.FENCES]) -> Fences: ...
+def require(backend: Store, capability: Literal[Capability.FENCES]) -> PrefixFences: ...
 @overload
 def require(backend: Store, capability: Literal[Capability.CHANGES]) -> ChangeLog: ...
 def require(backend: Cache | Queue | Store, capability: Capability) -> object:

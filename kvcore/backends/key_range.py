@@ -56,10 +56,10 @@ class KeyRange(msgspec.Struct, frozen=True, gc=False):
 
 def _prefix_end(prefix: str) -> str | None:
     """Return the lowest string above all strings with the prefix, or None if there is none."""
-    stem = prefix.rstrip(_MAX_CHARACTER)
-    if not stem:
+    stripped = prefix.rstrip(_MAX_CHARACTER)
+    if not stripped:
         return None
-    code_point = ord(stem[-1]) + 1
+    code_point = ord(stripped[-1]) + 1
     if code_point in _SURROGATES:  # UTF-8 has none of these
         code_point = _SURROGATES.stop
-    return stem[:-1] + chr(code_point)
+    return stripped[:-1] + chr(code_point)

@@ -136,7 +136,7 @@ class Store(Protocol):
     async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
         """Return the versions of all keys. A key without an entry gets the horizon, since it may have been purged."""
         snapshot = await read_versions(self.transact, keys)
-        return [entry.version if (entry := snapshot.entries.get(key)) else snapshot.horizon for key in keys]
+        return [entry.version if (entry := snapshot.entries.get(key)) else snapshot.purge_horizon for key in keys]
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
         """Let the newest version of each key win, as `kvcore.model.evaluate_mutation` decides. Return when durable.
@@ -157,8 +157,8 @@ class Store(Protocol):
             now_ms, writes = time.time_ns() // 1_000_000, []
             for key, mutation in valid.items():
                 current = snapshot.entries.get(key)
-                fences = [snapshot.fences.get(key, ZERO)]
-                result = results[key] = evaluate_mutation(mutation, current, now_ms, fences, snapshot.horizon)
+                fences = [snapshot.prefix_fences.get(key, ZERO)]
+                result = results[key] = evaluate_mutation(mutation, current, now_ms, fences, snapshot.purge_horizon)
                 if result.status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
                     writes.append(mutation)
             return Commit(writes)
@@ -181,13 +181,13 @@ class Listing(Protocol):
         ...
 
 
-class Fences(Protocol):
+class PrefixFences(Protocol):
     """The capability FENCES of a store. A node with a queue needs it to delete by prefix.
 
     A listing misses the keys whose writes are still queued. A fence keeps these writes from creating their keys later.
     """
 
-    async def fence(self, prefix: str, version: Version) -> None:
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
         """Durably add a fence for the keys that begin with `prefix`. It changes no entry. Adding it again does nothing.
 
         `Store.apply` passes the fences of each key to `kvcore.model.evaluate_mutation`. When this returns, every

@@ -42,15 +42,15 @@ class Snapshot(msgspec.Struct, frozen=True):
         entries: The entries by key, including tombstones and expired ones.
         results: The `data` of the results that earlier transactions have saved, by digest. This includes those that
             have expired, until `Store.purge` removes them.
-        fences: The highest fence of each key: see `Fences`. A store may leave it out if the transaction is read-only,
-            or if the key has a higher version, or a value that never expires.
-        horizon: The horizon: see `Store.purge`.
+        prefix_fences: The highest fence of each key: see `PrefixFences`. A store may leave it out if the
+            transaction is read-only, or if the key has a higher version, or a value that never expires.
+        purge_horizon: The horizon: see `Store.purge`.
     """
 
     entries: Mapping[str, Entry]
     results: Mapping[bytes, bytes] = {}
-    fences: Mapping[str, Version] = {}
-    horizon: Version = ZERO
+    prefix_fences: Mapping[str, Version] = {}
+    purge_horizon: Version = ZERO
 
 
 class SavedResult(msgspec.Struct, frozen=True, gc=False):

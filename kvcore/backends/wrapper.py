@@ -22,7 +22,7 @@ from kvcore.backends.factory import require
 from kvcore.backends.key_range import KeyRange
 from kvcore.backends.reports import Reports, SavedReport
 from kvcore.backends.status import PoolStats, ServerState, Status
-from kvcore.backends.store import MAX_READ_BYTES, Fences, KeyMetadata, Listing, PurgeResult, ScanPage, Store
+from kvcore.backends.store import MAX_READ_BYTES, KeyMetadata, Listing, PrefixFences, PurgeResult, ScanPage, Store
 from kvcore.backends.transactions import Commit, SavedResult, Snapshot, Transaction
 from kvcore.errors import KvcoreError, RejectedByStoreError, UnavailableError, UnreadableValueError
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Limits, Mutation, Version
@@ -50,7 +50,7 @@ class UnreadableEntry(Entry, frozen=True, gc=False):
     reason: str = ""
 
 
-class StoreWrapper(Store, Listing, Fences, ChangeLog, Reports, Status):
+class StoreWrapper(Store, Listing, PrefixFences, ChangeLog, Reports, Status):
     """Forwards every call to the store `inner`, and has its capabilities.
 
     To transform values, override `encode` and `decode`. They get every value and every saved result that passes.
@@ -228,8 +228,8 @@ class StoreWrapper(Store, Listing, Fences, ChangeLog, Reports, Status):
     async def now_ms(self) -> int:
         return await self.inner.now_ms()
 
-    async def fence(self, prefix: str, version: Version) -> None:
-        await require(self.inner, Capability.FENCES).fence(prefix, version)
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        await require(self.inner, Capability.FENCES).add_prefix_fence(prefix, version)
 
     async def log_watermarks(self) -> HighWatermarks:
         return await require(self.inner, Capability.CHANGES).log_watermarks()

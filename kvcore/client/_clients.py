@@ -146,7 +146,7 @@ class _BaseClient(Generic[Pool]):
             retrier=self._retrier,
             retries=self._retries,
             clock=self._clock,
-            watch_slots=self._lock_watches.get(),
+            watch_permits=self._lock_watches.get(),
         )
 
     def __reduce__(self) -> NoReturn:

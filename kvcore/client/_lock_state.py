@@ -40,7 +40,7 @@ _MAX_POLL_S: Final = 20.0
 
 
 class LockState:
-    """The state of one lock, from waiting to release. `watch_slots` limits how many locks wait on the change feed."""
+    """The state of one lock, from waiting to release. `watch_permits` limits how many locks wait on the change feed."""
 
     def __init__(
         self,
@@ -51,7 +51,7 @@ class LockState:
         retrier: Retrier,
         retries: Retries,
         clock: Callable[[], float],
-        watch_slots: Semaphore,
+        watch_permits: Semaphore,
     ) -> None:
         ttl_s = to_whole_seconds("ttl_s", ttl_s)
         self._timeout_s = math.inf if timeout_s is None else to_float("timeout_s", timeout_s)
@@ -65,7 +65,7 @@ class LockState:
         self._retrier = retrier
         self._retries = retries
         self._clock = clock
-        self._watch_slots = watch_slots
+        self._watch_permits = watch_permits
         self._has_feed = True
         self._may_own_key = False
         self._is_stopped = False
@@ -173,7 +173,7 @@ class LockState:
 
         Return the next cursor, or None if the feed did not respond.
         """
-        if not self._watch_slots.acquire(blocking=False):
+        if not self._watch_permits.acquire(blocking=False):
             return None
         try:
             while remaining_s := self._time_left_s(wake_at):
@@ -187,7 +187,7 @@ class LockState:
         except KvcoreError:
             return None
         finally:
-            self._watch_slots.release()
+            self._watch_permits.release()
         return cursor
 
     # --- holding ------------------------------------------------------------------------------------------------------

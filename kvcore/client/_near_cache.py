@@ -18,7 +18,7 @@ from kvcore.client._near_memory import (
     FRESH_S,
     MAX_AGE_S,
     Fill,
-    Floor,
+    LastSeen,
     NearEntry,
     NearMemory,
     PrefixFeed,
@@ -145,14 +145,14 @@ class NearCache:
         for feed in dict.fromkeys(map(memory.get_feed, keys)):
             yield from self._ensure_follower(memory, feed)
         values = yield from self._find_or_fill(memory, keys)
-        floors = {key: memory.get_floor(key) for key in keys if key not in values}
-        if len(floors) > 1:  # a batch has no `min_version`, but mostly needs none
-            found = yield from self._operations.get_many(floors)
-            for key, floor in floors.items():
+        last_seen = {key: memory.get_last_seen(key) for key in keys if key not in values}
+        if len(last_seen) > 1:  # a batch has no `min_version`, but mostly needs none
+            found = yield from self._operations.get_many(last_seen)
+            for key, seen in last_seen.items():
                 value = found.get(key)
-                if floor.admits(value, from_store=False) and memory.record_read(key, value, floor, from_store=False):
+                if seen.admits(value, from_store=False) and memory.record_read(key, value, seen, from_store=False):
                     values[key] = value
-        for key in floors:
+        for key in last_seen:
             while key not in values:
                 values |= yield from self._ask_node(memory, key, wait_s)
         return values
@@ -172,7 +172,7 @@ class NearCache:
                 memory.misses += len(keys) - len(values)
                 fills = memory.begin_fills((key for key in keys if key not in values), own)
             with suppress(KvcoreError):  # the caller asks the node, which reports the error or serves its cache
-                stored = yield from self._read_store(list(own.floors))
+                stored = yield from self._read_store(list(own.last_seen))
         finally:
             memory.end_fill(own, stored)
         for key, fill in fills.items():
@@ -194,23 +194,23 @@ class NearCache:
 
     def _ask_node(self, memory: NearMemory, key: str, wait_s: float) -> Steps[dict[str, Value | None]]:
         """Read a key as a session does. Leave it out if it must be read again."""
-        floor = memory.get_floor(key)
-        wait_s = 0 if floor.is_stored else wait_s
+        seen = memory.get_last_seen(key)
+        wait_s = 0 if seen.is_stored else wait_s
         try:
-            value = yield from self._operations.get(key, min_version=floor.version or None, wait_s=wait_s)
-            if value is not None and not floor.admits(value, from_store=False):
-                value = yield from self._confirm(key, value, floor, wait_s)
+            value = yield from self._operations.get(key, min_version=seen.version or None, wait_s=wait_s)
+            if value is not None and not seen.admits(value, from_store=False):
+                value = yield from self._confirm(key, value, seen, wait_s)
         except VersionNotReachedError:
             # The version may never come: the store has rejected the write, or was restored from a backup.
-            memory.replace_floor(key, floor)
-            if not floor.is_stored:
+            memory.replace_last_seen(key, seen)
+            if not seen.is_stored:
                 raise
             return {}
-        return {key: value} if memory.record_read(key, value, floor, from_store=False) else {}
+        return {key: value} if memory.record_read(key, value, seen, from_store=False) else {}
 
-    def _confirm(self, key: str, value: Value, floor: Floor, wait_s: float) -> Steps[Value | None]:
+    def _confirm(self, key: str, value: Value, seen: LastSeen, wait_s: float) -> Steps[Value | None]:
         """Read a key again that was missing, and now has a value. The node's cache may have lost the delete."""
-        if value.version != floor.version:
+        if value.version != seen.version:
             with suppress(UnavailableError):  # accepted writes go on while the store is down
                 return (yield from self._operations.get(key, from_store=True)) and value
             return value
@@ -241,9 +241,11 @@ class NearCache:
         memory = self._memory.get()
         with memory.lock:
             if isinstance(result, Written):
-                memory.raise_floor(key, Floor(result.version, isinstance(operation, Delete), result.stored))
+                memory.advance_last_seen(key, LastSeen(result.version, isinstance(operation, Delete), result.stored))
             elif isinstance(result, Value | ListedKey):
-                memory.raise_floor(key, Floor(result.version, is_stored=from_store or not isinstance(operation, Get)))
+                memory.advance_last_seen(
+                    key, LastSeen(result.version, is_stored=from_store or not isinstance(operation, Get))
+                )
             else:  # a miss, a failed condition, or a write that may have happened
                 memory.invalidate(key)
 
@@ -263,13 +265,13 @@ class NearCache:
     def track_prefix(self, prefix: str, steps: Steps[T]) -> Steps[T]:
         """Run steps that change keys with a prefix in the store, and let later reads see that."""
         memory = self._memory.get()
-        floors = memory.get_floors(prefix)
+        last_seen = memory.list_last_seen(prefix)
         try:
             result = yield from steps
         finally:
             memory.invalidate_prefix(prefix)
-        for key, floor in floors.items():  # a write that was queued is now stored, or never will be
-            memory.replace_floor(key, floor, replace(floor, is_stored=True))
+        for key, seen in last_seen.items():  # a write that was queued is now stored, or never will be
+            memory.replace_last_seen(key, seen, replace(seen, is_stored=True))
         return result
 
     def track_undo(self, steps: Steps[T]) -> Steps[T]:

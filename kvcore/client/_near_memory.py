@@ -1,4 +1,4 @@
-"""What the near cache of one process knows: entries, floors, fills in progress, and its place in the change feed.
+"""The state of a near cache: entries, last seen states, fills in progress, and its place in the change feed.
 
 An *entry* is a value or a miss that was read from the store while the feed had a cursor. So the feed reports every
 later write. Three rules keep an outdated entry from being served:
@@ -26,18 +26,18 @@ from kvcore.wire.changes import NOW, Change, ChangePage
 from kvcore.wire.keys import ListedKey
 from kvcore.wire.kv import Value
 
-__all__ = ("FRESH_S", "MAX_AGE_S", "Fill", "Floor", "NearEntry", "NearMemory", "PrefixFeed", "get_expiry_unix_s")
+__all__ = ("FRESH_S", "MAX_AGE_S", "Fill", "LastSeen", "NearEntry", "NearMemory", "PrefixFeed", "get_expiry_unix_s")
 
 FRESH_S: Final = 4.0
 """A second below the 5 s that we promise. A healthy feed needs two: the wait of one poll, and that of the next."""
 MAX_AGE_S: Final = 300.0
 """An entry is read again after this time. That repairs what no feed reports, such as a read from a former primary."""
 _OVERHEAD_BYTES: Final = 400
-"""What Python needs for an entry or a floor, without its key and value."""
-_MAX_FLOOR_BYTES: Final = 16 << 20
+"""What Python needs for an entry or a `LastSeen`, without its key and value."""
+_MAX_LAST_SEEN_BYTES: Final = 16 << 20
 
 
-class Floor(msgspec.Struct, frozen=True):
+class LastSeen(msgspec.Struct, frozen=True):
     """The newest state of a key that the client has seen. No later read may return an older one.
 
     `is_missing`: the key did not exist at `version`, or at some time after it. A 404 names no version.
@@ -59,7 +59,7 @@ class Floor(msgspec.Struct, frozen=True):
         return from_store == self.is_stored and (value.version, from_store) > (self.version, False)
 
 
-_NO_FLOOR: Final = Floor()
+_NEVER_SEEN: Final = LastSeen()
 
 
 class PrefixFeed:
@@ -94,9 +94,9 @@ class NearEntry(msgspec.Struct):
 
 
 class Fill(msgspec.Struct, eq=False):
-    """A read from the store. `floors` has its keys. Other readers wait for the values in `result`."""
+    """A read from the store. `last_seen` has its keys. Other readers wait for the values in `result`."""
 
-    floors: dict[str, Floor] = {}
+    last_seen: dict[str, LastSeen] = {}
     result: Future[Mapping[str, Value | None]] = msgspec.field(default_factory=Future)
 
 
@@ -115,8 +115,8 @@ class NearMemory:
         self.lock = threading.RLock()  # a signal handler or a finalizer may use the client too
         self._max_bytes = max_bytes
         self._fills: dict[str, Fill] = {}
-        self._floors: OrderedDict[str, Floor] = OrderedDict()
-        self._floor_bytes = 0
+        self._last_seen: OrderedDict[str, LastSeen] = OrderedDict()
+        self._last_seen_bytes = 0
 
     def get_feed(self, key: str) -> PrefixFeed:
         """Return the feed of a key that has one of the prefixes."""
@@ -142,7 +142,7 @@ class NearMemory:
                 if self.get_feed(key).is_fresh():
                     if key not in self._fills:
                         self._drop(key)  # it may have expired
-                        own.floors[key] = self.get_floor(key)
+                        own.last_seen[key] = self.get_last_seen(key)
                     fills[key] = self._fills.setdefault(key, own)
         return fills
 
@@ -151,12 +151,12 @@ class NearMemory:
         admitted = {}
         try:
             with self.lock:
-                valid = {key for key in fill.floors if self._fills.get(key) is fill}
+                valid = {key for key in fill.last_seen if self._fills.get(key) is fill}
                 for key in valid:
                     del self._fills[key]
                 for key, value in values.items():
-                    floor = fill.floors[key]
-                    if floor.admits(value, from_store=True) and self.record_read(key, value, floor, from_store=True):
+                    seen = fill.last_seen[key]
+                    if seen.admits(value, from_store=True) and self.record_read(key, value, seen, from_store=True):
                         admitted[key] = value
                         if key in valid:
                             self._keep(key, value)
@@ -194,66 +194,66 @@ class NearMemory:
 
     def _drop(self, key: str) -> None:
         if (entry := self.entries.get(key)) is not None:
-            self._set_floor(key, self.get_floor(key))  # it may have been evicted while the entry had hits
+            self._set_last_seen(key, self.get_last_seen(key))  # it may have been evicted while the entry had hits
             entry.expires_at_unix_s = 0.0
             self.size_bytes -= self.entries.pop(key).size_bytes
 
-    # --- floors -------------------------------------------------------------------------------------------------------
+    # --- last seen states ---------------------------------------------------------------------------------------------
 
-    def get_floor(self, key: str) -> Floor:
-        """Return the floor of a key."""
+    def get_last_seen(self, key: str) -> LastSeen:
+        """Return the last seen state of a key."""
         with self.lock:
-            if (floor := self._floors.get(key)) is None and (entry := self.entries.get(key)) is not None:
-                return Floor(entry.value.version) if entry.value else Floor(is_missing=True)
-            return floor or _NO_FLOOR
+            if (seen := self._last_seen.get(key)) is None and (entry := self.entries.get(key)) is not None:
+                return LastSeen(entry.value.version) if entry.value else LastSeen(is_missing=True)
+            return seen or _NEVER_SEEN
 
-    def get_floors(self, prefix: str) -> dict[str, Floor]:
-        """Return the floors of the keys that begin with a prefix."""
+    def list_last_seen(self, prefix: str) -> dict[str, LastSeen]:
+        """Return the last seen states of the keys that begin with a prefix."""
         with self.lock:
-            return {key: floor for key, floor in self._floors.items() if key.startswith(prefix)}
+            return {key: seen for key, seen in self._last_seen.items() if key.startswith(prefix)}
 
-    def replace_floor(self, key: str, old: Floor, new: Floor = _NO_FLOOR) -> None:
-        """Replace or forget a floor, unless it has changed."""
+    def replace_last_seen(self, key: str, old: LastSeen, new: LastSeen = _NEVER_SEEN) -> None:
+        """Replace or forget the last seen state of a key, unless it has changed."""
         with self.lock:
-            if self.get_floor(key) == old:
-                self._set_floor(key, new)
+            if self.get_last_seen(key) == old:
+                self._set_last_seen(key, new)
 
-    def raise_floor(self, key: str, floor: Floor) -> None:
+    def advance_last_seen(self, key: str, seen: LastSeen) -> None:
         """Note a version that the client has written or read. If it is new, invalidate the key."""
         with self.lock:
-            if floor.version > self.get_floor(key).version:
+            if seen.version > self.get_last_seen(key).version:
                 self.invalidate(key)
-                self._set_floor(key, floor)
+                self._set_last_seen(key, seen)
 
-    def record_read(self, key: str, value: Value | None, floor: Floor, *, from_store: bool) -> bool:
-        """Note the result of a read that began when the key had `floor`. Return False if it must be read again."""
+    def record_read(self, key: str, value: Value | None, seen: LastSeen, *, from_store: bool) -> bool:
+        """Note a read that began with the last seen state `seen`. Return False if it must be read again."""
         with self.lock:
             if value is None:
-                return self._record_miss(key, floor, from_store=from_store)
-            if value.version == floor.version:
-                if floor.is_missing:
+                return self._record_miss(key, seen, from_store=from_store)
+            if value.version == seen.version:
+                if seen.is_missing:
                     self.invalidate(key)
-                self.replace_floor(key, floor, Floor(value.version, is_stored=from_store or floor.is_stored))
+                self.replace_last_seen(key, seen, LastSeen(value.version, is_stored=from_store or seen.is_stored))
             else:
-                self.raise_floor(key, Floor(value.version, is_stored=from_store))
+                self.advance_last_seen(key, LastSeen(value.version, is_stored=from_store))
             return True
 
-    def _record_miss(self, key: str, floor: Floor, *, from_store: bool) -> bool:
-        if (current := self.get_floor(key)).is_missing:
+    def _record_miss(self, key: str, seen: LastSeen, *, from_store: bool) -> bool:
+        if (current := self.get_last_seen(key)).is_missing:
             return True
         # A 404 has no version, so it cannot be ordered with a value that the client has seen meanwhile.
-        if floor.is_missing or current.version != floor.version:
+        if seen.is_missing or current.version != seen.version:
             return False
         self.invalidate(key)
-        self._set_floor(key, Floor(floor.version, is_missing=True, is_stored=from_store))
+        self._set_last_seen(key, LastSeen(seen.version, is_missing=True, is_stored=from_store))
         return True
 
-    def _set_floor(self, key: str, floor: Floor) -> None:
-        if self._floors.pop(key, None) is None:
-            self._floor_bytes += _measure(key)
-        self._floors[key] = floor
-        while self._floors and self._floor_bytes > _MAX_FLOOR_BYTES:
-            self._floor_bytes -= _measure(self._floors.popitem(last=False)[0])
+    def _set_last_seen(self, key: str, seen: LastSeen) -> None:
+        if self._last_seen.pop(key, None) is None:
+            self._last_seen_bytes += _measure(key)
+        self._last_seen[key] = seen
+        while self._last_seen and self._last_seen_bytes > _MAX_LAST_SEEN_BYTES:
+            self._last_seen_bytes -= _measure(self._last_seen.popitem(last=False)[0])
 
     # --- the feed -----------------------------------------------------------------------------------------------------
 
@@ -273,15 +273,15 @@ class NearMemory:
 
     def _apply_change(self, change: Change | ListedKey) -> None:
         key, is_deleted = change.key, isinstance(change, Change) and change.deleted
-        floor, entry = self.get_floor(key), self.entries.get(key)
-        if entry is None and floor is _NO_FLOOR and key not in self._fills:
+        seen, entry = self.get_last_seen(key), self.entries.get(key)
+        if entry is None and seen is _NEVER_SEEN and key not in self._fills:
             return
         # The fill after a write is often faster than the feed. An expiry has the version of its value.
         if entry is None or (entry.value and entry.value.version) != (None if is_deleted else change.version):
             self.invalidate(key)
         # A change that creates the key may be older than a 404.
-        if change.version >= floor.version and (is_deleted or not floor.is_missing):
-            self._set_floor(key, Floor(change.version, is_missing=is_deleted))
+        if change.version >= seen.version and (is_deleted or not seen.is_missing):
+            self._set_last_seen(key, LastSeen(change.version, is_missing=is_deleted))
 
     def reset(self, feed: PrefixFeed) -> None:
         """Drop all that depends on a feed, and start it again at its end."""

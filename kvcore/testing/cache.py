@@ -245,7 +245,7 @@ class CacheConformance(BackendConformance):
         cases = {f"{prefix}older": (4, True), f"{prefix}newer": (6, True), f"{prefix}fill": (4, False)}
         await cache.reserve([ReserveRequest(key, "mine", False, LONG_MS) for key in cases])
         for number in (5, 3):
-            await require(cache, Capability.ACCEPTED_WRITES).raise_floor(version(number))
+            await require(cache, Capability.ACCEPTED_WRITES).raise_cache_floor(version(number))
         installs = [
             InstallRequest(key, Entry(version(number), b""), "mine", LONG_MS, accepted)
             for key, (number, accepted) in cases.items()

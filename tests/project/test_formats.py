@@ -62,7 +62,7 @@ def test_finds_and_reads_saved_results() -> None:
 
 def test_finds_and_reads_rows_of_the_history() -> None:
     """They stay for a month, and a deletion can be undone on another release."""
-    assert rows.slot_name(rows.list_name("key"), 7) == "\U0010ffff" * 4 + "kkey82af27c64245bfd15a520134b44e6bb1.07"
+    assert rows.value_row_name(rows.list_name("key"), 7) == "\U0010ffff" * 4 + "kkey82af27c64245bfd15a520134b44e6bb1.07"
     version = ENTRY.version
     samples: list[tuple[type[msgspec.Struct], list[object]]] = [
         (rows.VersionList, ["key", [[version, 1, "ada", 2, JSON, 3, 4, 5]]]),

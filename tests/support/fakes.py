@@ -22,13 +22,13 @@ from kvcore.backends import (
     Channel,
     Checkpoint,
     Commit,
-    Fences,
     HighWatermarks,
     InstallRequest,
     KeyMetadata,
     KeyRange,
     Listing,
     Message,
+    PrefixFences,
     Probes,
     PurgeResult,
     Queue,
@@ -119,7 +119,7 @@ class FakeCache(Cache, AcceptedWrites, Checkpoint):
         self.faults = Faults()
         self.slots: dict[str, tuple[Slot, int]] = {}
         self.saved_checkpoint = ""
-        self.floors: list[Version] = []
+        self.cache_floors: list[Version] = []
 
     def slot(self, key: str) -> Slot:
         """Return the slot of a key."""
@@ -146,7 +146,7 @@ class FakeCache(Cache, AcceptedWrites, Checkpoint):
 
     async def install(self, installs: Sequence[InstallRequest]) -> Sequence[bool]:
         def operation(request: InstallRequest) -> bool:
-            if not (request.accepted and any(request.entry.version < floor for floor in self.floors)):
+            if not (request.accepted and any(request.entry.version < floor for floor in self.cache_floors)):
                 self._set_slot(
                     request.key, slots.install(self.slot(request.key), request.entry, request.lease_id), request.ttl_ms
                 )
@@ -164,8 +164,8 @@ class FakeCache(Cache, AcceptedWrites, Checkpoint):
 
         return await self.faults.call("refresh", lambda: list(map(operation, refreshes)))
 
-    async def raise_floor(self, version: Version) -> None:
-        await self.faults.call("raise_floor", lambda: self.floors.append(version))
+    async def raise_cache_floor(self, version: Version) -> None:
+        await self.faults.call("raise_cache_floor", lambda: self.cache_floors.append(version))
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         def operation() -> CachePage:
@@ -308,7 +308,7 @@ class FakeQueue(Queue, Probes):
         return await self.faults.call("ping", lambda: "a fake")
 
 
-class FakeStore(Store, Listing, Fences):
+class FakeStore(Store, Listing, PrefixFences):
     """Entries in a dict, guarded by `evaluate_mutation`."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
@@ -319,8 +319,8 @@ class FakeStore(Store, Listing, Fences):
     def __init__(self) -> None:
         self.faults = Faults()
         self.entries: dict[str, Entry] = {}
-        self.fences: dict[Version, str] = {}
-        self.horizon = ZERO
+        self.prefix_fences: dict[Version, str] = {}
+        self.purge_horizon = ZERO
         self.rejected_values: set[bytes] = set()
         """Values that this store rejects."""
         self.crashing_values: set[bytes] = set()
@@ -344,7 +344,7 @@ class FakeStore(Store, Listing, Fences):
         return await self.faults.call("get", lambda: [self.entries.get(key) for key in served_keys])
 
     async def versions(self, keys: Sequence[str]) -> Sequence[Version]:
-        stored = [self.entries.get(key, Entry(self.horizon)) for key in keys]
+        stored = [self.entries.get(key, Entry(self.purge_horizon)) for key in keys]
         return await self.faults.call("versions", lambda: [entry.version for entry in stored])
 
     async def apply(self, mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -371,11 +371,11 @@ class FakeStore(Store, Listing, Fences):
             {digest: saved[digest].data for digest in transaction.digests if digest in saved},
             {
                 key: fence
-                for fence, prefix in sorted(self.fences.items())
+                for fence, prefix in sorted(self.prefix_fences.items())
                 for key in transaction.keys
                 if key.startswith(prefix)
             },
-            self.horizon,
+            self.purge_horizon,
         )
 
     def _commit(self, transaction: Transaction, commit: Commit) -> None:
@@ -402,8 +402,8 @@ class FakeStore(Store, Listing, Fences):
         if mutation.entry.value in self.rejected_values:
             return ApplyResult(ApplyStatus.REJECTED, reason="poison")
         stored = self.entries.get(mutation.key)
-        fences = [version for version, prefix in self.fences.items() if mutation.key.startswith(prefix)]
-        result = evaluate_mutation(mutation, stored, loop_ms(), fences, self.horizon)
+        fences = [version for version, prefix in self.prefix_fences.items() if mutation.key.startswith(prefix)]
+        result = evaluate_mutation(mutation, stored, loop_ms(), fences, self.purge_horizon)
         if result.status is ApplyStatus.APPLIED:
             if stored is None or stored.version != mutation.version:
                 self.history.append(mutation)
@@ -421,8 +421,8 @@ class FakeStore(Store, Listing, Fences):
 
         return await self.faults.call("scan", operation)
 
-    async def fence(self, prefix: str, version: Version) -> None:
-        await self.faults.call("fence", lambda: self.fences.update({version: prefix}))
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        await self.faults.call("fence", lambda: self.prefix_fences.update({version: prefix}))
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         return await self.faults.call("purge", self._purge)
@@ -444,7 +444,7 @@ class ChangeLogStore(FakeStore, ChangeLog):
     async def log_watermarks(self) -> HighWatermarks:
         return await self.faults.call(
             "log_watermarks",
-            lambda: HighWatermarks(epoch=self.epoch, numbers=(len(self.history),), horizon=self.horizon),
+            lambda: HighWatermarks(epoch=self.epoch, numbers=(len(self.history),), purge_horizon=self.purge_horizon),
         )
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:

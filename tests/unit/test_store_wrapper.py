@@ -77,7 +77,7 @@ class TestWrappedStore(StoreConformance):
 @pytest.mark.parametrize("name", MEMBERS)
 async def test_every_method_of_the_contracts_is_forwarded(name: str) -> None:
     """A new method of a store or of one of its capabilities fails here until the wrapper passes it on."""
-    assert {"get", "limits", "scan", "fence", "trim_log", "reports", "pool"} <= set(MEMBERS)
+    assert {"get", "limits", "scan", "add_prefix_fence", "trim_log", "reports", "pool"} <= set(MEMBERS)
     assert name in vars(StoreWrapper)
     inner = create_autospec(StoreWrapper, instance=True)
     inner.capabilities = frozenset(Capability)

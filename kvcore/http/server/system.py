@@ -29,7 +29,7 @@ __all__ = (
 
 logger = logging.getLogger(__name__)
 
-_RESERVED_FILES: Final = 1024
+_OTHER_FILES: Final = 1024
 """Open files, at most, that are not connections of clients: databases, connections to servers."""
 _MAX_UNSENT_BYTES: Final = 64 << 10
 _TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25 if sys.platform == "linux" else None)
@@ -71,14 +71,14 @@ def raise_file_limit(max_connections: int) -> int:
     Half of the open files, at most 1,024, are kept for databases and connections to servers.
     """
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    required_files = max_connections + _RESERVED_FILES
+    required_files = max_connections + _OTHER_FILES
     if soft == resource.RLIM_INFINITY or soft >= required_files:
         return max_connections
     new_limit = required_files if hard == resource.RLIM_INFINITY else min(required_files, hard)
     with suppress(ValueError, OSError):  # macOS has another limit, `kern.maxfilesperproc`, below the hard one
         resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard))
         soft = new_limit
-    allowed = min(max_connections, soft - min(_RESERVED_FILES, soft // 2))
+    allowed = min(max_connections, soft - min(_OTHER_FILES, soft // 2))
     if allowed < max_connections:
         logger.warning(
             "the system allows %d open files, so at most %d connections are served instead of limits.connections = %d."

@@ -293,15 +293,15 @@ class CacheCoordinator:
         if error.outcome == "unknown" and self.exists:
             self.invalidator.expect_late_write()
 
-    async def list_accepted(self, prefix: str, floor: Version) -> AsyncIterator[Mapping[str, Version]]:
-        """Take no more accepted writes below `floor`. Then yield pages of the cached versions under a prefix.
+    async def list_accepted(self, prefix: str, cache_floor: Version) -> AsyncIterator[Mapping[str, Version]]:
+        """Take no more accepted writes below `cache_floor`. Then yield pages of the cached versions under a prefix.
 
         Raises:
             UnavailableError: the cache does not respond.
         """
         if not self.shows_accepted_writes:
             return
-        await self._raise_floor(floor, _SCAN_TIMEOUT_S, bypass_breaker=True)
+        await self._raise_cache_floor(cache_floor, _SCAN_TIMEOUT_S, bypass_breaker=True)
         backend = require(self._cache.backend, Capability.ACCEPTED_WRITES)
         scan = self._cache.guarded("scan", backend.scan, deadline_s=_SCAN_TIMEOUT_S, bypass_breaker=True)
         page = await scan(prefix, None)
@@ -321,7 +321,7 @@ class CacheCoordinator:
         rejected = [mutation.version for mutation, result in pairs if result.status is ApplyStatus.REJECTED]
         try:
             if rejected and self.shows_accepted_writes:  # their nodes may not have installed them yet
-                await self._raise_floor(successor(max(rejected), ZERO), self._timeout_s)
+                await self._raise_cache_floor(successor(max(rejected), ZERO), self._timeout_s)
             if restored := _find_restored(mutations, results):
                 requests += await self._invalidate_purged(restored)
             await self._refresh_for_worker(requests)
@@ -342,11 +342,11 @@ class CacheCoordinator:
 
     # --- requests to the backend --------------------------------------------------------------------------------------
 
-    async def _raise_floor(self, version: Version, deadline_s: float, *, bypass_breaker: bool = False) -> None:
+    async def _raise_cache_floor(self, version: Version, deadline_s: float, *, bypass_breaker: bool = False) -> None:
         backend = require(self._cache.backend, Capability.ACCEPTED_WRITES)
-        await self._cache.guarded("floor", backend.raise_floor, deadline_s=deadline_s, bypass_breaker=bypass_breaker)(
-            version
-        )
+        await self._cache.guarded(
+            "floor", backend.raise_cache_floor, deadline_s=deadline_s, bypass_breaker=bypass_breaker
+        )(version)
 
     def _build_reserves(self, keys: Iterable[str], leases: Leases, *, reader: bool) -> list[ReserveRequest]:
         lease_id, ttl_ms = leases.id, self._ttl_policy.lease_ms
@@ -357,8 +357,10 @@ class CacheCoordinator:
 
     async def _invalidate_purged(self, restored: Iterable[Mutation]) -> list[RefreshRequest]:
         """Return the requests that drop cached tombstones which would hide restored entries."""
-        horizon = await self.invalidator.read_horizon()
-        return self._build_invalidations((write.key, refresh_version(write.version, horizon)) for write in restored)
+        purge_horizon = await self.invalidator.read_purge_horizon()
+        return self._build_invalidations(
+            (write.key, refresh_version(write.version, purge_horizon)) for write in restored
+        )
 
     def _release(self, leases: Iterable[tuple[str, str]]) -> None:
         """Release leases, given as keys and ids. This happens in a task, since the holder may be cancelled or late."""

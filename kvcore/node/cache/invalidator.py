@@ -35,12 +35,12 @@ _MAX_CATCH_UP_S: Final = 10.0
 """If it takes longer to read the log, clearing the cache is cheaper."""
 
 
-def refresh_version(stored: Version, horizon: Version) -> Version:
+def refresh_version(stored: Version, purge_horizon: Version) -> Version:
     """Return the version below which the cache must drop a key, after the store has written it.
 
     An import can write a version below a tombstone that the store has purged, and that the cache still has.
     """
-    return successor(horizon, ZERO) if version_stamp(stored) < horizon else stored
+    return successor(purge_horizon, ZERO) if version_stamp(stored) < purge_horizon else stored
 
 
 class _OwnCheckpoint:
@@ -128,9 +128,9 @@ class Invalidator:
         if not self.follows_log:
             self.distrust_cache()
 
-    async def read_horizon(self) -> Version:
+    async def read_purge_horizon(self) -> Version:
         """Return the horizon of the store, or `ZERO` if it has no change log. May raise `UnavailableError`."""
-        return ZERO if self._log is None else (await self._log.watermarks()).horizon
+        return ZERO if self._log is None else (await self._log.watermarks()).purge_horizon
 
     def lag_s(self) -> float:
         """Return the seconds since the cache was last confirmed, or 0 while it needs no confirmation."""
@@ -236,7 +236,7 @@ class Invalidator:
         if versions:
             stale_flags = await self._refresh(
                 [
-                    RefreshRequest(key, refresh_version(version, watermarks.horizon), None, 1)
+                    RefreshRequest(key, refresh_version(version, watermarks.purge_horizon), None, 1)
                     for key, version in versions.items()
                 ]
             )

@@ -206,7 +206,7 @@ class Feed:
             self._live_position = position
             self._metrics.delay.observe(max(0.0, time.time() - (matches or [last])[0].at_us / 1e6))
         newest = {log_entry.key: log_entry for log_entry in matches}
-        entries |= {key: Entry(max(horizon, newest[key].version)) for key, horizon in purged.items()}
+        entries |= {key: Entry(max(purge_horizon, newest[key].version)) for key, purge_horizon in purged.items()}
         changes = [
             ChangeEvent(log_entry.key, entry, log_entry.position)
             for log_entry in matches
@@ -229,7 +229,7 @@ class Feed:
             return {}
         with read_only_call():
             snapshot = await read_versions(self._transact, keys)
-        return {key: snapshot.horizon for key in keys if key not in snapshot.entries}
+        return {key: snapshot.purge_horizon for key in keys if key not in snapshot.entries}
 
     def _deliver(self, watchers: Sequence[_Watcher], changes: Sequence[ChangeEvent], position: Position) -> None:
         """Move watchers to a position. Wake those that have a match among the changes, or cannot wait any longer."""

@@ -24,14 +24,14 @@ from kvcore.node.history.rows import (
     DELETIONS,
     PAGES,
     VERSIONS,
+    CommitBuilder,
     DeletionRecord,
-    Draft,
     VersionList,
     deletion_id_of,
+    key_head,
+    key_head_of,
     list_name,
     row_bytes,
-    stem,
-    stem_of,
 )
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -69,7 +69,7 @@ class Cleanup:
         """
         if text or not is_prefix:
             self._validator.check_key(text)
-        versions = KeyRange().with_prefix(VERSIONS + stem(text) if is_prefix else list_name(text))
+        versions = KeyRange().with_prefix(VERSIONS + key_head(text) if is_prefix else list_name(text))
         loop, erased = asyncio.get_running_loop(), 0
         deadline_at, position = loop.time() + _ERASE_S, RESERVED_PREFIX + (after or "")
         try:
@@ -173,20 +173,20 @@ def _born_ms(version: Version) -> int:
     return version_ms(version_base(version))
 
 
-def _remove_old(names: Sequence[str], until_ms: int, draft: Draft) -> None:
+def _remove_old(names: Sequence[str], until_ms: int, builder: CommitBuilder) -> None:
     for name in names:
-        if (entry := draft.snapshot.entries.get(name)) and _born_ms(entry.version) <= until_ms:  # else it was reused
-            draft.remove(name)
+        if (entry := builder.snapshot.entries.get(name)) and _born_ms(entry.version) <= until_ms:  # else it was reused
+            builder.remove(name)
 
 
-def _erase_versions(names: Sequence[str], prefix: str, draft: Draft) -> int:
+def _erase_versions(names: Sequence[str], prefix: str, builder: CommitBuilder) -> int:
     """Remove the rows of the keys that have a prefix, and rows that no list has. Return the number of values."""
     erased, matches = 0, dict[str, bool]()
     for name in names:
         owner = name.rstrip("0123456789")
         if owner not in matches:
-            matches[owner] = stem_of(owner).startswith(stem(prefix))
+            matches[owner] = key_head_of(owner).startswith(key_head(prefix))
             with suppress(UnreadableValueError):  # only the list has the whole key
-                matches[owner] &= (found := draft.read(owner, VersionList)) is None or found.key.startswith(prefix)
-        erased += matches[owner] and draft.remove(name) and name != owner
+                matches[owner] &= (found := builder.read(owner, VersionList)) is None or found.key.startswith(prefix)
+        erased += matches[owner] and builder.remove(name) and name != owner
     return erased

@@ -20,7 +20,7 @@ from kvcore.errors import (
 from kvcore.model import ApplyResult, ApplyStatus
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.rows import MAX_NAME_BYTES, Draft, list_name, record_versions, version_rows
+from kvcore.node.history.rows import MAX_NAME_BYTES, CommitBuilder, list_name, record_versions, version_rows
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import check_requester, get_requester
 from kvcore.node.tiers.tier import Tier
@@ -84,11 +84,11 @@ class HistoryStore:
         """Return all rows that writes of these keys must lock, and those of them whose values they need."""
         return [name for key in keys for name in version_rows(key, self.settings.versions)], list(map(list_name, keys))
 
-    def count(self, draft: Draft) -> None:
+    def count(self, builder: CommitBuilder) -> None:
         """Count the rows of a commit."""
-        if draft.written_bytes:
-            self.metrics.written.inc(draft.written_bytes)
-            self.room_bytes -= draft.written_bytes
+        if builder.written_bytes:
+            self.metrics.written.inc(builder.written_bytes)
+            self.room_bytes -= builder.written_bytes
             if self.room_bytes < 0:
                 self.needs_sweep.set()
 
@@ -98,13 +98,13 @@ class HistoryStore:
         with read_only_call():
             return await self._scan(key_range, limit)
 
-    async def read(self, values: Collection[str], others: Iterable[str] = ()) -> Draft:
+    async def read(self, values: Collection[str], others: Iterable[str] = ()) -> CommitBuilder:
         """Return a snapshot of rows or keys. It has the values of the first ones only. May raise `UnavailableError`."""
-        return await self.commit(lambda draft: draft, values=values, rows=others, is_dry_run=True)
+        return await self.commit(lambda builder: builder, values=values, rows=others, is_dry_run=True)
 
     async def commit(
         self,
-        decide: Callable[[Draft], T],
+        decide: Callable[[CommitBuilder], T],
         *,
         values: Collection[str] = (),
         rows: Iterable[str] = (),
@@ -117,10 +117,10 @@ class HistoryStore:
         """Run a transaction, and return the result of `decide`. If that raises a `KvcoreError`, nothing is written.
 
         Args:
-            decide: Fills a draft. It may run in any thread, and more than once.
+            decide: Fills a `CommitBuilder`. It may run in any thread, and more than once.
             values: The rows and keys whose values it needs.
             rows: Other rows that it uses.
-            keys: The keys that it may add to `Draft.writes`. Those with a history get a version by `author`.
+            keys: The keys that it may add to `CommitBuilder.writes`. Those with a history get a version by `author`.
             author: The name of the token. None: record no versions.
             max_bytes: The max size of `values`.
             digests: The saved results that it needs.
@@ -142,21 +142,21 @@ class HistoryStore:
             deadline_s=self._deadline_s,
         )
         clock, requester = self.clock.fork(), get_requester()
-        outcomes: list[tuple[Draft, T] | KvcoreError] = []
+        outcomes: list[tuple[CommitBuilder, T] | KvcoreError] = []
 
         def run(snapshot: Snapshot) -> Commit:
-            draft = Draft(snapshot, clock)
+            builder = CommitBuilder(snapshot, clock)
             try:
                 if keys and not is_dry_run:
                     check_requester(requester)
-                result = decide(draft)
-                writes = [(write, author or "") for write in draft.writes if write.key in recorded]
-                record_versions(draft, writes, self.settings, transaction.value_keys)
+                result = decide(builder)
+                writes = [(write, author or "") for write in builder.writes if write.key in recorded]
+                record_versions(builder, writes, self.settings, transaction.value_keys)
             except KvcoreError as error:
                 outcomes[:] = [error]
                 return Commit()
-            outcomes[:] = [(draft, result)]
-            return Commit() if is_dry_run else Commit([*draft.writes, *draft.rows.values()], draft.results)
+            outcomes[:] = [(builder, result)]
+            return Commit() if is_dry_run else Commit([*builder.writes, *builder.rows.values()], builder.results)
 
         try:
             await self._transact(transaction, run)
@@ -168,16 +168,16 @@ class HistoryStore:
             raise
         finally:
             self.clock.absorb(clock)
-        draft, result = unwrap(outcomes[0])
+        builder, result = unwrap(outcomes[0])
         if not is_dry_run:
-            await self._finish(draft)
+            await self._finish(builder)
         return result
 
-    async def _finish(self, draft: Draft) -> None:
+    async def _finish(self, builder: CommitBuilder) -> None:
         """Refresh the cache. Without leases, this fills no slot, so a large deletion or undo evicts nothing."""
-        self.count(draft)
-        if draft.writes:
-            results = [ApplyResult(ApplyStatus.APPLIED, write.version) for write in draft.writes]
-            await self._cache.refresh(draft.writes, results)
+        self.count(builder)
+        if builder.writes:
+            results = [ApplyResult(ApplyStatus.APPLIED, write.version) for write in builder.writes]
+            await self._cache.refresh(builder.writes, results)
             self._written.inc(len(results))
-            self._observer.add(draft.writes, results)
+            self._observer.add(builder.writes, results)

@@ -41,13 +41,13 @@ from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import (
     DELETIONS,
     PAGES,
+    CommitBuilder,
     DeletedKey,
     DeletionRecord,
-    Draft,
     deletion_id_of,
+    key_head,
     max_added_bytes,
     page_stamp_of,
-    stem,
 )
 from kvcore.node.memory import acquire_room
 from kvcore.wire.idempotency import result_ttl_s
@@ -127,13 +127,13 @@ class Deletions:
         request = msgspec.msgpack.encode((prefix, author, idempotency_key))
         digests = [blake2b(request, digest_size=16).digest()] if idempotency_key else []
 
-        def decide(draft: Draft) -> Version:
-            for saved in draft.snapshot.results.values():
+        def decide(builder: CommitBuilder) -> Version:
+            for saved in builder.snapshot.results.values():
                 if error := find_unreadable_result(saved):
                     raise error
                 return Version(saved.decode())
-            _save(draft, new_id, DeletionRecord(prefix, author, self._expiry_ms(draft), is_fenced))
-            draft.results = dict.fromkeys(digests, SavedResult(new_id.encode(), result_ttl_s(idempotency_key)))
+            _save(builder, new_id, DeletionRecord(prefix, author, self._expiry_ms(builder), is_fenced))
+            builder.results = dict.fromkeys(digests, SavedResult(new_id.encode(), result_ttl_s(idempotency_key)))
             return new_id
 
         with read_only_call(), _explain_refusals():  # it changes no key
@@ -142,15 +142,17 @@ class Deletions:
     async def note_opt_out(self, fence: Version, prefix: str) -> None:
         """Keep later deletions from taking the queued writes that this fence will stop for their own."""
 
-        def decide(draft: Draft) -> None:
-            _save(draft, fence, DeletionRecord(prefix, "", self._expiry_ms(draft), is_fenced=True, keeps_values=False))
+        def decide(builder: CommitBuilder) -> None:
+            _save(
+                builder, fence, DeletionRecord(prefix, "", self._expiry_ms(builder), is_fenced=True, keeps_values=False)
+            )
 
         if self.are_kept:
             with read_only_call(), suppress(DiskFullError, RejectedByStoreError):
                 await self._store.commit(decide, rows=[DELETIONS + fence])
 
-    def _expiry_ms(self, draft: Draft) -> int:
-        return draft.now_ms + int(1000 * self._settings.undo_s)
+    def _expiry_ms(self, builder: CommitBuilder) -> int:
+        return builder.now_ms + int(1000 * self._settings.undo_s)
 
     async def delete(self, deletion_id: Version, prefix: str, author: str, listed: ScanPage) -> ScanPage:
         """Delete and keep the listed keys, or the first ones. Return those.
@@ -164,17 +166,17 @@ class Deletions:
         size_bytes = sum(map(_listed_bytes, listed.items))
         await acquire_room(2 * size_bytes)
 
-        def decide(draft: Draft) -> ScanPage:
-            record = draft.read(DELETIONS + deletion_id, DeletionRecord)
+        def decide(builder: CommitBuilder) -> ScanPage:
+            record = builder.read(DELETIONS + deletion_id, DeletionRecord)
             if record is None or (record.prefix, record.author, record.keeps_values) != (prefix, author, True):
                 raise NotInHistoryError(
                     "this token has no such deletion in progress: start again, with no cursor and a new Idempotency-Key"
                 )
-            entries = [(key, draft.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
+            entries = [(key, builder.snapshot.entries.get(key, Entry(ZERO))) for key in keys]
             count = self._count_fitting(_entry_bytes(key, entry) for key, entry in entries)  # values may have grown
             deleted = listed.first(count)
             record.is_complete = deleted.after is None
-            self._keep(draft, record, page, [pair for pair in entries[:count] if pair[1].value is not None])
+            self._keep(builder, record, page, [pair for pair in entries[:count] if pair[1].value is not None])
             return deleted
 
         with _explain_refusals():
@@ -218,40 +220,42 @@ class Deletions:
     async def _keep_late(self, deletion_id: Version, writes: Sequence[Mutation]) -> None:
         page = self._new_page(deletion_id)
 
-        def decide(draft: Draft) -> None:
-            if (record := draft.read(DELETIONS + deletion_id, DeletionRecord)) is None or not record.keeps_values:
+        def decide(builder: CommitBuilder) -> None:
+            if (record := builder.read(DELETIONS + deletion_id, DeletionRecord)) is None or not record.keeps_values:
                 return
             entries = []
             for write in writes:
-                current = draft.snapshot.entries.get(write.key, Entry(draft.snapshot.horizon))
+                current = builder.snapshot.entries.get(write.key, Entry(builder.snapshot.purge_horizon))
                 if current.version < write.version:
                     # No undo restores a key that was deleted first. And one may have just restored an older value.
-                    if write.entry.value is None or current.is_live(draft.now_ms):
-                        draft.writes.append(Mutation(write.key, write.entry))
+                    if write.entry.value is None or current.is_live(builder.now_ms):
+                        builder.writes.append(Mutation(write.key, write.entry))
                     elif not (write.key + "\0").startswith(record.erased):
                         entries.append((write.key, write.entry))
             if entries:
-                self._keep(draft, record, page, entries)
+                self._keep(builder, record, page, entries)
 
         keys = [write.key for write in writes]
         await self._store.commit(decide, values=[DELETIONS + deletion_id], rows=[page + "k", page + "v"], keys=keys)
 
-    def _keep(self, draft: Draft, record: DeletionRecord, page: str, entries: Sequence[tuple[str, Entry]]) -> None:
+    def _keep(
+        self, builder: CommitBuilder, record: DeletionRecord, page: str, entries: Sequence[tuple[str, Entry]]
+    ) -> None:
         """Delete keys, and add their entries to a deletion as a page."""
         deletion_id, items = deletion_id_of(page), []
         for key, entry in entries:
             if error := find_unreadable(key, entry):
                 raise error
-            stamp = draft.stamp(above=entry.version)
+            stamp = builder.stamp(above=entry.version)
             tombstone = successor(entry.version, stamp) if record.is_fenced else stamp
-            draft.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
+            builder.writes.append(Mutation(key, Entry(tombstone, expires_at_ms=record.expires_at_ms)))
             items.append(DeletedKey(key, tombstone, len(entry.value or b""), entry.media_type, entry.expires_at_ms))
         if items:
             record.keys += len(items)
-            record.size_bytes += _save_page(draft, page, items, [entry.value or b"" for _, entry in entries], record)
+            record.size_bytes += _save_page(builder, page, items, [entry.value or b"" for _, entry in entries], record)
             record.size_bytes += self._versions_bytes({item.key: item.size_bytes for item in items})
             self._check_fits(record.size_bytes)
-        _save(draft, deletion_id, record)
+        _save(builder, deletion_id, record)
 
     def _new_page(self, deletion_id: Version) -> str:
         return PAGES + deletion_id + self._store.clock.stamp()
@@ -293,8 +297,10 @@ class Deletions:
         return [pair for pair in found if pair[1].keys], ids[-1] if has_more else None
 
     async def _read(self, names: Sequence[str]) -> Sequence[tuple[Version, DeletionRecord]]:
-        draft = await self._store.read(names) if names else None
-        found = [(Version(name.removeprefix(DELETIONS)), draft and draft.read(name, DeletionRecord)) for name in names]
+        builder = await self._store.read(names) if names else None
+        found = [
+            (Version(name.removeprefix(DELETIONS)), builder and builder.read(name, DeletionRecord)) for name in names
+        ]
         return [(deletion_id, record) for deletion_id, record in found if record]
 
     async def get(self, deletion_id: str) -> DeletionRecord:
@@ -328,21 +334,21 @@ class Deletions:
         keys, refusals = await self._check_page(page, check)
         await catch_up(keys)
 
-        def decide(draft: Draft) -> UndoResult:
-            record, result = _require(draft, deletion_id), UndoResult(next_after)
-            items, values = _read_page(draft, page)
+        def decide(builder: CommitBuilder) -> UndoResult:
+            record, result = _require(builder, deletion_id), UndoResult(next_after)
+            items, values = _read_page(builder, page)
             for item, value in zip(items, values, strict=True):
                 if item.is_restored:
                     result.already_restored += 1
-                elif obstacle := _restore(draft, Version(deletion_id), item, value, refusals):
+                elif obstacle := _restore(builder, Version(deletion_id), item, value, refusals):
                     result.skipped.append((item.key, *obstacle))
                 else:
                     item.is_restored = True
                     result.restored += 1
             if result.restored:
                 record.restored += result.restored
-                draft.put(page + "k", items, record.expires_at_ms, Version(deletion_id))
-                _save(draft, Version(deletion_id), record)
+                builder.put(page + "k", items, record.expires_at_ms, Version(deletion_id))
+                _save(builder, Version(deletion_id), record)
             return result
 
         result = await self._store.commit(
@@ -353,12 +359,12 @@ class Deletions:
 
     async def _check_page(self, page: str, check: _Check) -> tuple[Sequence[str], _Refusals]:
         """Return the keys of a page, and the result of `check` for those that have not expired or been restored."""
-        draft = await self._store.read([page + "k", page + "v"])
-        items, values = _read_page(draft, page)
+        builder = await self._store.read([page + "k", page + "v"])
+        items, values = _read_page(builder, page)
         entries = {
             item.key: entry
             for item, value in zip(items, values, strict=True)
-            if (entry := Entry(item.tombstone, value, item.media_type, item.expires_at_ms)).is_live(draft.now_ms)
+            if (entry := Entry(item.tombstone, value, item.media_type, item.expires_at_ms)).is_live(builder.now_ms)
             and not item.is_restored
         }
         return [item.key for item in items], await check(entries)
@@ -372,13 +378,13 @@ class Deletions:
         """
         pattern = text if is_prefix else text + "\0"
 
-        def decide(draft: Draft, *, has_room: bool = True) -> None:
+        def decide(builder: CommitBuilder, *, has_room: bool = True) -> None:
             for name in names:
                 try:
-                    record = draft.read(name, DeletionRecord)
+                    record = builder.read(name, DeletionRecord)
                 except UnreadableValueError:  # workers cannot read it either
                     if not pattern:
-                        draft.remove(name)
+                        builder.remove(name)
                     continue
                 if record is None or not record.keeps_values:
                     continue
@@ -386,12 +392,12 @@ class Deletions:
                 if record.prefix.startswith(pattern):
                     if record.is_fenced and has_room:  # without a row, a later deletion would get its queued writes
                         note = DeletionRecord(record.prefix, "", record.expires_at_ms, True, keeps_values=False)
-                        _save(draft, deletion_id, note)
+                        _save(builder, deletion_id, note)
                     else:
-                        draft.remove(name)
+                        builder.remove(name)
                 elif record.is_fenced and pattern.startswith(record.prefix) and not pattern.startswith(record.erased):
-                    record.erased = (*record.erased, stem(pattern)) if len(record.erased) < _MAX_ERASED else ("",)
-                    _save(draft, deletion_id, record)
+                    record.erased = (*record.erased, key_head(pattern)) if len(record.erased) < _MAX_ERASED else ("",)
+                    _save(builder, deletion_id, record)
 
         try:
             await self._store.commit(decide, values=names)
@@ -412,24 +418,24 @@ class Deletions:
         if matches and not gone:
             return 0
 
-        def decide(draft: Draft) -> None:
+        def decide(builder: CommitBuilder) -> None:
             for key, item in gone.items():
-                if (entry := draft.snapshot.entries.get(key)) and entry.version == item.tombstone:
-                    draft.rows[key] = Mutation(key, Entry(entry.version))
+                if (entry := builder.snapshot.entries.get(key)) and entry.version == item.tombstone:
+                    builder.rows[key] = Mutation(key, Entry(entry.version))
             for row in rows:
-                draft.remove(row)
-            if matches and (record := draft.read(name, DeletionRecord)):
-                _keep_others(draft, record, page, gone)
+                builder.remove(row)
+            if matches and (record := builder.read(name, DeletionRecord)):
+                _keep_others(builder, record, page, gone)
 
         await self._store.commit(decide, values=[name, *rows] if matches else (), rows=[*rows, *gone])
         return len(gone)
 
 
-def _keep_others(draft: Draft, record: DeletionRecord, page: str, gone: Container[str]) -> None:
+def _keep_others(builder: CommitBuilder, record: DeletionRecord, page: str, gone: Container[str]) -> None:
     """Write a page again without some keys."""
     kept: _Page = []
     values: list[bytes] = []
-    for item, value in zip(*_read_page(draft, page), strict=True):
+    for item, value in zip(*_read_page(builder, page), strict=True):
         if item.key in gone:
             record.keys -= 1
             record.restored -= item.is_restored
@@ -438,32 +444,32 @@ def _keep_others(draft: Draft, record: DeletionRecord, page: str, gone: Containe
             kept.append(item)
             values.append(value)
     if kept:
-        _save_page(draft, page, kept, values, record)
-    _save(draft, deletion_id_of(page), record)
+        _save_page(builder, page, kept, values, record)
+    _save(builder, deletion_id_of(page), record)
 
 
 def _restore(
-    draft: Draft, deletion_id: Version, item: DeletedKey, value: bytes, refusals: _Refusals
+    builder: CommitBuilder, deletion_id: Version, item: DeletedKey, value: bytes, refusals: _Refusals
 ) -> tuple[_SkipReason, str] | None:
     """Add the write that restores a key, or return why there is none."""
-    current = draft.snapshot.entries.get(item.key)
+    current = builder.snapshot.entries.get(item.key)
     if current is None or current.version != item.tombstone:
         return "changed", ""
     # As with a conditional write, a write that is still queued wins, unless a later deletion has deleted it.
-    fence = draft.snapshot.fences.get(item.key, ZERO)
+    fence = builder.snapshot.prefix_fences.get(item.key, ZERO)
     replaced = max(current.version, fence if fence > deletion_id else ZERO)
-    version = successor(replaced, draft.stamp(above=replaced))
+    version = successor(replaced, builder.stamp(above=replaced))
     entry = Entry(version, value, item.media_type, item.expires_at_ms)
-    if item.key not in refusals or not entry.is_live(draft.now_ms):
+    if item.key not in refusals or not entry.is_live(builder.now_ms):
         return "expired", ""
     if refusal := refusals[item.key]:
         return "refused", str(refusal)
-    draft.writes.append(Mutation(item.key, entry))
+    builder.writes.append(Mutation(item.key, entry))
     return None
 
 
-def _require(draft: Draft, deletion_id: str) -> DeletionRecord:
-    record = draft.read(DELETIONS + deletion_id, DeletionRecord)
+def _require(builder: CommitBuilder, deletion_id: str) -> DeletionRecord:
+    record = builder.read(DELETIONS + deletion_id, DeletionRecord)
     if record is None or not record.keeps_values:
         raise NotInHistoryError(
             "there is no such deletion, or it is no longer kept (history.undo_s, history.max_bytes)"
@@ -471,17 +477,17 @@ def _require(draft: Draft, deletion_id: str) -> DeletionRecord:
     return record
 
 
-def _save(draft: Draft, deletion_id: Version, record: DeletionRecord) -> None:
-    draft.put(DELETIONS + deletion_id, record, record.expires_at_ms, deletion_id)
+def _save(builder: CommitBuilder, deletion_id: Version, record: DeletionRecord) -> None:
+    builder.put(DELETIONS + deletion_id, record, record.expires_at_ms, deletion_id)
 
 
-def _save_page(draft: Draft, page: str, items: _Page, values: Sequence[bytes], record: DeletionRecord) -> int:
-    put = partial(draft.put, expires_at_ms=record.expires_at_ms, deletion_id=deletion_id_of(page))
+def _save_page(builder: CommitBuilder, page: str, items: _Page, values: Sequence[bytes], record: DeletionRecord) -> int:
+    put = partial(builder.put, expires_at_ms=record.expires_at_ms, deletion_id=deletion_id_of(page))
     return put(page + "k", items) + put(page + "v", b"".join(values))
 
 
-def _read_page(draft: Draft, page: str) -> tuple[_Page, Sequence[bytes]]:
-    items, data = draft.read(page + "k", _Page), draft.value(page + "v")
+def _read_page(builder: CommitBuilder, page: str) -> tuple[_Page, Sequence[bytes]]:
+    items, data = builder.read(page + "k", _Page), builder.value(page + "v")
     if items is None or data is None:
         return [], []
     ends = accumulate(item.size_bytes for item in items)

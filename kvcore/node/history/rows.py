@@ -3,12 +3,12 @@
 After `RESERVED_PREFIX`, the name of a row is one of these::
 
     d<id>               a deletion: `DeletionRecord`
-    k<stem><digest>.    the versions of a key: `VersionList`
-    k<stem><digest>.NN  the value of one of these versions
+    k<head><digest>.    the versions of a key: `VersionList`
+    k<head><digest>.NN  the value of one of these versions
     p<id><page>k        the keys of a page of a deletion: a list of `DeletedKey`
     p<id><page>v        their values, one after the other
 
-A value has a row of its own, and a name has only the *stem* of a key. So the largest key and value of a store still
+A value has a row of its own, and a name has only the head of a key. So the largest key and value of a store still
 fit. A key reuses the rows of its values, so overwriting it leaves no tombstones. The base of a row's version is its
 age, and all rows of a deletion have the age of its id. Every row expires, so nothing outlasts a removed setting.
 
@@ -36,20 +36,20 @@ __all__ = (
     "MAX_NAME_BYTES",
     "PAGES",
     "VERSIONS",
+    "CommitBuilder",
     "DeletedKey",
     "DeletionRecord",
-    "Draft",
     "VersionList",
     "VersionRecord",
     "deletion_id_of",
+    "key_head",
+    "key_head_of",
     "list_name",
     "max_added_bytes",
     "page_stamp_of",
     "record_versions",
     "row_bytes",
-    "slot_name",
-    "stem",
-    "stem_of",
+    "value_row_name",
     "version_rows",
 )
 
@@ -60,7 +60,7 @@ VERSIONS: Final = RESERVED_PREFIX + "k"
 PAGES: Final = RESERVED_PREFIX + "p"
 
 MAX_NAME_BYTES: Final = 192
-_STEM_BYTES: Final = 128
+_KEY_HEAD_BYTES: Final = 128
 _DIGEST_BYTES: Final = 16
 _LIST_SUFFIX_LENGTH: Final = 2 * _DIGEST_BYTES + len(".")
 _STAMP_LENGTH: Final = len(ZERO)
@@ -79,7 +79,7 @@ class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
         media_type: None: a delete.
         expires_at_ms: When the key expires.
         kept_until_ms: When this record expires.
-        slot: The number of the row that has the value, if there is one.
+        value_row: The number of the row that has the value, if there is one.
     """
 
     version: Version
@@ -89,7 +89,7 @@ class VersionRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     media_type: str | None = None
     expires_at_ms: int | None = None
     kept_until_ms: int = 0
-    slot: int | None = None
+    value_row: int | None = None
 
 
 class VersionList(msgspec.Struct, frozen=True, array_like=True):
@@ -129,18 +129,18 @@ class DeletedKey(msgspec.Struct, array_like=True, gc=False):
     is_restored: bool = False
 
 
-def stem(key: str) -> str:
+def key_head(key: str) -> str:
     """Return the beginning of a key that the names of its rows have."""
-    return key.encode()[:_STEM_BYTES].decode(errors="ignore")
+    return key.encode()[:_KEY_HEAD_BYTES].decode(errors="ignore")
 
 
 def list_name(key: str) -> str:
     """Return the name of the row that lists the versions of a key."""
-    return f"{VERSIONS}{stem(key)}{blake2b(key.encode(), digest_size=_DIGEST_BYTES).hexdigest()}."
+    return f"{VERSIONS}{key_head(key)}{blake2b(key.encode(), digest_size=_DIGEST_BYTES).hexdigest()}."
 
 
-def stem_of(name: str) -> str:
-    """Return the stem in a `list_name`."""
+def key_head_of(name: str) -> str:
+    """Return the head of the key in a `list_name`."""
     return name[len(VERSIONS) : -_LIST_SUFFIX_LENGTH]
 
 
@@ -154,15 +154,15 @@ def page_stamp_of(page: str) -> str:
     return page.removeprefix(PAGES)[_STAMP_LENGTH : 2 * _STAMP_LENGTH]
 
 
-def slot_name(name: str, slot: int) -> str:
+def value_row_name(name: str, value_row: int) -> str:
     """Return the name of a value's row, given the name of its list."""
-    return f"{name}{slot:02d}"
+    return f"{name}{value_row:02d}"
 
 
-def version_rows(key: str, slots: int) -> list[str]:
-    """Return the names of a key's list and of its first slots."""
+def version_rows(key: str, value_rows: int) -> list[str]:
+    """Return the names of a key's list and of its first value rows."""
     name = list_name(key)
-    return [name, *(slot_name(name, slot) for slot in range(slots))]
+    return [name, *(value_row_name(name, value_row) for value_row in range(value_rows))]
 
 
 def row_bytes(name: str, value_bytes: int) -> int:
@@ -174,10 +174,10 @@ def max_added_bytes(key: str, value_bytes: int, versions: int) -> int:
     """Return the most that deleting and restoring a key write to its versions: its list, and its value each time."""
     name = list_name(key)
     list_bytes = row_bytes(name, len(key.encode()) + versions * _RECORD_BYTES)
-    return list_bytes + 2 * row_bytes(slot_name(name, 0), value_bytes)
+    return list_bytes + 2 * row_bytes(value_row_name(name, 0), value_bytes)
 
 
-class Draft:
+class CommitBuilder:
     """A snapshot, and what to commit.
 
     Attributes:
@@ -237,7 +237,10 @@ class Draft:
 
 
 def record_versions(
-    draft: Draft, writes: Iterable[tuple[Mutation, str]], settings: HistorySettings, value_keys: Collection[str]
+    builder: CommitBuilder,
+    writes: Iterable[tuple[Mutation, str]],
+    settings: HistorySettings,
+    value_keys: Collection[str],
 ) -> None:
     """Add writes, in their order and each with its author, to the versions of their keys.
 
@@ -248,39 +251,43 @@ def record_versions(
     """
     by_key: dict[str, list[tuple[Entry, str | None, int]]] = {}
     for write, author in writes:
-        by_key.setdefault(write.key, []).append((write.entry, author, draft.now_ms))
-    kept_until_ms = draft.now_ms + int(1000 * settings.retention_s)
+        by_key.setdefault(write.key, []).append((write.entry, author, builder.now_ms))
+    kept_until_ms = builder.now_ms + int(1000 * settings.retention_s)
     for key, added in by_key.items():
         name = list_name(key)
-        records = found.records if (found := draft.read(name, VersionList)) else []
-        replaced = draft.snapshot.entries.get(key)
+        records = found.records if (found := builder.read(name, VersionList)) else []
+        replaced = builder.snapshot.entries.get(key)
         last = records[-1] if records and replaced and records[-1].version == replaced.version else None
-        if replaced is None or not replaced.is_live(draft.now_ms):
+        if replaced is None or not replaced.is_live(builder.now_ms):
             if replaced is not None and records and last is None:
                 added.insert(0, (Entry(replaced.version), None, version_ms(replaced.version)))
         elif key in value_keys and not find_unreadable(key, replaced):
             if last is None:
                 added.insert(0, (replaced, None, version_ms(replaced.version)))
-            elif not draft.has(slot_name(name, last.slot or 0)):  # its copy has made room for others
+            elif not builder.has(value_row_name(name, last.value_row or 0)):  # its copy has made room for others
                 added.insert(0, (replaced, last.author, records.pop().at_ms))
-        _write_list(draft, VersionList(key, records), added, settings.versions, kept_until_ms)
+        _write_list(builder, VersionList(key, records), added, settings.versions, kept_until_ms)
 
 
 def _write_list(
-    draft: Draft, old: VersionList, added: Sequence[tuple[Entry, str | None, int]], count: int, kept_until_ms: int
+    builder: CommitBuilder,
+    old: VersionList,
+    added: Sequence[tuple[Entry, str | None, int]],
+    count: int,
+    kept_until_ms: int,
 ) -> None:
     """Append entries with their authors and times to a list, and keep the last `count`."""
     name, added = list_name(old.key), added[-count:]
     records = old.records[max(0, len(old.records) + len(added) - count) :]
-    records = [record for record in records if record.kept_until_ms > draft.now_ms]
-    free = sorted(set(range(count)).difference(record.slot for record in records), reverse=True)
+    records = [record for record in records if record.kept_until_ms > builder.now_ms]
+    free = sorted(set(range(count)).difference(record.value_row for record in records), reverse=True)
     for entry, author, at_ms in added:
         if entry.value is None:
             records.append(VersionRecord(entry.version, at_ms, author, kept_until_ms=kept_until_ms))
             continue
-        draft.put(slot_name(name, slot := free.pop()), entry.value, kept_until_ms)
-        details = len(entry.value), entry.media_type, entry.expires_at_ms, kept_until_ms, slot
+        builder.put(value_row_name(name, value_row := free.pop()), entry.value, kept_until_ms)
+        details = len(entry.value), entry.media_type, entry.expires_at_ms, kept_until_ms, value_row
         records.append(VersionRecord(entry.version, at_ms, author, *details))
-    for slot in free:
-        draft.remove(slot_name(name, slot))
-    draft.put(name, VersionList(old.key, records), kept_until_ms)
+    for value_row in free:
+        builder.remove(value_row_name(name, value_row))
+    builder.put(name, VersionList(old.key, records), kept_until_ms)

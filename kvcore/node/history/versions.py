@@ -10,7 +10,7 @@ from kvcore.config.settings import MAX_VERSIONS, LimitSettings
 from kvcore.errors import KvcoreError, NotInHistoryError, ResponseTooLargeError, copy_error
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, evaluate_mutation, version_ms
 from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.rows import Draft, VersionList, VersionRecord, list_name, slot_name, version_rows
+from kvcore.node.history.rows import CommitBuilder, VersionList, VersionRecord, list_name, value_row_name, version_rows
 from kvcore.node.memory import acquire_room
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -37,14 +37,14 @@ class Versions:
         """Return the versions of a key, newest first. Its stored value is always one of them."""
         self._validator.check_key(key)
         page = await self._store.scan(KeyRange(key, key + "\x01"), 1)
-        draft = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
-        records = _find_records(draft, key)
-        current = draft.snapshot.entries.get(key)
+        builder = await self._store.read([list_name(key)], [key, *version_rows(key, MAX_VERSIONS)])
+        records = _find_records(builder, key)
+        current = builder.snapshot.entries.get(key)
         if current is not None and not (records and records[0].version == current.version):
-            stored = draft.read(list_name(key), VersionList)
+            stored = builder.read(list_name(key), VersionList)
             last = stored.records[-1] if stored and stored.records[-1].version == current.version else None
             record = VersionRecord(current.version, version_ms(current.version), last.author if last else None)
-            if current.is_live(draft.now_ms):
+            if current.is_live(builder.now_ms):
                 size_bytes = page.items[0].size_bytes if page.items else 0  # a snapshot has no sizes
                 details = size_bytes, current.media_type, current.expires_at_ms
                 records.insert(0, VersionRecord(record.version, record.at_ms, record.author, *details))
@@ -59,16 +59,18 @@ class Versions:
             return Entry(record.version)
         if record is not None:
             await acquire_room(record.size_bytes)
-            if record.slot is None:
-                draft = await self._store.read([key])
-                entry = draft.snapshot.entries.get(key)
-                value = draft.value(key) if entry and entry.version == version else None
+            if record.value_row is None:
+                builder = await self._store.read([key])
+                entry = builder.snapshot.entries.get(key)
+                value = builder.value(key) if entry and entry.version == version else None
                 if value is None:  # the write that has replaced it may have recorded it
                     return await self.read(key, version)
             else:
-                draft = await self._store.read([list_name(key), name := slot_name(list_name(key), record.slot)])
-                stored = draft.read(list_name(key), VersionList)
-                value = draft.value(name) if stored and record in stored.records else None
+                builder = await self._store.read(
+                    [list_name(key), name := value_row_name(list_name(key), record.value_row)]
+                )
+                stored = builder.read(list_name(key), VersionList)
+                value = builder.value(name) if stored and record in stored.records else None
             if value is not None:
                 return Entry(record.version, value, record.media_type or "", record.expires_at_ms)
         raise NotInHistoryError("the history of the key does not have this version")
@@ -90,22 +92,22 @@ class Versions:
         return results
 
 
-def _find_records(draft: Draft, key: str) -> list[VersionRecord]:
+def _find_records(builder: CommitBuilder, key: str) -> list[VersionRecord]:
     """Return the records of a key from the newest on, up to the first that is gone. So there is no gap."""
     name, records = list_name(key), []
-    for record in reversed(stored.records if (stored := draft.read(name, VersionList)) else []):
-        has_value = record.slot is None or draft.has(slot_name(name, record.slot))
-        if not has_value or record.kept_until_ms <= draft.now_ms:
+    for record in reversed(stored.records if (stored := builder.read(name, VersionList)) else []):
+        has_value = record.value_row is None or builder.has(value_row_name(name, record.value_row))
+        if not has_value or record.kept_until_ms <= builder.now_ms:
             break
         records.append(record)
     return records
 
 
-def _apply(mutations: Sequence[Mutation], draft: Draft) -> list[ApplyResult]:
+def _apply(mutations: Sequence[Mutation], builder: CommitBuilder) -> list[ApplyResult]:
     results = []
     for mutation in mutations:
-        current = draft.snapshot.entries.get(mutation.key)
-        results.append(evaluate_mutation(mutation, current, draft.now_ms))
+        current = builder.snapshot.entries.get(mutation.key)
+        results.append(evaluate_mutation(mutation, current, builder.now_ms))
         if results[-1].status is ApplyStatus.APPLIED and (current is None or current.version != mutation.version):
-            draft.writes.append(mutation)
+            builder.writes.append(mutation)
     return results

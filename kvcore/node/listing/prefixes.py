@@ -178,7 +178,7 @@ class PrefixOperations:
         elif is_fenced:
             await self._deletions.note_opt_out(version, prefix)
         if is_fenced:
-            await self._fence(prefix, version)
+            await self._add_prefix_fence(prefix, version)
         return version if keeps_values else None
 
     async def _scan_for_deletion(self, key_range: KeyRange, limit: int) -> ScanPage:
@@ -237,14 +237,14 @@ class PrefixOperations:
         """Store the accepted writes under a prefix that are older than a version, so that a listing finds them."""
         started_ms = self._clock.now_ms()
         with read_only_call():
-            async for cached in self._cache.list_accepted(prefix, floor=version):
+            async for cached in self._cache.list_accepted(prefix, cache_floor=version):
                 await self._backlog.store(cached, asyncio.get_running_loop().time() + _PREFIX_TIMEOUT_S)
                 if self._clock.now_ms() - started_ms > _MAX_SCAN_MS:
                     raise UnavailableError("scanning the cache took too long: try again, or use a longer prefix")
 
-    async def _fence(self, prefix: str, version: Version) -> None:
+    async def _add_prefix_fence(self, prefix: str, version: Version) -> None:
         """Fence off the accepted writes that the cache lost. The fence of a deletion that can be undone is its id."""
         fences = require(self._store.backend, Capability.FENCES)
         # A late fence would stop the writes that the client has queued since it left.
         check_requester(get_requester())
-        await self._store.guarded_slow("fence", _PREFIX_TIMEOUT_S, fences.fence)(prefix, version)
+        await self._store.guarded_slow("fence", _PREFIX_TIMEOUT_S, fences.add_prefix_fence)(prefix, version)

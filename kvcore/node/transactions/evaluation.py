@@ -267,7 +267,7 @@ class Evaluation:
         self._snapshot = snapshot
         self._entries = dict(snapshot.entries)
         # A deletion by prefix does not find an expired key. A renewal that began earlier must not bring it back.
-        for key, fence in snapshot.fences.items():
+        for key, fence in snapshot.prefix_fences.items():
             if (entry := self._entries.get(key)) and entry.version < fence and not entry.is_live(clock.now_ms()):
                 self._entries[key] = Entry(entry.version)
         self._cached = cached
@@ -382,7 +382,7 @@ class Evaluation:
     def _is_unstored(self, key: str, version: Version | None) -> bool:
         """Return True if a version is newer than the stored one, and cannot have been stored and purged."""
         entry = self._entries.get(key)
-        return version is not None and version > (self._snapshot.horizon if entry is None else entry.version)
+        return version is not None and version > (self._snapshot.purge_horizon if entry is None else entry.version)
 
     def _run_request(self, pending: PendingTransaction) -> TransactionResult | Deferral:
         """Run the operations of a request. Keep its writes only if all succeed."""
@@ -494,7 +494,7 @@ class Evaluation:
         """
         entry = self._entries.get(key, _NEVER_WRITTEN)
         is_live = entry.is_live(self._now_ms)
-        fence = max(self._snapshot.fences.get(key, ZERO), ZERO if is_live else self._snapshot.horizon)
+        fence = max(self._snapshot.prefix_fences.get(key, ZERO), ZERO if is_live else self._snapshot.purge_horizon)
         for version in (entry.version, fence, self._cached.get(key, ZERO)):
             if version != ZERO:
                 self._clock.observe(version)

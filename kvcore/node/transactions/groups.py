@@ -37,7 +37,7 @@ from kvcore.model import ZERO, ApplyResult, ApplyStatus, Version
 from kvcore.node.cache.coordinator import CacheCoordinator, Leases
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.rows import Draft, record_versions
+from kvcore.node.history.rows import CommitBuilder, record_versions
 from kvcore.node.memory import RESERVATION, response_bytes
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
@@ -377,11 +377,11 @@ class TransactionPath:
         clock, loop_time, now_ms = self._clock.fork(), asyncio.get_running_loop().time, self._clock.now_ms()
         validator = EntryValidator(self._validator.limits)
         evaluation: Evaluation | None = None
-        draft: Draft | None = None
+        builder: CommitBuilder | None = None
         busy_s = 0.0
 
         def decide(snapshot: Snapshot) -> Commit:
-            nonlocal evaluation, draft, busy_s
+            nonlocal evaluation, builder, busy_s
             started_at = time.perf_counter()
             evaluation = Evaluation(
                 snapshot,
@@ -394,11 +394,11 @@ class TransactionPath:
                 max_bytes=self._max_bytes,
             )
             evaluation.run(group, loop_time())
-            writes, draft = list(evaluation.writes.values()), None
+            writes, builder = list(evaluation.writes.values()), None
             if evaluation.history:
-                draft = Draft(snapshot, clock)
-                record_versions(draft, evaluation.history, self._history.settings, transaction.value_keys)
-                writes += draft.rows.values()
+                builder = CommitBuilder(snapshot, clock)
+                record_versions(builder, evaluation.history, self._history.settings, transaction.value_keys)
+                writes += builder.rows.values()
             busy_s += time.perf_counter() - started_at
             return Commit(writes, evaluation.saved_results)
 
@@ -415,8 +415,8 @@ class TransactionPath:
                 self._pause_ends_at = loop_time() + busy_s
         if evaluation is None:
             raise BackendError("the store did not run the transaction")
-        if draft is not None:
-            self._history.count(draft)
+        if builder is not None:
+            self._history.count(builder)
         return evaluation
 
     async def _finish(

@@ -8,7 +8,7 @@ import itertools
 import msgspec
 import pytest
 
-from kvcore.backends import Capability, Fences, Store, require
+from kvcore.backends import Capability, PrefixFences, Store, require
 from kvcore.model import (
     BELOW_HORIZON,
     FENCED,
@@ -40,7 +40,7 @@ class FenceTests(StoreFixtures):
         """A key that was created below a fence would let queued writes through."""
         if (fences := self.get_fences(store)) is None:
             return
-        await fences.fence(prefix, unique_version(20))
+        await fences.add_prefix_fence(prefix, unique_version(20))
         creates = [Mutation(f"{prefix}{ms}", Entry(successor(version_at(ms), version_at(50)), b"")) for ms in (10, 30)]
         assert [result.status for result in await store.apply(creates)] == [
             ApplyStatus.SUPERSEDED,
@@ -62,8 +62,8 @@ class FenceTests(StoreFixtures):
             for number, (current, ms, value, restored) in enumerate(kinds)
         ]
         await write(store, {mutation.key: current for current, mutation in cases if current is not None})
-        await fences.fence(f"{prefix}in/", versions[1])
-        await fences.fence(prefix, versions[0])
+        await fences.add_prefix_fence(f"{prefix}in/", versions[1])
+        await fences.add_prefix_fence(prefix, versions[0])
         results = await store.apply([mutation for _, mutation in cases])
         stored_versions = await store.versions([mutation.key for _, mutation in cases])
         for (current, mutation), result, stored in zip(cases, results, stored_versions, strict=True):
@@ -77,7 +77,7 @@ class FenceTests(StoreFixtures):
             return
         expires_at_ms, numbers = now_ms() + SOON_MS, itertools.count(2)
         await self.write_entries(store, {prefix: Entry(version(1), b"x", expires_at_ms=expires_at_ms)})
-        await fences.fence(prefix, unique_version(20))
+        await fences.add_prefix_fence(prefix, unique_version(20))
 
         async def is_fenced() -> bool:
             entry = Entry(version(next(numbers)), b"x", expires_at_ms=expires_at_ms)
@@ -94,7 +94,7 @@ class FenceTests(StoreFixtures):
         if (fences := self.get_fences(store)) is None:
             return
         keys = edge_case_keys(prefix, store.limits.max_key_bytes)
-        await fences.fence(prefix + end, unique_version(20))
+        await fences.add_prefix_fence(prefix + end, unique_version(20))
         results = await store.apply([_old_write(key) for key in keys])
         stopped = [result.status is ApplyStatus.SUPERSEDED for result in results]
         assert stopped == [key.startswith(prefix + end) for key in keys]
@@ -109,7 +109,7 @@ class FenceTests(StoreFixtures):
                 async with asyncio.TaskGroup() as tasks:
                     tasks.create_task(store.apply([_old_write(key) for key in keys]))
                     await asyncio.sleep(iteration / 2000)  # meet the write at different steps
-                    await fences.fence(f"{prefix}{iteration}/", unique_version(20))
+                    await fences.add_prefix_fence(f"{prefix}{iteration}/", unique_version(20))
                     seen = list(await store.versions(keys[:1]))
                 assert list(await store.versions(keys[:1])) == seen
 
@@ -120,7 +120,7 @@ class FenceTests(StoreFixtures):
         await purge_all(store, version_at(PAST_MS))
         versions = {f"{prefix}early": unique_version(PAST_MS - 1), f"{prefix}at the bound": unique_version(PAST_MS)}
         for key in 2 * list(versions):
-            await fences.fence(key, versions[key])
+            await fences.add_prefix_fence(key, versions[key])
         assert (await purge_up_to(store, version_at(PAST_MS), 100)).removed == 1
         results = await store.apply([_old_write(key) for key in versions])
         assert [result.reason for result in results] == [BELOW_HORIZON, FENCED]
@@ -131,10 +131,10 @@ class FenceTests(StoreFixtures):
         async with self.factory.open(settings) as store:
             if (fences := self.get_fences(store)) is None or Capability.DURABLE not in store.capabilities:
                 return
-            await fences.fence(prefix, fence)
+            await fences.add_prefix_fence(prefix, fence)
         async with self.factory.open(settings) as store:
             assert list(await store.apply([_old_write(prefix)])) == [ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)]
 
-    def get_fences(self, store: Store) -> Fences | None:
+    def get_fences(self, store: Store) -> PrefixFences | None:
         """Return the store, or None if it does not have the capability."""
         return require(store, Capability.FENCES) if Capability.FENCES in store.capabilities else None

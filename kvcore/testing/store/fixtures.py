@@ -51,8 +51,10 @@ class StoreFixtures(BackendConformance):
         """Yield the open store after it has connected, so that it knows the limits of its server."""
         async with self.factory.open(settings) as store:
             await store.ping()
-            horizon = (await read_snapshot(store, [], read_only=True)).horizon
-            assert horizon == ZERO, "this store has purged rows before: the fixture `settings` must give an empty store"
+            purge_horizon = (await read_snapshot(store, [], read_only=True)).purge_horizon
+            assert purge_horizon == ZERO, (
+                "this store has purged rows before: the fixture `settings` must give an empty store"
+            )
             yield store
 
     @pytest.fixture(params=["apply", "transact"])

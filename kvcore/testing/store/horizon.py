@@ -38,10 +38,10 @@ class HorizonTests(StoreFixtures):
         await write(store, {key: _FORGOTTEN[forgotten]})
         await purge_all(store, _BOUND)
         assert list(await store.get([key])) == [None]
-        assert await _read_horizon(store) == (await read_snapshot(store, [key])).horizon == _STAMP
+        assert await _read_purge_horizon(store) == (await read_snapshot(store, [key])).purge_horizon == _STAMP
         assert list(await store.versions([key])) == [_STAMP]
         if Capability.CHANGES in store.capabilities:
-            assert (await require(store, Capability.CHANGES).log_watermarks()).horizon == _STAMP
+            assert (await require(store, Capability.CHANGES).log_watermarks()).purge_horizon == _STAMP
 
     async def test_a_tombstone_with_an_expiry_stays_until_then(self, store: Store, prefix: str, write: Write) -> None:
         """An undo needs the tombstones of its deletion. Written again without the expiry, they are purged as usual."""
@@ -78,7 +78,7 @@ class HorizonTests(StoreFixtures):
         await store.apply([Mutation(f"{prefix}old", Entry(version(5)), restored=True)])
         for bound in (ZERO, version_at(1), _BOUND):
             await purge_all(store, bound)
-            assert await _read_horizon(store) == _STAMP
+            assert await _read_purge_horizon(store) == _STAMP
 
     async def test_a_write_that_meets_the_purge_does_not_undo_the_delete(self, store: Store, prefix: str) -> None:
         """It finds either the tombstone or the horizon."""
@@ -100,12 +100,12 @@ class HorizonTests(StoreFixtures):
             await self.write_entries(store, {prefix: Entry(_STAMP)})
             await purge_all(store, _BOUND)
         async with self.factory.open(settings) as store:
-            assert await _read_horizon(store) == _STAMP
+            assert await _read_purge_horizon(store) == _STAMP
 
     async def test_tells_its_time(self, store: Store) -> None:
         """It is in Unix milliseconds. The clock of the test server may be an hour off."""
         assert abs(await store.now_ms() - now_ms()) < 3_600_000
 
 
-async def _read_horizon(store: Store) -> Version:
-    return (await read_snapshot(store, [], read_only=True)).horizon
+async def _read_purge_horizon(store: Store) -> Version:
+    return (await read_snapshot(store, [], read_only=True)).purge_horizon

@@ -417,14 +417,14 @@ class TransactionTests(StoreFixtures):
         }
         await self.write_entries(nodes[0], entries)
         for fence, fenced_prefix in reversed(fences.items()):
-            await require(nodes[0], Capability.FENCES).fence(fenced_prefix, fence)
+            await require(nodes[0], Capability.FENCES).add_prefix_fence(fenced_prefix, fence)
         keys = [
             *edge_case_keys(prefix, nodes[0].limits.max_key_bytes),
             *(prefix + end for end in ("a/a", "a/b", "a/b/c/d", "a/b/d", "a/c")),
             *entries,
         ]
         highest = {key: fence for fence, start in fences.items() for key in keys if key.startswith(start)}
-        assert (await read_snapshot(nodes[1], keys)).fences == highest
+        assert (await read_snapshot(nodes[1], keys)).prefix_fences == highest
 
     async def test_no_transaction_commits_behind_a_fence(self, nodes: _Nodes, prefix: str) -> None:
         """When `fence` returns, a concurrent transaction has either committed or will see the fence."""
@@ -435,9 +435,9 @@ class TransactionTests(StoreFixtures):
             async with asyncio.timeout(self.timeout_s), asyncio.TaskGroup() as tasks:
                 task = tasks.create_task(commit_entries(nodes[0], {key: Entry(version_at(30), b"new")}))
                 await _pause(step)
-                await require(nodes[1], Capability.FENCES).fence(key, unique_version(20))
+                await require(nodes[1], Capability.FENCES).add_prefix_fence(key, unique_version(20))
                 (seen,) = await nodes[1].versions([key])
-            assert seen != ZERO or key in task.result().fences
+            assert seen != ZERO or key in task.result().prefix_fences
 
     # --- restarts and outages ---
 

@@ -74,7 +74,7 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
         self._misses = 0
         self._evictions = 0
         self._checkpoint = ""
-        self._floor = ZERO
+        self._cache_floor = ZERO
 
     async def read(self, keys: Sequence[str]) -> Sequence[Entry | None]:
         now_s = self._clock_s()
@@ -110,7 +110,7 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
         visible = []
         for request in installs:
             before = self._slot(request.key, now_s)
-            is_below_floor = request.accepted and request.entry.version < self._floor
+            is_below_floor = request.accepted and request.entry.version < self._cache_floor
             after = before if is_below_floor else slots.install(before, request.entry, request.lease_id)
             if after is not before:
                 self._put(request.key, after, now_s, request.ttl_ms)
@@ -133,8 +133,8 @@ class MemoryCache(Cache, AcceptedWrites, Checkpoint):
         self._evict(now_s, len(refreshes))
         return stale
 
-    async def raise_floor(self, version: Version) -> None:
-        self._floor = max(self._floor, version)
+    async def raise_cache_floor(self, version: Version) -> None:
+        self._cache_floor = max(self._cache_floor, version)
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         # One page, because every read changes the order of the keys.

@@ -61,7 +61,7 @@ _INVALIDATE: Final = Script("head", "invalidate")
 _RAISE_FLOOR: Final = Script("raise_floor")
 _SCAN: Final = Script("head", "scan")
 
-_FLOOR_KEY: Final = ""  # not a valid key
+_CACHE_FLOOR_KEY: Final = ""  # not a valid key
 _LEASE: Final = ord("L")
 _GLOB_CHARACTER: Final = re.compile(r"[\\*?\[\]]")
 
@@ -116,7 +116,7 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
             for request in chunk:
                 arguments += (_encode(request.entry), request.lease_id, request.ttl_ms)
             arguments.append(bytes([request.accepted for request in chunk]))
-            keys = [*[request.key for request in chunk], _FLOOR_KEY]
+            keys = [*[request.key for request in chunk], _CACHE_FLOOR_KEY]
             visible += map(bool, await self._monitor.master().run(_INSTALL, keys, arguments))
         self.limit.record_added(sum(1 for request in installs if request.lease_id))
         return visible
@@ -139,9 +139,9 @@ class RedisCache(Cache, AcceptedWrites, Checkpoint, ReadCounts, Reports, Status)
         self.limit.record_added(sum(1 for request in refreshes if request.lease_id and request.entry))
         return stale
 
-    async def raise_floor(self, version: Version) -> None:
+    async def raise_cache_floor(self, version: Version) -> None:
         if not self._monitor.is_cluster:  # after any other error, other processes may still use the cache
-            await self._monitor.master().run(_RAISE_FLOOR, [_FLOOR_KEY], [version])
+            await self._monitor.master().run(_RAISE_FLOOR, [_CACHE_FLOOR_KEY], [version])
 
     async def scan(self, prefix: str, cursor: str | None) -> CachePage:
         if self._monitor.is_cluster:

@@ -116,14 +116,14 @@ class PgwireStore(Store, Status):
         ((now_ms,),) = await self._database.run("now")
         return int(now_ms)
 
-    async def fence(self, prefix: str, version: Version) -> None:
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
         await fence(self._database, prefix, version)
 
     async def log_watermarks(self) -> HighWatermarks:
         rows = await self._database.run("log_watermarks")
-        timeline, table, horizon, _ = rows[0]
+        timeline, table, purge_horizon, _ = rows[0]
         numbers = tuple(last_id % _IDS_PER_PARTITION for *_, last_id in rows)
-        return HighWatermarks(epoch=timeline << 32 | table, numbers=numbers, horizon=horizon)
+        return HighWatermarks(epoch=timeline << 32 | table, numbers=numbers, purge_horizon=purge_horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         return [ChangeRecordHeader(*row) if row else None for row in await self._by_id("log_headers", ids)]

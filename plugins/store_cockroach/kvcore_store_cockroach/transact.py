@@ -80,7 +80,7 @@ class TransactionRunner:
             await connection.release_locks()
 
     def _parse_snapshot(self, rows: Sequence[TupleRow]) -> Snapshot:
-        entries, results, fences, horizon = {}, {}, {}, ZERO
+        entries, results, fences, purge_horizon = {}, {}, {}, ZERO
         for key, version, value, media_type, expires_at_ms, fence, total_bytes, digest, result in rows:
             self._transaction.check_size(total_bytes)
             if version:
@@ -88,10 +88,10 @@ class TransactionRunner:
             if fence and key:
                 fences[key] = fence
             elif fence:  # the horizon is a fence for all keys, and comes in a row of its own
-                horizon = fence
+                purge_horizon = fence
             if digest:
                 results[digest] = result
-        return Snapshot(entries, results, fences, horizon)
+        return Snapshot(entries, results, fences, purge_horizon)
 
     async def _commit(self, connection: Connection, snapshot: Snapshot, commit: Commit) -> None:
         for mutation in commit.writes:

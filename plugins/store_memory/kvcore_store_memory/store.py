@@ -22,12 +22,12 @@ from kvcore.plugin import (
     ChangeRecordHeader,
     Commit,
     Entry,
-    Fences,
     HighWatermarks,
     KeyMetadata,
     KeyRange,
     Listing,
     Mutation,
+    PrefixFences,
     PurgeResult,
     RecordId,
     RejectedByStoreError,
@@ -57,7 +57,7 @@ class MemoryStoreSettings(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     """This store has no settings."""
 
 
-class MemoryStore(Store, Listing, Fences, ChangeLog):
+class MemoryStore(Store, Listing, PrefixFences, ChangeLog):
     """Entries in a dictionary. No operation awaits anything, so each is atomic."""
 
     capabilities: ClassVar[frozenset[Capability]] = frozenset(
@@ -68,7 +68,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._now_ms = now_ms
         self._entries: dict[str, Entry] = {}
         self._results: dict[bytes, bytes] = {}
-        self._fences: list[tuple[Version, str]] = []
+        self._prefix_fences: list[tuple[Version, str]] = []
         """The version and the prefix of each fence, in order."""
         self._expiring: ExpiryHeap[str] = ExpiryHeap()
         self._tombstones: ExpiryHeap[str] = ExpiryHeap()
@@ -77,7 +77,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         """The keys that are not tombstones."""
         self._log: OrderedDict[int, tuple[ChangeRecordHeader, ChangeRecord]] = OrderedDict()
         self._high_watermark = self._log_bytes = self._total_changes = 0
-        self._horizon = ZERO
+        self._purge_horizon = ZERO
         self._epoch = secrets.randbits(63)
 
     async def get(self, keys: Sequence[str]) -> Sequence[Entry | None]:
@@ -92,7 +92,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
             if reason := self.limits.size_error(mutation):
                 result = ApplyResult(ApplyStatus.REJECTED, ZERO, reason)
             else:
-                result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation), self._horizon)
+                result = evaluate_mutation(mutation, stored, now_ms, self._later_fences(mutation), self._purge_horizon)
             if result.status is ApplyStatus.APPLIED and (stored is None or stored.version != mutation.version):
                 writes.append(mutation)
             results.append(result)
@@ -118,10 +118,10 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
                 items.append(KeyMetadata(key, entry.version, len(entry.value), entry.media_type, entry.expires_at_ms))
         return ScanPage(items, None)
 
-    async def fence(self, prefix: str, version: Version) -> None:
-        index = bisect_left(self._fences, (version, prefix))
-        if self._fences[index : index + 1] != [(version, prefix)]:
-            self._fences.insert(index, (version, prefix))
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        index = bisect_left(self._prefix_fences, (version, prefix))
+        if self._prefix_fences[index : index + 1] != [(version, prefix)]:
+            self._prefix_fences.insert(index, (version, prefix))
 
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         before_ms = version_ms(before)
@@ -131,15 +131,15 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._append({key: entry.version for key, entry in expired.items()})
         removed = len(expired)
         for key in self._tombstones.take(before_ms, limit - removed):
-            self._horizon = max(self._horizon, version_stamp(self._entries.pop(key).version))
+            self._purge_horizon = max(self._purge_horizon, version_stamp(self._entries.pop(key).version))
             removed += 1
         for digest in self._result_times.take(self._now_ms() + 1, limit - removed):
             del self._results[digest]
             removed += 1
-        fences = min(bisect_left(self._fences, (version_at(before_ms), "")), limit - removed)
+        fences = min(bisect_left(self._prefix_fences, (version_at(before_ms), "")), limit - removed)
         if fences:
-            self._horizon = max(self._horizon, self._fences[fences - 1][0])
-            del self._fences[:fences]
+            self._purge_horizon = max(self._purge_horizon, self._prefix_fences[fences - 1][0])
+            del self._prefix_fences[:fences]
         return PurgeResult(removed + fences, more=removed + fences == limit)
 
     async def now_ms(self) -> int:
@@ -149,7 +149,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         return "this process"
 
     async def log_watermarks(self) -> HighWatermarks:
-        return HighWatermarks(epoch=self._epoch, numbers=(self._high_watermark,), horizon=self._horizon)
+        return HighWatermarks(epoch=self._epoch, numbers=(self._high_watermark,), purge_horizon=self._purge_horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         return [self._log[number][0] if number in self._log else None for _, number in ids]
@@ -168,10 +168,10 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
             key: fence
             for key in (() if transaction.read_only else transaction.keys)
             if key not in entries or entries[key].value is None or entries[key].expires_at_ms is not None
-            for fence, prefix in self._fences
+            for fence, prefix in self._prefix_fences
             if key.startswith(prefix)
         }
-        return Snapshot(entries, results, fences, self._horizon)
+        return Snapshot(entries, results, fences, self._purge_horizon)
 
     def _commit(self, commit: Commit) -> None:
         for mutation in commit.writes:
@@ -193,7 +193,7 @@ class MemoryStore(Store, Listing, Fences, ChangeLog):
         self._log_bytes += _memory_bytes(header, record)
 
     def _later_fences(self, mutation: Mutation) -> Iterator[Version]:
-        for version, prefix in self._fences[bisect_left(self._fences, (mutation.version, "")) :]:
+        for version, prefix in self._prefix_fences[bisect_left(self._prefix_fences, (mutation.version, "")) :]:
             if mutation.key.startswith(prefix):
                 yield version
 

@@ -12,10 +12,10 @@ from typing import Final
 import apsw
 
 from kvcore.plugin import ReadOnlyError
+from kvcore_store_sqlite.disk_reserve import DiskReserve
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import lock, open_locked, path_error
 from kvcore_store_sqlite.open_files import OpenFiles
-from kvcore_store_sqlite.reserve import ReserveFile
 from kvcore_store_sqlite.schema import migrate_schema, schema_version
 from kvcore_store_sqlite.space import DiskSpace
 from kvcore_store_sqlite.sql import statement
@@ -40,13 +40,13 @@ class DatabaseFile:
         real_path = Path(os.path.realpath(path))  # SQLite names the WAL after the path that it is given
         with ExitStack() as stack:
             file = stack.enter_context(open_locked(real_path))
-            reserve = ReserveFile(real_path)
+            disk_reserve = DiskReserve(real_path)
             with translate_errors(lambda reason: path_error(path, reason)):
-                with reserve.released():
+                with disk_reserve.released():
                     self.writer, version = stack.enter_context(connect(real_path, file))
                     _prepare(path, file, self.writer, version)
-                self.space = DiskSpace(file, self.writer, reserve)
-                self.space.adjust_reserve()
+                self.space = DiskSpace(file, self.writer, disk_reserve)
+                self.space.adjust_disk_reserve()
                 self.reader = stack.enter_context(
                     closing(apsw.Connection(str(real_path), flags=apsw.SQLITE_OPEN_READONLY))
                 )
@@ -172,7 +172,7 @@ def read_schema_version(path: Path, file: int) -> int:
     if not _size(path):
         return 0  # SQLite would remove a WAL beside an empty file
     try:
-        with ReserveFile(path).released(), connect(path, file) as (_, version):
+        with DiskReserve(path).released(), connect(path, file) as (_, version):
             return version
     finally:
         lock(path, file)  # closing the connection has released the lock

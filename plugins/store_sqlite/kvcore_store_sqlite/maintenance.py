@@ -14,9 +14,9 @@ import typer
 
 from kvcore.plugin import KvcoreError, SettingsError, load_settings, show
 from kvcore_store_sqlite.database import connect, make_folder, read_schema_version
+from kvcore_store_sqlite.disk_reserve import DiskReserve
 from kvcore_store_sqlite.errors import translate_errors
 from kvcore_store_sqlite.locking import InUseError, open_locked
-from kvcore_store_sqlite.reserve import ReserveFile
 from kvcore_store_sqlite.restore import replace_database
 from kvcore_store_sqlite.rows import TABLES
 from kvcore_store_sqlite.schema import DevelopmentDatabaseError
@@ -34,7 +34,7 @@ _FILE_COPY_WARNING: Final = (
 def check(path: Path | None, config: Path | None, as_json: bool) -> None:
     """Check a database for damage, and print the result."""
     path = _resolve_path(path, config)
-    with open_locked(path) as file, ReserveFile(path).released(), _open_database(path, file) as connection:
+    with open_locked(path) as file, DiskReserve(path).released(), _open_database(path, file) as connection:
         keys = _check_and_count(path, connection)
     text = f"{path} is not damaged. It has {keys} keys{_TOMBSTONE_NOTE if keys else f'; {_FILE_COPY_WARNING}'}"
     show({"path": str(path), "keys": keys}, text, as_json=as_json)

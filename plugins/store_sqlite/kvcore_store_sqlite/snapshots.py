@@ -28,16 +28,16 @@ def read_snapshot(connection: apsw.Connection, transaction: Transaction) -> Snap
             break
     transaction.check_size(size_bytes)
     results = _read_results(connection, transaction) if transaction.digests else {}
-    horizon = connection.execute(statement("horizon")).get
+    purge_horizon = connection.execute(statement("horizon")).get
     if transaction.read_only:
-        return Snapshot(entries, results, horizon=horizon)
+        return Snapshot(entries, results, purge_horizon=purge_horizon)
     missing = Entry(ZERO)
     bounds = (
         (key, stored.version)
         for key in keys
         if (stored := entries.get(key, missing)).value is None or stored.expires_at_ms is not None
     )
-    return Snapshot(entries, results, find_fences(connection, bounds), horizon)
+    return Snapshot(entries, results, find_fences(connection, bounds), purge_horizon)
 
 
 def _read_results(connection: apsw.Connection, transaction: Transaction) -> dict[bytes, bytes]:

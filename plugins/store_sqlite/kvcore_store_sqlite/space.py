@@ -18,7 +18,7 @@ from typing import Final
 
 import apsw
 
-from kvcore_store_sqlite.reserve import ReserveFile
+from kvcore_store_sqlite.disk_reserve import DiskReserve
 
 __all__ = ("DiskSpace",)
 
@@ -33,24 +33,24 @@ _READER_TIMEOUT_MS: Final = 100
 class DiskSpace:
     """The disk space of an open database. `file` is a descriptor of its file. All methods use the writer."""
 
-    def __init__(self, file: int, writer: apsw.Connection, reserve: ReserveFile) -> None:
+    def __init__(self, file: int, writer: apsw.Connection, disk_reserve: DiskReserve) -> None:
         self._file = file
         self._writer = writer
-        self._reserve = reserve
+        self._disk_reserve = disk_reserve
         self._wal = Path(writer.filename_wal)
         self._page_bytes: int = writer.pragma("page_size")
 
-    def adjust_reserve(self) -> bool:
+    def adjust_disk_reserve(self) -> bool:
         """Size the reserve for the database, including the open transaction. Return False if the disk is too full."""
         needed = sum(self._required_bytes())
-        if not needed <= self._reserve.size_bytes <= needed + 2 * _STEP_BYTES:
-            self._reserve.resize(needed + _STEP_BYTES)
-        return self._reserve.size_bytes >= needed
+        if not needed <= self._disk_reserve.size_bytes <= needed + 2 * _STEP_BYTES:
+            self._disk_reserve.resize(needed + _STEP_BYTES)
+        return self._disk_reserve.size_bytes >= needed
 
     def has_space(self, size_bytes: int) -> bool:
         """Return True if this much new data would leave the spare space untouched."""
         free_bytes = self._writer.pragma("freelist_count") * self._page_bytes
-        return self._reserve.grow_to(
+        return self._disk_reserve.grow_to(
             sum(self._required_bytes(free_bytes)) + size_bytes - free_bytes - self._wal_bytes()
         )
 
@@ -62,13 +62,15 @@ class DiskSpace:
     def may_borrow(self, *, frees_space: bool) -> bool:
         """Return True if the open transaction leaves enough space. One that `frees_space` may use the spare space."""
         growth, _ = self._required_bytes()
-        return (not growth or self._reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (frees_space or self.has_space(0))
+        return (not growth or self._disk_reserve.grow_to(growth + _MIN_SPARE_BYTES)) and (
+            frees_space or self.has_space(0)
+        )
 
     @contextmanager
-    def borrow_reserve(self) -> Iterator[None]:
+    def borrow_disk_reserve(self) -> Iterator[None]:
         """Lend the spare space to the commit of the open transaction."""
         growth, _ = self._required_bytes()
-        with self._reserve.released(keep_bytes=growth):
+        with self._disk_reserve.released(keep_bytes=growth):
             yield
 
     def truncate_wal(self) -> None:
@@ -80,9 +82,9 @@ class DiskSpace:
             return
         self._writer.set_busy_timeout(_READER_TIMEOUT_MS)
         with suppress(apsw.Error):
-            with self._reserve.released():
+            with self._disk_reserve.released():
                 self._writer.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-            self.adjust_reserve()
+            self.adjust_disk_reserve()
         self._writer.set_busy_timeout(0)
 
     def _required_bytes(self, free_bytes: int = 0) -> tuple[int, int]:

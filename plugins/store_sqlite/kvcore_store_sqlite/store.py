@@ -146,8 +146,8 @@ class SqliteStore(Store):
     async def log_watermarks(self) -> HighWatermarks:
         """Return the high watermark of the change log."""
         with translate_errors(unavailable("not-applied")):
-            epoch, number, horizon = self._reader.execute(statement("log_watermarks")).get
-        return HighWatermarks(epoch=epoch, numbers=(number,), horizon=horizon)
+            epoch, number, purge_horizon = self._reader.execute(statement("log_watermarks")).get
+        return HighWatermarks(epoch=epoch, numbers=(number,), purge_horizon=purge_horizon)
 
     async def log_headers(self, ids: Sequence[RecordId]) -> Sequence[ChangeRecordHeader | None]:
         """Return the headers of records."""
@@ -200,7 +200,7 @@ class SqliteStore(Store):
         if _has_puts(commit.writes):
             self._refused_bytes = 0
 
-    async def fence(self, prefix: str, version: Version) -> None:
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
         """Add a fence."""
         await self._writer.run(partial(self._execute, "fence", (version, prefix)), frees_space=True)
 
@@ -277,16 +277,16 @@ class SqliteStore(Store):
         """
         results: dict[str, ApplyResult] = {}
         fences = find_fences(self._connection, ((mutation.key, mutation.version) for mutation in mutations))
-        horizon = self._connection.execute(statement("horizon")).get
+        purge_horizon = self._connection.execute(statement("horizon")).get
         candidates = [
             mutation
             for mutation in mutations
-            if mutation.key in fences or mutation.restored or mutation.entry.version < horizon
+            if mutation.key in fences or mutation.restored or mutation.entry.version < purge_horizon
         ]
         stored = rows.read_metadata(self._connection, [mutation.key for mutation in candidates]) if candidates else {}
         for mutation in candidates:
             result = evaluate_mutation(
-                mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)], horizon
+                mutation, stored.get(mutation.key), now, [fences.get(mutation.key, ZERO)], purge_horizon
             )
             if result.status is ApplyStatus.SUPERSEDED:
                 results[mutation.key] = result

@@ -66,7 +66,7 @@ class DiskWriter:
         with suppress(DiskFullError):
             if in_thread:
                 return await self._thread.run(partial(self._write_and_commit, work))
-            result = self._write(work, self._space.adjust_reserve)
+            result = self._write(work, self._space.adjust_disk_reserve)
             if self._connection.in_transaction:
                 await self._thread.run(self._commit)
             return result
@@ -102,7 +102,7 @@ class DiskWriter:
     # --- on the writer's thread ---------------------------------------------------------------------------------------
 
     def _write_and_commit(self, work: Work[T]) -> T:
-        result = self._write(work, self._space.adjust_reserve)
+        result = self._write(work, self._space.adjust_disk_reserve)
         if self._connection.in_transaction:
             self._commit()
         return result
@@ -134,16 +134,16 @@ class DiskWriter:
                     if not self._trim_change_log_early():
                         raise
                 else:
-                    self._commit_with_reserve()
+                    self._commit_with_disk_reserve()
                     return result
             raise disk_full()
         finally:
             self.committed_at = float("-inf")
 
-    def _commit_with_reserve(self) -> None:
+    def _commit_with_disk_reserve(self) -> None:
         if self._connection.in_transaction:
             try:
-                with self._space.borrow_reserve():
+                with self._space.borrow_disk_reserve():
                     self._commit()
             except apsw.Error as error:
                 raise to_write_error(error, "not-applied") from error
@@ -161,7 +161,7 @@ class DiskWriter:
         )
         if not self._connection.in_transaction:
             return False
-        self._commit_with_reserve()
+        self._commit_with_disk_reserve()
         if not self._has_logged_early_trim:
             self._has_logged_early_trim = True
             logger.warning("the disk is full: removing old records of the change log early, so old cursors expire")

@@ -58,11 +58,11 @@ _REJECTED = b'"rejected'
 
 @dataclass
 class _User:
-    """A client, and what it has seen. `floors` has each version with the time from which it binds."""
+    """A client, and what it has seen. `last_seen` has each version with the time from which it binds."""
 
     name: str
     client: AsyncClient = field(init=False)
-    floors: dict[str, list[tuple[float, str, bool]]] = field(default_factory=lambda: defaultdict(list))
+    last_seen: dict[str, list[tuple[float, str, bool]]] = field(default_factory=lambda: defaultdict(list))
     from_node: dict[tuple[str, str | None], float] = field(default_factory=dict)
     """When the node's cache last gave each version of each key, or None for a 404."""
     revoked_at: float = math.inf
@@ -275,7 +275,7 @@ class _Scenario:
                     written = await client.delete(key, ack=ack)
                 else:
                     written = await client.put(key, value, ack=ack, ttl_s=1 if operation == "ttl" else None)
-                user.floors[key].append((self.now(), written.version, operation == "delete"))
+                user.last_seen[key].append((self.now(), written.version, operation == "delete"))
                 if user in self._readers and rng.random() < 0.5:
                     await self._read(user, [key])
 
@@ -286,7 +286,7 @@ class _Scenario:
             self._deleted[key] = "g"
         await user.client.delete_prefix(prefix)
         for key in keys:
-            user.floors[key].clear()
+            user.last_seen[key].clear()
         if user in self._readers:
             for key, (value, is_from_node) in (await self._read(user, keys)).items():
                 if value and value.version <= before[key] and not is_from_node:
@@ -306,7 +306,7 @@ class _Scenario:
             self.run.counts[f"reads with {type(error).__name__}"] += 1
             if isinstance(error, VersionNotReachedError):
                 for key in keys:
-                    user.floors[key].clear()
+                    user.last_seen[key].clear()
             return {}
         if start - user.revoked_at > MAX_STALENESS_S:
             self.run.violations.append(f"{user.name} served {keys} at {start:.4f}, long after its token was revoked")
@@ -321,12 +321,12 @@ class _Scenario:
         return results
 
     def _check_order(self, user: _User, key: str, value: Value | None, start: float) -> None:
-        floors = user.floors[key]
-        version, is_missing = max((floor[1:] for floor in floors if floor[0] <= start), default=("", True))
+        last_seen = user.last_seen[key]
+        version, is_missing = max((seen[1:] for seen in last_seen if seen[0] <= start), default=("", True))
         is_older_miss = value is None and not is_missing and self._deleted[key] < version
         if is_older_miss or (value and (value.version, False) < (version, is_missing)):
             self.run.violations.append(f"{user.name}: {key} went back from {version} to {value} at {start:.4f}")
-        floors.append((self.now(), value.version if value else version, value is None))
+        last_seen.append((self.now(), value.version if value else version, value is None))
 
     def _check_staleness(self, user: _User, key: str, value: Value | None, start: float) -> None:
         """Find the last moment at which the store had this result."""

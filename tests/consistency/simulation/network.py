@@ -84,7 +84,7 @@ class Link:
             await asyncio.sleep(0.001)
             raise UnavailableError("connection refused", outcome="not-applied")
         response: asyncio.Future[T | UnavailableError] = loop.create_future()
-        is_write = method.__name__ in ("apply", "publish", "fence", "transact")
+        is_write = method.__name__ in ("apply", "publish", "add_prefix_fence", "transact")
 
         def respond(result: T | UnavailableError) -> None:
             if not response.done():

@@ -56,7 +56,7 @@ _OUTAGES = (
     "read-only cache",
 )
 _OPERATIONS = ("accepted", "accepted", "stored", "new key", "prefix", "lock", "read")
-_CACHE_WRITES = ("reserve", "install", "refresh", "clear", "raise_floor", "save_checkpoint")
+_CACHE_WRITES = ("reserve", "install", "refresh", "clear", "raise_cache_floor", "save_checkpoint")
 _IMPORTED = "imported"
 
 
@@ -85,7 +85,7 @@ class _ObservedCluster(SimulatedCluster):
         """The highest version that the store has applied, or knows to be superseded."""
         self.refused: dict[Version, bool] = {}
         """Whether the horizon has stopped the first attempt of a write."""
-        self._fences: list[tuple[str, Version]] = []
+        self._prefix_fences: list[tuple[str, Version]] = []
         self._rows: dict[str, Entry] = {}
         self._timely: set[Version] = set()
         self._read_only_until = 0.0
@@ -106,8 +106,8 @@ class _ObservedCluster(SimulatedCluster):
 
     def _on_call(self, link: str, method: str, arguments: Sequence[Any], result: Any) -> None:
         self.run.events.append((self.now(), link, method, *arguments, "->", result))
-        if method == "fence":
-            self._fences.append((arguments[0], arguments[1]))
+        if method == "add_prefix_fence":
+            self._prefix_fences.append((arguments[0], arguments[1]))
         elif method == "publish":
             since_ms = self.true_ms() - 1000 * _REDELIVERY_S + 1
             self._timely.update(write.version for write in arguments[1] if version_ms(write.version) > since_ms)
@@ -151,7 +151,7 @@ class _ObservedCluster(SimulatedCluster):
                 continue
             # A worker leaves a tombstone below a fence when it keeps a queued write for an undo.
             is_created = key not in before and entry.value is not None
-            fences = [fence for prefix, fence in self._fences if key.startswith(prefix) and is_created]
+            fences = [fence for prefix, fence in self._prefix_fences if key.startswith(prefix) and is_created]
             if key in restored_keys:
                 self.highest[key] = entry.version
                 self.replaced_at.pop((key, entry.version), None)
@@ -283,7 +283,7 @@ class _Users:
 
     async def wait_for_purge(self) -> None:
         store, deadline_at = self.cluster.store, self.now() + 40  # a purge whose reply is lost takes 30 s
-        while left := [key for key, entry in store._entries.items() if entry.value is None] + store._fences:
+        while left := [key for key, entry in store._entries.items() if entry.value is None] + store._prefix_fences:
             if self.now() > deadline_at:
                 self.violations.append(f"the purge has left {left}")
                 return

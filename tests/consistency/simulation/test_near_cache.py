@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kvcore.client import _near_memory
 from kvcore.client._near_cache import NearCache
-from kvcore.client._near_memory import Floor, NearMemory, PrefixFeed
+from kvcore.client._near_memory import LastSeen, NearMemory, PrefixFeed
 from kvcore.wire.changes import NOW
 from tests.consistency.simulation.near_cache import simulate_near_cache
 
@@ -76,7 +76,14 @@ BUGS: dict[str, tuple[object, str, Callable[..., Any], list[str], list[str], str
         ["put", "prefix"],
         "own deletion",
     ),
-    "floors are ignored": (Floor, "admits", lambda *_, **__: True, ["backlog"], ["put", "delete"], "went back"),
+    "last seen states are ignored": (
+        LastSeen,
+        "admits",
+        lambda *_, **__: True,
+        ["backlog"],
+        ["put", "delete"],
+        "went back",
+    ),
     "expiry is ignored": (_near_memory, "get_expiry_unix_s", lambda _: math.inf, ["delay"], ["ttl"], "its expiry"),
     "410 keeps the entries": (
         NearMemory,

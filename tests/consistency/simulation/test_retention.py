@@ -74,7 +74,7 @@ class TestWithoutARule:
         purge = MemoryStore.purge
 
         async def purge_fences_first(self: MemoryStore, before: Any, limit: int) -> Any:
-            self._fences = [fence for fence in self._fences if fence[0] >= before]
+            self._prefix_fences = [fence for fence in self._prefix_fences if fence[0] >= before]
             return await purge(self, before, limit)
 
         monkeypatch.setattr(MemoryStore, "purge", purge_fences_first)
@@ -127,7 +127,7 @@ class TestWithoutARule:
     def test_the_cache_keeps_purged_tombstones(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """They hide an import."""
         for module in (coordinator, invalidator):
-            monkeypatch.setattr(module, "refresh_version", lambda stored, horizon: stored)
+            monkeypatch.setattr(module, "refresh_version", lambda stored, purge_horizon: stored)
         assert_run_fails(monkeypatch, ["reset"], ["stored"], "an import has no effect")
 
     def test_a_key_without_a_row_has_no_version(self, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,7 +121,7 @@ def test_without_confirmed_installs(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_without_fences(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checker fails if a queued write can outlive the deletion of its prefix."""
-    monkeypatch.setattr(MemoryStore, "fence", do_nothing)
+    monkeypatch.setattr(MemoryStore, "add_prefix_fence", do_nothing)
     assert_checker_fails(monkeypatch, ["backlog", "eviction"], ["accepted", "prefix"])
 
 

@@ -98,7 +98,7 @@ async def test_finds_a_forbidden_command(
         with pytest.raises(UnavailableError, match=f"(?i)forbids.*{command}"):
             await cache.ping()
         with pytest.raises(UnavailableError, match="forbids"):
-            await cache.raise_floor(version(1))
+            await cache.raise_cache_floor(version(1))
         with pytest.raises(UnavailableError, match="forbids"):
             await cache.scan("", None)
     if how == "acl":

@@ -60,7 +60,7 @@ def calls(store: PgwireStore) -> list[Callable[[], Coroutine[Any, Any, object]]]
         lambda: store.apply([put("key")]),
         lambda: store.scan(KeyRange(), 1),
         lambda: store.purge(version(0), 1),
-        lambda: store.fence("fenced/", version(1)),
+        lambda: store.add_prefix_fence("fenced/", version(1)),
         lambda: store.transact(locking("locked", "missing"), lambda _: Commit([put("locked")])),
     ]
 

@@ -240,7 +240,7 @@ async def test_a_repeat_waits_for_the_standby_like_the_first_attempt(
             return store.transact(
                 replace(locking("key"), digests=[DIGEST]), lambda seen: Commit() if seen.results else first
             )
-        return store.apply([put("key")]) if kind == "write" else store.fence("key", version(1))
+        return store.apply([put("key")]) if kind == "write" else store.add_prefix_fence("key", version(1))
 
     pair.standby.kill()
     for _ in range(2):

@@ -49,7 +49,7 @@ async def test_a_fence_waits_for_writes_that_cannot_see_it(
         await blocker.execute("BEGIN; SELECT FROM kvcore_entries FOR UPDATE")
         write = asyncio.create_task(store.apply([put("a", 2), put("p/early", 2)]))
         await eventually(is_blocked)
-        fence = asyncio.create_task(store.fence("p/", version(5)))
+        fence = asyncio.create_task(store.add_prefix_fence("p/", version(5)))
         await eventually(has_polled)
         results = await store.apply([put("p/late", 2), put("other", 2)])
         assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
@@ -67,7 +67,7 @@ async def test_a_write_passes_a_fence_only_while_its_key_exists(
     """The key may change after the first statement has met the fence. Only a deletion stops the write."""
     stored, newer = successor(version(1), version(6)), successor(version(1), version(9))
     await store.apply([Mutation("key", Entry(stored, b""))])
-    await store.fence("k", version(8))
+    await store.add_prefix_fence("k", version(8))
     transact = store.transact
     changes = [Mutation("key", Entry(newer, b"" if concurrent_change == "write" else None))]
 
@@ -87,5 +87,5 @@ async def test_a_write_passes_a_fence_only_while_its_key_exists(
 async def test_a_fence_from_the_future_is_refused(store: PgwireStore) -> None:
     """It would stop the writes of all nodes whose clocks are right."""
     with pytest.raises(ClockSkewError):
-        await store.fence("", version(2**95))
+        await store.add_prefix_fence("", version(2**95))
     assert [result.status for result in await store.apply([put("key", 1)])] == [ApplyStatus.APPLIED]

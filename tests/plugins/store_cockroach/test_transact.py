@@ -169,7 +169,7 @@ async def test_a_fence_waits_for_a_transaction(
     task = asyncio.create_task(remote.transact(locking("a", "z"), increment))
     await wait_until_blocked(test_db)
     assert len(await blocker.run("writers")) == 1
-    fence = asyncio.create_task(store.fence("a", version(5)))
+    fence = asyncio.create_task(store.add_prefix_fence("a", version(5)))
     await blocker.rollback()
     await fence
     assert await store.versions(["a"]) == [version(2)]

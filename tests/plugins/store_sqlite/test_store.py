@@ -53,7 +53,7 @@ async def test_a_key_exists_until_the_millisecond_of_its_expiry(store: SqliteSto
     """Listings and fences agree that a key does not exist at its expiry time."""
     await store.apply([Mutation(f"{ms}", Entry(version(5), b"", expires_at_ms=ms)) for ms in (NOW_MS, NOW_MS + 1)])
     assert [item.key for item in (await store.scan(KeyRange(), 9)).items] == [f"{NOW_MS + 1}"]
-    await store.fence("", version(7))
+    await store.add_prefix_fence("", version(7))
     results = await store.apply([put(f"{ms}", 6) for ms in (NOW_MS, NOW_MS + 1)])
     assert [result.status for result in results] == [ApplyStatus.SUPERSEDED, ApplyStatus.APPLIED]
 

@@ -93,7 +93,7 @@ async def test_many_fences_do_not_slow_a_create_down(store: SqliteStore, databas
         )
     instructions = itertools.count()
     database.writer.set_progress_handler(lambda: next(instructions) < 0, 1)
-    assert (await commit_entries(store, {"a/998/a": ENTRIES["a"]})).fences == {"a/998/a": version(2007)}
+    assert (await commit_entries(store, {"a/998/a": ENTRIES["a"]})).prefix_fences == {"a/998/a": version(2007)}
     (result,) = await store.apply([Mutation("a/998/b", ENTRIES["a"])])
     assert result.version == version(2007)
     assert 0 < next(instructions) < 2000

@@ -15,7 +15,18 @@ from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_plugins import FakePlugin
 from tests.unit.http.nodes import serve_node
 
-BULK_CALLS = {"read", "reserve", "install", "refresh", "publish writes", "get", "apply", "scan", "fence", "raise_floor"}
+BULK_CALLS = {
+    "read",
+    "reserve",
+    "install",
+    "refresh",
+    "publish writes",
+    "get",
+    "apply",
+    "scan",
+    "fence",
+    "raise_cache_floor",
+}
 WRITES_BY_QUEUE = {
     "fake": Counter({"reserve": 1, "install": 1, "publish writes": 1}),
     "none": Counter({"reserve": 1, "refresh": 1, "apply": 1}),
@@ -67,7 +78,7 @@ async def test_many_writes_cost_the_bulk_calls_of_one(queue: str) -> None:
         page = await client.delete("/keys?prefix=key&limit=200&ack=accepted&undo=false")
         assert page.json()["data"]["deleted"] == 200
         assert calls(node) == WRITES_BY_QUEUE[queue] + (  # with a queue, the first row of the history starts a sweep
-            Counter(scan=1) if queue == "none" else Counter(scan=3, fence=1, raise_floor=1)
+            Counter(scan=1) if queue == "none" else Counter(scan=3, fence=1, raise_cache_floor=1)
         )
 
 

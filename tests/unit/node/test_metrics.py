@@ -135,7 +135,7 @@ async def test_reads_are_counted_by_what_the_cache_had() -> None:
         assert get_samples(node.metrics, "cache_reads_total") == {"hit": 1, "negative": 2, "miss": 1}
         cache = get_backend(node, "cache")
         cache.slots["old"] = (Entry(ZERO, b"old"), loop_ms() + 60_000)
-        get_backend(node, "store").horizon = version_at(1)
+        get_backend(node, "store").purge_horizon = version_at(1)
         await SingleKeyService(node.service).get("old", min_version=version_at(1))
         await SingleKeyService(node.service).get("key", from_store=True)
         assert get_value(node.metrics, "cache_leases_refused_total") == 0

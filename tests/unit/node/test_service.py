@@ -370,7 +370,7 @@ async def test_a_key_that_is_created_again_after_a_purge_gets_a_higher_version()
     deleted = await cluster.service.delete("key")
     cluster.store.entries.clear()
     cluster.cache.slots.clear()
-    cluster.store.horizon = deleted.version
+    cluster.store.purge_horizon = deleted.version
     assert (await cluster.node(ahead_ms=-59_000).put("key", b"new", condition=ABSENT)).version > deleted.version
 
 
@@ -517,7 +517,7 @@ async def test_a_deletion_by_prefix_that_fails_says_whether_it_has_begun(tier: s
     await cluster.service.put("a/key", b"value")
     cluster.fail(**{tier: fault})
     assert await write_status(cluster.service.batch.delete_prefix("a/", limit=10, undo=False)) == outcome
-    assert bool(cluster.store.fences) is (outcome == "unknown")
+    assert bool(cluster.store.prefix_fences) is (outcome == "unknown")
 
 
 # --- limits -----------------------------------------------------------------------------------------------------------

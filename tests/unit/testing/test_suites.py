@@ -135,8 +135,8 @@ class _ScansByPosition(MemoryCache):
 
 @breaks("test_the_floor_stops_older_accepted_entries")
 class _LowersTheFloor(MemoryCache):
-    async def raise_floor(self, version: Version) -> None:
-        self._floor = version
+    async def raise_cache_floor(self, version: Version) -> None:
+        self._cache_floor = version
 
 
 @breaks("test_an_in_process_cache_never_waits")
@@ -357,16 +357,16 @@ class _PurgesAllTombstones(MemoryStore):
 class _HasNoHorizon(MemoryStore):
     async def purge(self, before: Version, limit: int) -> PurgeResult:
         result = await super().purge(before, limit)
-        self._horizon = ZERO
+        self._purge_horizon = ZERO
         return result
 
 
 @breaks("test_the_horizon_never_falls")
 class _KeepsOnlyTheLastHorizon(MemoryStore):
     async def purge(self, before: Version, limit: int) -> PurgeResult:
-        previous, self._horizon = self._horizon, ZERO
+        previous, self._purge_horizon = self._purge_horizon, ZERO
         result = await super().purge(before, limit)
-        self._horizon = self._horizon if result.removed else previous
+        self._purge_horizon = self._purge_horizon if result.removed else previous
         return result
 
 
@@ -484,14 +484,14 @@ class _PurgesByAnOldExpiry(MemoryStore):
 
 @breaks("test_passes_fences_to_the_pure_function", "test_a_purge_removes_fences_by_age")
 class _KeepsOneFence(MemoryStore):
-    async def fence(self, prefix: str, version: Version) -> None:
-        self._fences = [(version, prefix)]
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        self._prefix_fences = [(version, prefix)]
 
 
 @breaks("test_a_fence_covers_its_prefix_and_nothing_else")
 class _FencesAllKeys(MemoryStore):
-    async def fence(self, prefix: str, version: Version) -> None:
-        await super().fence("", version)
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        await super().add_prefix_fence("", version)
 
 
 @breaks("test_no_write_commits_behind_a_fence")
@@ -780,8 +780,8 @@ class _LockingStore(MemoryStore):
         async with self._lock(sorted(mutation.key for mutation in mutations)):
             return await super().apply(mutations)
 
-    async def fence(self, prefix: str, version: Version) -> None:
-        await super().fence(prefix, version)
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        await super().add_prefix_fence(prefix, version)
         async with self._lock(sorted(name for name in self._locks if not name.startswith("\0"))):
             pass
 
@@ -933,8 +933,8 @@ class _AppliesWithoutLocks(_LockingStore):
 
 @breaks("test_no_transaction_commits_behind_a_fence")
 class _FencesWithoutLocks(_LockingStore):
-    async def fence(self, prefix: str, version: Version) -> None:
-        await MemoryStore.fence(self, prefix, version)
+    async def add_prefix_fence(self, prefix: str, version: Version) -> None:
+        await MemoryStore.add_prefix_fence(self, prefix, version)
 
 
 @breaks("test_a_snapshot_has_the_saved_results", "test_one_of_many_transactions_saves_a_result")
@@ -994,7 +994,7 @@ class _LimitsTheSizeOfSavedResults(MemoryStore):
 @breaks("test_a_snapshot_has_the_highest_fence_of_each_key")
 class _OmitsFences(MemoryStore):
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
-        return replace(super()._read_snapshot(transaction), fences={})
+        return replace(super()._read_snapshot(transaction), prefix_fences={})
 
 
 @breaks("test_a_snapshot_has_the_highest_fence_of_each_key")
@@ -1002,7 +1002,8 @@ class _OmitsTheFencesOfTombstones(MemoryStore):
     def _read_snapshot(self, transaction: Transaction) -> Snapshot:
         snapshot = super()._read_snapshot(transaction)
         return replace(
-            snapshot, fences={key: fence for key, fence in snapshot.fences.items() if key not in self._entries}
+            snapshot,
+            prefix_fences={key: fence for key, fence in snapshot.prefix_fences.items() if key not in self._entries},
         )
 
 

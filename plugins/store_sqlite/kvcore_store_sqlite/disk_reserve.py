@@ -9,12 +9,12 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-__all__ = ("ReserveFile",)
+__all__ = ("DiskReserve",)
 
 _BLOCK_BYTES: Final = 4096
 
 
-class ReserveFile:
+class DiskReserve:
     """The reserve of a database that this process has locked."""
 
     def __init__(self, database: Path) -> None:
