@@ -123,10 +123,10 @@ def repeat(method: Method, keys: int = HOT_KEYS) -> Iterator[Operation]:
     return map(send, cycle([method(make_key(number)) for number in range(keys)]))
 
 
-def fixed_load(system: System, method: Method, rate: float) -> Sample:
+def fixed_load(system: System, method: Method, rate: float, keys: int = HOT_KEYS) -> Sample:
     """Measure latency in an open loop, at `rate` requests per second."""
     count = max(1, round(rate * system.context.seconds))
-    stats = run_load(system.port, islice(repeat(method), count), rate=rate)
+    stats = run_load(system.port, islice(repeat(method, keys), count), rate=rate)
     wait_until_idle(system)
     figures = {f"p{percent}_ms": 1000 * percentile(stats.latencies_s, percent) for percent in (50, 99, 99.9)}
     late_ms = 1000 * percentile(stats.delays_s, 99)

@@ -25,11 +25,12 @@ GOALS: Final = (
 
 def rates(context: BenchContext, stack: ExitStack, runs: range) -> Iterator[Sample]:
     """Latency in production at the required rates of cached reads, uncached reads and writes."""
+    miss_keys = max(HOT_KEYS, _MISSES * context.seconds)  # a key misses only at its first read
     for node in start_available([Production(context, stack)]):
         for run in runs:
-            node.load(HOT_KEYS)
+            node.load(miss_keys)
             wait_until_idle(node)
             yield fixed_load(node, node.get, _HITS).with_labels(node, _HIT, run)
             yield fixed_load(node, node.put, _WRITES).with_labels(node, _WRITE, run)
-            node.clear_cache()  # each key misses once, which is enough for turns of up to 10 seconds
-            yield fixed_load(node, node.get, _MISSES).with_labels(node, _MISS, run)
+            node.clear_cache()
+            yield fixed_load(node, node.get, _MISSES, miss_keys).with_labels(node, _MISS, run)

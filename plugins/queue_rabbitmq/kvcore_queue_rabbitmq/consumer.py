@@ -39,10 +39,12 @@ logger = logging.getLogger(__name__)
 
 _PREFETCH: Final = 64
 """How many messages a consumer holds: enough to receive more while it works, few enough for its memory."""
-_SMALL_DELIVERY_INTERVAL_S: Final = 0.01
-"""The least time from a small delivery to the next one, in which more writes arrive.
+_SMALL_DELIVERY_INTERVAL_S: Final = 0.05
+"""After a small delivery, the consumer waits this long for more writes before it makes the next delivery.
 
-Each delivery costs a commit in the store and one in RabbitMQ. Without this, a steady trickle would pay both per write.
+Each delivery costs a commit in the store and a commit in RabbitMQ. At 200 writes per second, the pause lets ten writes
+share these commits, which leaves the brokers more time to confirm new writes. Readers do not notice the pause, because
+the cache shows accepted writes.
 """
 _SUBSCRIBE_TIMEOUT_S: Final = 2.0
 _CLOSE_TIMEOUT_S: Final = 1.0
