@@ -38,8 +38,6 @@ from typing import Final, Literal, NewType, overload
 import msgspec
 
 __all__ = (
-    "BELOW_HORIZON",
-    "FENCED",
     "JSON",
     "LARGE_VALUE_BYTES",
     "MAX_TTL_S",
@@ -75,12 +73,6 @@ VERSION_PATTERN: Final = "[0-9a-f]{24}(?:[0-9a-f]{24})?"
 
 ZERO: Final = Version("0" * 24)
 """The version of a key that was never written."""
-
-FENCED: Final = "fenced"
-"""The `reason` of a mutation that a fence has superseded."""
-
-BELOW_HORIZON: Final = "below the horizon"
-"""The `reason` of a mutation that is older than a delete that the store has forgotten."""
 
 JSON: Final = "application/json"
 
@@ -210,23 +202,29 @@ class ApplyStatus(StrEnum):
     APPLIED = "applied"
     """The key has the new version."""
     SUPERSEDED = "superseded"
-    """The store had a newer version. Nothing was changed."""
+    """The store has a newer version, or `ApplyResult.stopped_by` names what else has stopped the mutation."""
     REJECTED = "rejected"
-    """The store refuses this mutation, and always will. `reason` says why."""
+    """The store refuses this mutation, and always will. `ApplyResult.reason` says why."""
     UNKNOWN = "unknown"
-    """A repeated mutation found another version: it may have been applied the first time, and overwritten since."""
+    """The key has another version, but an earlier attempt got no reply, and may have applied the mutation."""
 
 
 class ApplyResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The result of a mutation.
+    """What a store did with a mutation.
 
-    `version` is the version in the store now (`ZERO`: nothing). A mutation that a fence or the horizon has stopped is
-    SUPERSEDED by that version, with the `reason` `FENCED` or `BELOW_HORIZON`.
+    Attributes:
+        status: Whether the mutation was applied.
+        version: The version that the key has now, or `ZERO` if the store has no such key. With `stopped_by`, the
+            version of that prefix fence or purge horizon.
+        reason: Why the mutation was REJECTED, for people to read. No code depends on this text.
+        stopped_by: The lower bound that kept the mutation from creating its key. No other write has replaced such a
+            mutation, so a writer that is still waiting can send it again with a higher version.
     """
 
     status: ApplyStatus
     version: Version = ZERO
     reason: str = ""
+    stopped_by: Literal["prefix_fence", "purge_horizon"] | None = None
 
 
 def evaluate_mutation(
@@ -245,13 +243,14 @@ def evaluate_mutation(
     stored, version = ZERO if current is None else current.version, mutation.version
     if stored > version or mutation.is_probe or (mutation.restored and version_stamp(stored) > version_stamp(version)):
         return ApplyResult(ApplyStatus.SUPERSEDED, stored)
-    # No key is created below a fence. So a key that exists here did before the fence too, and the deletion finds it.
+    # The lower bounds only keep a mutation from creating a key. A key that exists now was created before the prefix
+    # fence or above it. In the first case the deletion will list and delete the key, so the mutation does no harm.
     creates_key = stored != version and (current is None or not current.is_live(now_ms))
     if creates_key and not mutation.restored:
-        if (fence := max(prefix_fences, default=ZERO)) > version:
-            return ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)
-        if purge_horizon > version:  # a tombstone or a fence that would have stopped it may be gone
-            return ApplyResult(ApplyStatus.SUPERSEDED, purge_horizon, BELOW_HORIZON)
+        if (prefix_fence := max(prefix_fences, default=ZERO)) > version:
+            return ApplyResult(ApplyStatus.SUPERSEDED, prefix_fence, stopped_by="prefix_fence")
+        if purge_horizon > version:  # the store may have purged a tombstone or a fence that would stop the mutation
+            return ApplyResult(ApplyStatus.SUPERSEDED, purge_horizon, stopped_by="purge_horizon")
     return ApplyResult(ApplyStatus.APPLIED, version)
 
 

@@ -11,21 +11,20 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from operator import attrgetter
 from typing import Final, TypeVar
 
 from kvcore.backends import Channel, Delivery, Queue, Store
 from kvcore.backends.tracer import REQUEST_CONTEXT, should_sample, start_span
 from kvcore.config.settings import Settings
 from kvcore.errors import CircuitOpenError, UnavailableError
-from kvcore.model import BELOW_HORIZON, FENCED, ApplyResult, ApplyStatus, Entry, Mutation
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.deletions import Deletions
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
-from kvcore.node.tiers.poison import PROBE, isolated_apply
+from kvcore.node.tiers.poison import KEY_UNAVAILABLE, PROBE, isolated_apply
 from kvcore.node.tiers.tier import Tier
 from kvcore.node.tuning import TUNING, Tuning
 from kvcore.node.writes.apply import WriteObserver, apply_all, build_trace_context, mutation_log_fields
@@ -42,7 +41,6 @@ _BELOW_HORIZON_REASON: Final = (
     "the write is older than the store's horizon: it was queued for too long, or its node's clock is behind."
     " If the key was deleted since, a replay brings it back"
 )
-_get_reason: Final = attrgetter("reason")
 
 T = TypeVar("T")
 DeliveryHandler = Callable[[Delivery], Awaitable[None]]
@@ -110,8 +108,8 @@ class Worker:
             "publish", partial(queue.backend.publish, "refreshes"), deadline_s=deadline_s
         )
         self._publish_write = queue.guarded("publish", partial(queue.backend.publish, "writes"), deadline_s=deadline_s)
-        self._apply = isolated_apply(store, deadline_s=deadline_s, defer=self._defer)
-        self._last_deferred_key = ""
+        self._apply = isolated_apply(store, deadline_s=deadline_s, skip_unavailable_keys=True)
+        self._last_unavailable_key = ""
         self._force_stop = asyncio.Event()
         self._tracer = queue.tracer
 
@@ -206,11 +204,11 @@ class Worker:
         mutations = [message.mutation for message in messages]
         versions = [mutation.version for mutation in mutations if not (mutation.restored or mutation.is_probe)]
         self._metrics.set_oldest_unacked(min(versions, default=None))
-        apply = partial(apply_all, self._apply, mutations)
+        apply = partial(self._apply_or_requeue, mutations)
         try:
             results = await self._retry_until_available(apply, "writing to the store", "apply")
             results = list(map(_reject_if_below_horizon, results))
-            if FENCED in map(_get_reason, results):
+            if any(result.stopped_by == "prefix_fence" for result in results):
                 keep = partial(self._deletions.keep_fenced, mutations, results)
                 await self._retry_until_available(keep, "keeping deleted writes for an undo", "apply")
         finally:
@@ -226,14 +224,24 @@ class Worker:
         self._observer.add(mutations, results)
         await self._settle(delivery, results)
 
-    async def _defer(self, mutation: Mutation) -> None:
-        """Send a mutation to the end of the queue, so that others do not wait until the store can take it."""
-        if mutation.key != self._last_deferred_key:
-            self._last_deferred_key = mutation.key
-            logger.warning("the store is unavailable for this key only, retrying", extra=mutation_log_fields(mutation))
-        self._metrics.retries("apply").inc()
-        await asyncio.sleep(_FIRST_DELAY_S)  # a queue with only this mutation would bring it back at once
-        await self._publish_write([mutation])
+    async def _apply_or_requeue(self, mutations: Sequence[Mutation]) -> list[ApplyResult]:
+        """Apply mutations. If the store is unavailable for some keys only, publish their mutations again.
+
+        Otherwise one such key would hold up the writes of all other keys.
+        """
+        results = await apply_all(self._apply, mutations)
+        waiting = [mutation for mutation, result in zip(mutations, results, strict=True) if result is KEY_UNAVAILABLE]
+        if not waiting:
+            return results
+        if waiting[0].key != self._last_unavailable_key:
+            self._last_unavailable_key = waiting[0].key
+            message = "the store is unavailable for this key only, retrying"
+            logger.warning(message, extra=mutation_log_fields(waiting[0]))
+        self._metrics.retries("apply").inc(len(waiting))
+        await asyncio.sleep(_FIRST_DELAY_S)  # a queue with no other writes would deliver these again at once
+        for mutation in waiting:  # one by one, because together they may exceed the size of a message
+            await self._publish_write([mutation])
+        return results
 
     async def _refresh_or_defer(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
         """Refresh the cache or, if it is down, publish the refreshes.
@@ -270,6 +278,6 @@ class Worker:
 
 def _reject_if_below_horizon(result: ApplyResult) -> ApplyResult:
     """Make a write a dead letter if the store cannot tell whether its key was deleted since."""
-    if result.reason == BELOW_HORIZON:
+    if result.stopped_by == "purge_horizon":
         return ApplyResult(ApplyStatus.REJECTED, result.version, _BELOW_HORIZON_REASON)
     return result

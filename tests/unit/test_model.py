@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from kvcore.model import (
-    FENCED,
     ZERO,
     ApplyResult,
     ApplyStatus,
@@ -56,7 +55,10 @@ def test_a_probe_is_never_applied(stored: str, fences: tuple[Version, ...]) -> N
 def test_the_highest_fence_stops_an_older_write_from_creating_a_key(stored: str, restored: bool) -> None:
     """It stops neither a write to a key that exists, nor a restored entry."""
     mutation = Mutation("key", Entry(V3, b"new"), restored=restored)
-    applied, fenced = ApplyResult(ApplyStatus.APPLIED, V3), ApplyResult(ApplyStatus.SUPERSEDED, V4, FENCED)
+    applied, fenced = (
+        ApplyResult(ApplyStatus.APPLIED, V3),
+        ApplyResult(ApplyStatus.SUPERSEDED, V4, stopped_by="prefix_fence"),
+    )
     assert evaluate_mutation(mutation, STORED_ENTRIES[stored], NOW_MS, [V1]) == applied
     result = evaluate_mutation(mutation, STORED_ENTRIES[stored], NOW_MS, [V1, V4])
     assert result == (applied if restored or stored in LIVE else fenced)

@@ -36,7 +36,7 @@ from kvcore.errors import (
     UnreadableValueError,
     read_only_call,
 )
-from kvcore.model import FENCED, ZERO, ApplyResult, Entry, Mutation, Version, successor
+from kvcore.model import ZERO, ApplyResult, Entry, Mutation, Version, successor
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import (
     DELETIONS,
@@ -191,7 +191,7 @@ class Deletions:
 
     async def keep_fenced(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
         """Add the queued writes that a fence has stopped to their deletions, as if they had been stored in time."""
-        fenced = [pair for pair in zip(mutations, results, strict=True) if pair[1].reason == FENCED]
+        fenced = [pair for pair in zip(mutations, results, strict=True) if pair[1].stopped_by == "prefix_fence"]
         try:
             if fenced and self._store.is_supported:
                 await self._keep_fenced(fenced)

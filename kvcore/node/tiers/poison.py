@@ -19,12 +19,23 @@ from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.logs import log_fields
 from kvcore.node.tiers.tier import Tier, check_result_count
 
-__all__ = ("PROBE", "BulkCall", "bisect", "isolated", "isolated_apply", "isolated_refresh", "result_of_repeat")
+__all__ = (
+    "KEY_UNAVAILABLE",
+    "PROBE",
+    "BulkCall",
+    "bisect",
+    "isolated",
+    "isolated_apply",
+    "isolated_refresh",
+    "result_of_repeat",
+)
 
 logger = logging.getLogger(__name__)
 
 PROBE: Final = Mutation("kvcore.probe", Entry(ZERO))
 """The mutation that tests a tier. It leaves nothing in a store or cache."""
+KEY_UNAVAILABLE: Final = ApplyResult(ApplyStatus.UNKNOWN, ZERO)
+"""The result of a mutation that got no reply although the store works for other keys. It must be sent again."""
 _MAX_FAILED_CALLS: Final = 24
 """Failed calls after which the backend counts as broken. Enough to find two items among a thousand."""
 
@@ -77,12 +88,12 @@ def isolated_apply(
     store: Tier[Store],
     *,
     deadline_s: float | None = None,
-    defer: Callable[[Mutation], Awaitable[None]] | None = None,
+    skip_unavailable_keys: bool = False,
 ) -> BulkCall[Mutation, ApplyResult]:
     """Return the store's `apply`, guarded. A mutation that the store refuses, or that triggers a bug, is REJECTED.
 
-    A store may be unavailable for a single key, as CockroachDB is if a range has lost its majority. With `defer`, such
-    a mutation is passed to that function, and its status is UNKNOWN.
+    A store may be unavailable for a single key, as CockroachDB is if a range has lost its majority. With
+    `skip_unavailable_keys`, the other mutations are applied, and the result of such a mutation is `KEY_UNAVAILABLE`.
     """
     apply = store.guarded(
         "apply", check_result_count(store.backend.apply), deadline_s=deadline_s, refusals=(RejectedByStoreError,)
@@ -94,11 +105,11 @@ def isolated_apply(
         async def recover(part: Sequence[Mutation], error: KvcoreError) -> Sequence[ApplyResult] | None:
             nonlocal may_have_applied
             if not isinstance(error, (BackendError, RejectedByStoreError)):
-                if defer is None:
+                if not skip_unavailable_keys:
                     raise error
                 await _probe(apply, PROBE)
             may_have_applied = True
-            return None if len(part) > 1 else [await _apply_alone(apply, part[0], defer)]
+            return None if len(part) > 1 else [await _apply_alone(apply, part[0], skip_unavailable_keys)]
 
         try:
             results = await bisect(apply, mutations, recover)
@@ -110,7 +121,7 @@ def isolated_apply(
 
 
 async def _apply_alone(
-    apply: BulkCall[Mutation, ApplyResult], mutation: Mutation, defer: Callable[[Mutation], Awaitable[None]] | None
+    apply: BulkCall[Mutation, ApplyResult], mutation: Mutation, skip_unavailable_keys: bool
 ) -> ApplyResult:
     """Apply a mutation that has failed, right after a probe has shown that the store works."""
     await _probe(apply, PROBE)
@@ -119,11 +130,10 @@ async def _apply_alone(
     except (BackendError, RejectedByStoreError) as error:
         return ApplyResult(ApplyStatus.REJECTED, reason=str(error))
     except UnavailableError:
-        if defer is None:
+        if not skip_unavailable_keys:
             raise
         await _probe(apply, PROBE)
-        await defer(mutation)
-        return ApplyResult(ApplyStatus.UNKNOWN)
+        return KEY_UNAVAILABLE
     return result
 
 

@@ -6,6 +6,8 @@ import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from kvcore.backends.tracer import RequestContext, merge_contexts
 from kvcore.errors import UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Mutation, Version
@@ -26,52 +28,59 @@ ApplyFunction = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult]]]
 
 
 async def apply_all(apply: ApplyFunction, mutations: Sequence[Mutation]) -> list[ApplyResult]:
-    """Apply mutations that may share keys. Each call to `apply` has each key once.
+    """Apply mutations that may share keys, and return one result for each. A store takes each key once in a call.
 
-    Of consecutive mutations of a key, only the newest is sent. Restored ones keep their place in the order.
-    Returns one result for each mutation.
+    If a key has several mutations in a row, only the newest is sent, because it would overwrite the others at once.
+    A restored mutation is always sent by itself and in its place, because its version alone does not decide whether
+    the store applies it (see `Mutation.restored`).
 
     Raises:
-        UnavailableError: with outcome "unknown" if any mutation was applied.
+        UnavailableError: with the outcome "unknown" if any mutation may have been applied.
     """
     if mutations and len({mutation.key for mutation in mutations}) == len(mutations):
         return list(await apply(mutations))
-    # Restored entries of several keys may share a version.
+    # The key is part of the index, because restored entries of different keys can have the same version.
     results_by_version: dict[tuple[str, Version], ApplyResult] = {}
     remaining: Sequence[Mutation] = mutations
     while remaining:
-        batch, remaining = _split_first_batch(remaining)
-        newest = [max(run, key=_get_version) for run in batch]
+        runs, remaining = _split_first_runs(remaining)
+        sent = [max(run, key=_get_version) for run in runs]
         try:
-            results = await apply(newest)
+            results = await apply(sent)
         except UnavailableError as error:
             raise error.after(may_have_applied=bool(results_by_version)) from error.__cause__
         retries: list[Mutation] = []
-        for run, winner, result in zip(batch, newest, results, strict=True):
-            results_by_version[winner.key, winner.version] = result
-            others = [mutation for mutation in run if mutation.version != winner.version]
+        for run, newest, result in zip(runs, sent, results, strict=True):
+            results_by_version[newest.key, newest.version] = result
+            older = [mutation for mutation in run if mutation.version != newest.version]
+            # Only a write that was stored can supersede the older ones. If version 6 is rejected, version 5 must still
+            # be applied. If the store is unavailable for the key, version 5 must be tried again, as version 6 is.
             if result.status is ApplyStatus.REJECTED:
-                retries += others  # the store does not have the newer one, so these count again
-            else:
-                superseded = ApplyResult(ApplyStatus.SUPERSEDED, result.version, result.reason)
-                results_by_version |= {(mutation.key, mutation.version): superseded for mutation in others}
+                retries += older
+                continue
+            if result.version >= newest.version:
+                result = replace(result, status=ApplyStatus.SUPERSEDED)
+            results_by_version |= {(mutation.key, mutation.version): result for mutation in older}
         remaining = [*retries, *remaining]
     return [results_by_version[mutation.key, mutation.version] for mutation in mutations]
 
 
-def _split_first_batch(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation]], list[Mutation]]:
-    """Return the first run of each key, and the other mutations. A restored mutation is a run of its own."""
+def _split_first_runs(mutations: Iterable[Mutation]) -> tuple[list[list[Mutation]], list[Mutation]]:
+    """Return the first run of each key, and the mutations that must wait for a later call.
+
+    A run is either one restored mutation, or all mutations of a key up to its next restored one.
+    """
     runs: dict[str, list[Mutation]] = {}
     remaining: list[Mutation] = []
-    deferred_keys: set[str] = set()
+    ended_keys: set[str] = set()
     for mutation in mutations:
         run = runs.get(mutation.key)
         if run is None:
             runs[mutation.key] = [mutation]
-        elif mutation.key not in deferred_keys and not (mutation.restored or run[-1].restored):
+        elif mutation.key not in ended_keys and not (mutation.restored or run[-1].restored):
             run.append(mutation)
         else:
-            deferred_keys.add(mutation.key)
+            ended_keys.add(mutation.key)
             remaining.append(mutation)
     return list(runs.values()), remaining
 

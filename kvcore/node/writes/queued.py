@@ -1,6 +1,7 @@
-"""Writes that go to the queue ("accepted").
+"""Writes that go to the queue, and get the status 202 ("accepted").
 
-The queue confirms a write before the cache gets it, so no reader sees a write that was never accepted.
+A write is published first, and installed in the cache only after the queue has confirmed it. So no reader sees a write
+that was never accepted. If the queue or the cache fails, the node stores the write itself.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from typing import Final
 
 from kvcore.backends import Queue
 from kvcore.errors import KvcoreError, OverloadedError, UnavailableError
-from kvcore.model import BELOW_HORIZON, FENCED, ApplyResult, Mutation, Version
+from kvcore.model import ApplyResult, ApplyStatus, Mutation, Version
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester
@@ -21,10 +22,15 @@ from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated, result_of_repeat
 from kvcore.node.tiers.tier import Tier, with_none_results
 from kvcore.node.writes.direct import DirectWriter
+from kvcore.node.writes.requests import WriteResult
 
-__all__ = ("QueuedWriter",)
+__all__ = ("QueuedWriter", "SendResult")
 
 _MIN_STORE_WAIT_S: Final = 0.5
+"""How long the store gets for a write that the cache has not taken, even if the request's deadline has passed."""
+
+SendResult = WriteResult | ApplyResult | KvcoreError
+"""`WriteResult`: the write is accepted. `ApplyResult`: the node has sent it to the store, and this is the reply."""
 
 
 class QueuedWriter:
@@ -48,64 +54,97 @@ class QueuedWriter:
         await self._publish.aclose()
 
     async def accept(
-        self, writes: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester]
-    ) -> list[ApplyResult | KvcoreError | None]:
-        """Put mutations on the queue or, if it is down, store them. None: the queue has accepted the mutation."""
-        errors = await self._publish.many(writes, deadline_at, requesters)
-        results: list[ApplyResult | KvcoreError | None] = list(errors)
-        queued = [write for write, error in zip(writes, errors, strict=True) if error is None]
-        self._metrics.by_destination["queue"].inc(len(queued))
-        if not_visible := await self._make_visible(queued, deadline_at):
-            results = [not_visible.get(write.version, error) for write, error in zip(writes, errors, strict=True)]
-        if len(queued) == len(writes) or asyncio.get_running_loop().time() >= deadline_at:
-            return results
-        failed = {
-            position: error
-            for position, error in enumerate(errors)
-            if isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
-        }
-        store_results = await self._direct_writer.store(
-            [writes[position] for position in failed], deadline_at, [requesters[position] for position in failed]
-        )
-        for (position, error), result in zip(failed.items(), store_results, strict=True):
-            may_be_queued = error.outcome == "unknown"
-            if isinstance(result, ApplyResult):
-                self._metrics.queue_fallbacks.inc()
-                results[position] = result_of_repeat(result) if may_be_queued else result
-            elif isinstance(result, UnavailableError):
-                results[position] = result.after(may_have_applied=may_be_queued)
-            else:
-                results[position] = result
-        return results
+        self, mutations: Sequence[Mutation], deadline_at: float, requesters: Sequence[Requester]
+    ) -> list[SendResult]:
+        """Publish mutations and make them visible. Return a result for each.
 
-    async def _make_visible(
-        self, writes: Sequence[Mutation], deadline_at: float
-    ) -> dict[Version, ApplyResult | KvcoreError]:
-        """Make accepted writes visible to the next read: in the cache, or else in the store.
-
-        Return the results of those that must not get 202, by version: a fence or the horizon has stopped them, or
-        the store is overloaded.
+        `deadline_at` is a time of the event loop, and `requesters` has the client of each mutation.
         """
-        installed = await self._cache.install_accepted(writes)
-        # A cache that is not trusted may be cleared soon. After a long pause, a worker may have discarded the write.
+        errors = await self._publish.many(mutations, deadline_at, requesters)
+        queued = [mutation for mutation, error in zip(mutations, errors, strict=True) if error is None]
+        self._metrics.by_destination["queue"].inc(len(queued))
+        not_accepted = await self._make_visible(queued, deadline_at)
+        if len(queued) < len(mutations):
+            not_accepted |= await self._store_unpublished(mutations, errors, deadline_at, requesters)
+        return [
+            not_accepted.get(mutation.version) or error or WriteResult(mutation.version, stored=False)
+            for mutation, error in zip(mutations, errors, strict=True)
+        ]
+
+    async def _make_visible(self, mutations: Sequence[Mutation], deadline_at: float) -> dict[Version, SendResult]:
+        """Make queued mutations visible to the next read: in the cache, or else in the store.
+
+        Return, by version, the results of the mutations that must not be reported as accepted.
+        """
+        installed = await self._cache.install_accepted(mutations)
+        # An entry in the cache is not enough in two cases. If the cache is not trusted, the invalidator may be about to
+        # clear it. If the deadline has passed, this process was paused, and a worker may have rejected the write
+        # before the entry was installed.
         now_s = asyncio.get_running_loop().time()
         cache_suffices = self._cache.invalidator.trusts_cache() and now_s < deadline_at
-        remaining = [
-            (write, is_cached)
-            for write, is_cached in zip(writes, installed, strict=True)
+        hidden = [
+            (mutation, is_cached)
+            for mutation, is_cached in zip(mutations, installed, strict=True)
             if not (is_cached is True and cache_suffices)
         ]
-        if not remaining:
+        if not hidden:
             return {}
-        self._metrics.uncached.inc(len(remaining))
-        # If the store is down, the queue still has them.
+        self._metrics.uncached.inc(len(hidden))
         results = await self._direct_writer.store(
-            [write for write, _ in remaining], max(deadline_at, now_s + _MIN_STORE_WAIT_S)
+            [mutation for mutation, _ in hidden], max(deadline_at, now_s + _MIN_STORE_WAIT_S)
         )
-        not_visible: dict[Version, ApplyResult | KvcoreError] = {}
-        for (write, is_cached), result in zip(remaining, results, strict=True):
-            if is_cached is False and isinstance(result, ApplyResult) and result.reason in (FENCED, BELOW_HORIZON):
-                not_visible[write.version] = result
-            elif is_cached is not True and isinstance(result, OverloadedError):
-                not_visible[write.version] = result.after(may_have_applied=True)
-        return not_visible
+        return {
+            mutation.version: objection
+            for (mutation, is_cached), result in zip(hidden, results, strict=True)
+            if (objection := _find_objection(result, is_cached))
+        }
+
+    async def _store_unpublished(
+        self,
+        mutations: Sequence[Mutation],
+        errors: Sequence[KvcoreError | None],
+        deadline_at: float,
+        requesters: Sequence[Requester],
+    ) -> dict[Version, SendResult]:
+        """Store the mutations that failed because the queue is down, and return their results by version.
+
+        A queue that is only full is not bypassed: it is full because the store cannot keep up.
+        """
+        failed = [
+            (mutation, requester, error.outcome == "unknown")
+            for mutation, requester, error in zip(mutations, requesters, errors, strict=True)
+            if isinstance(error, UnavailableError) and not isinstance(error, OverloadedError)
+        ]
+        if not failed or asyncio.get_running_loop().time() >= deadline_at:
+            return {}
+        store_results = await self._direct_writer.store(
+            [mutation for mutation, _, _ in failed], deadline_at, [requester for _, requester, _ in failed]
+        )
+        results: dict[Version, SendResult] = {}
+        for (mutation, _, may_be_queued), result in zip(failed, store_results, strict=True):
+            if isinstance(result, ApplyResult):
+                self._metrics.queue_fallbacks.inc()
+                result = result_of_repeat(result) if may_be_queued else result
+            elif isinstance(result, UnavailableError):
+                result = result.after(may_have_applied=may_be_queued)
+            results[mutation.version] = result
+        return results
+
+
+def _find_objection(result: ApplyResult | KvcoreError, is_cached: bool | KvcoreError) -> SendResult | None:
+    """Return why a queued write must not be reported as accepted, or None if nothing speaks against that.
+
+    `result` is the store's reply to the node's own attempt to store the write. `is_cached` is an error if the node does
+    not know whether the cache has taken the write.
+    """
+    if isinstance(result, OverloadedError) and is_cached is not True:
+        return result.after(may_have_applied=True)  # an overloaded store still serves reads, which would miss the write
+    if isinstance(result, KvcoreError):
+        return None  # the store is down, but the queue keeps the write, and that is what "accepted" promises
+    if result.status is ApplyStatus.REJECTED:
+        return result
+    if result.stopped_by is None:
+        return None
+    # The store will drop the queued copy too. The writer may send the write again with a higher version, but only if
+    # no reader can have seen the first version in the cache. Otherwise that reader would see the write happen twice.
+    return result if is_cached is False else result_of_repeat(result)

@@ -1,6 +1,13 @@
-"""Unconditional writes: reserve the slots in the cache, give each write a version, send it, and retry if necessary.
+"""Unconditional writes: puts and deletes that do not depend on what their key has. The highest version wins.
 
-`queued` sends to the queue, and `direct` to the store. `kvcore.backends.slots` explains the order of the steps.
+An attempt has three steps:
+
+1. Reserve the key's slot in the cache. The reply shows the newest version that the cache has.
+2. Stamp a version above that one.
+3. Send the mutation to the queue (`queued`) or to the store (`direct`). Both also update the cache.
+
+A write needs another attempt if the store shows that its version was too low, because the clock of this node is behind
+that of an earlier writer. `kvcore.backends.slots` explains why the reservation comes first.
 """
 
 from __future__ import annotations
@@ -22,7 +29,7 @@ from kvcore.node.metrics.families import Metrics
 from kvcore.node.requester import Requester, abandoned_error, get_requester, poll_requesters
 from kvcore.node.writes.checks import ProposedWrite, WriteChecks
 from kvcore.node.writes.direct import DirectWriter
-from kvcore.node.writes.queued import QueuedWriter
+from kvcore.node.writes.queued import QueuedWriter, SendResult
 from kvcore.node.writes.requests import EarlyResultCallback, RestoreStatus, Write, WriteResult, check_write
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
@@ -32,19 +39,26 @@ __all__ = ("WritePath",)
 _MIN_RETRY_DELAY_S: Final = 0.002
 _MAX_RETRY_DELAY_S: Final = 0.02
 
-_Send = Callable[
-    [Sequence[Mutation], float, Sequence[Requester]], Awaitable[Sequence[ApplyResult | KvcoreError | None]]
-]
+_Send = Callable[[Sequence[Mutation], float, Sequence[Requester]], Awaitable[Sequence[SendResult]]]
 _Apply = Callable[[Sequence[Mutation]], Awaitable[Sequence[ApplyResult | KvcoreError]]]
 
 
 class _PendingWrite(msgspec.Struct, gc=False):
-    """A write that is in progress. `superseded_by` is the version that has stopped its last attempt."""
+    """A write that is in progress.
+
+    Attributes:
+        write: What the client has asked for.
+        position: The index of the write in its call.
+        result: The final result. As long as there is none, the write needs another attempt.
+        superseded_by: The version that has stopped the previous attempt, or `ZERO` before the first reply.
+        may_be_queued: A previous attempt was given to the queue, so no failure can promise that nothing was changed.
+    """
 
     write: Write
     position: int
     result: WriteResult | KvcoreError | None = None
     superseded_by: Version = ZERO
+    may_be_queued: bool = False
 
 
 class WritePath:
@@ -103,7 +117,7 @@ class WritePath:
                 self._metrics.retries.inc(len(remaining))
                 await asyncio.sleep(next(delays))  # other writers need time to finish
         return [
-            pending.result if isinstance(pending.result, WriteResult) else _build_error(pending.result)
+            pending.result if isinstance(pending.result, WriteResult) else _build_error(pending)
             for pending in pending_writes
         ]
 
@@ -150,33 +164,34 @@ class WritePath:
         return await self._direct_writer.store(mutations, deadline_at, [requester] * len(mutations))
 
     async def _attempt(self, writes: list[_PendingWrite], ack: Ack, started_ms: int, deadline_at: float) -> None:
-        """Send writes once, and set the results of those that need no other attempt."""
-        queued_writer = self._queued_writer
+        """Send writes once, and set the results of those that need no other attempt.
+
+        A TTL counts from `started_ms`, so that a second attempt does not extend it.
+        """
         send: _Send = self._direct_writer.store
-        if queued_writer and ack == "accepted" and not _has_large_value(writes):
-            send = queued_writer.accept
+        uses_queue = False
+        if self._queued_writer and ack == "accepted" and not _has_large_value(writes):
+            send, uses_queue = self._queued_writer.accept, True
         with await self._cache.reserve([pending.write.key for pending in writes]) as leases:
             mutations, requesters = self._build_mutations(writes, leases, started_ms)
             if len(mutations) < len(writes):
                 writes = _without_result(writes)
             results = await send(mutations, deadline_at, requesters)
             for pending, mutation, result in zip(writes, mutations, results, strict=True):
-                if result is None:
-                    pending.result = WriteResult(mutation.entry.version, stored=False)
-                elif isinstance(result, ApplyResult):
-                    pending.result = self._handle_result(pending, mutation, result)
+                if isinstance(result, ApplyResult):
+                    pending.may_be_queued = uses_queue
+                    self._record_store_result(pending, mutation, result)
                 else:
                     pending.result = result
-                    continue
-                if mutation.lease_id:  # the writer has filled, dropped or released it
-                    leases.open.discard(mutation.key)
+                if mutation.lease_id and not isinstance(result, KvcoreError):
+                    leases.open.discard(mutation.key)  # `send` has updated the slot, which ends the lease
 
     def _build_mutations(
         self, writes: list[_PendingWrite], leases: Leases, started_ms: int
     ) -> tuple[list[Mutation], list[Requester]]:
-        """Give each write a version above all that are known of its key. Return the mutations and their clients.
+        """Give each write a version above the newest known version of its key. Return the mutations and their clients.
 
-        Writes that are abandoned, or cannot have a version, get an error.
+        A write gets an error instead if its client has gone, or if the clock of this node is too far behind.
         """
         traceparent, now_ms = REQUEST_CONTEXT.get().traceparent, self._clock.now_ms()
         current = get_requester()
@@ -203,24 +218,33 @@ class WritePath:
             requesters = [pending.write.requester or current for pending in _without_result(writes)]
         return mutations, requesters
 
-    def _handle_result(
-        self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult
-    ) -> WriteResult | KvcoreError | None:
-        """Return the result of a write from the store's result. None: it must be sent again."""
-        if result.status is ApplyStatus.APPLIED:
-            return WriteResult(mutation.entry.version, stored=True)
+    def _record_store_result(self, pending: _PendingWrite, mutation: Mutation, result: ApplyResult) -> None:
+        """Set the result of a write from the store's reply, unless the write must be sent again."""
         if result.status is ApplyStatus.REJECTED:
-            return RejectedByStoreError(f"the store refuses this write: {result.reason}")
-        if result.status is ApplyStatus.UNKNOWN:
-            return UnavailableError("the write was sent twice, and may have been applied and overwritten since")
-        # The write was superseded. If the winner is concurrent, the write counts as applied just before it, and nobody
-        # can tell. But the winner may be an earlier write from a node whose clock is ahead, and must then be replaced.
-        # It is concurrent if this node stamped it, or if this attempt already had a version above the one that the
-        # store had during the request. Without this rule, writes to a hot key would be sent again until they time out.
-        # A fence or the horizon is no winner: only they give a reason.
-        is_concurrent = pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
-        pending.superseded_by = result.version
-        return WriteResult(mutation.version, stored=True) if is_concurrent and not result.reason else None
+            pending.result = RejectedByStoreError(f"the store refuses this write: {result.reason}")
+        elif result.status is ApplyStatus.UNKNOWN:
+            pending.result = UnavailableError("the write may have been applied, and overwritten or deleted since")
+        elif result.status is ApplyStatus.APPLIED or self._has_lost_to_concurrent_write(pending, result):
+            pending.result = WriteResult(mutation.entry.version, stored=True)
+        else:
+            pending.superseded_by = result.version
+
+    def _has_lost_to_concurrent_write(self, pending: _PendingWrite, result: ApplyResult) -> bool:
+        """Return True if a superseded write counts as stored, and overwritten a moment later.
+
+        Suppose that this write has version 5, and the store has version 7. If version 7 was written while this request
+        was running, no client can tell whether version 5 came just before it, so the request has succeeded. Without
+        this rule, the writers of a hot key would supersede each other until they time out.
+
+        But version 7 may be an earlier write from a node whose clock is ahead. This write must replace that one, so it
+        is sent again with version 8. Version 7 is certainly not earlier in two cases:
+
+        * This node has stamped version 7, and so has stamped it after version 5.
+        * This is a second attempt. Its version is above what the store had at the first attempt.
+        """
+        if result.stopped_by is not None:
+            return False  # a deletion by prefix or the purge has stopped the write, and no other write has replaced it
+        return pending.superseded_by != ZERO or self._clock.is_own_version(result.version)
 
 
 async def _run_checks(checks: WriteChecks, writes: list[_PendingWrite], caller: str) -> None:
@@ -241,10 +265,12 @@ def _without_result(writes: list[_PendingWrite]) -> list[_PendingWrite]:
     return [pending for pending in writes if pending.result is None]
 
 
-def _build_error(error: KvcoreError | None) -> KvcoreError:
-    """Return the error of a write, with advice if it may have happened. None: its deadline passed between attempts."""
-    if error is None:
-        return UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
-    if isinstance(error, UnavailableError) and error.outcome == "unknown":
-        return error.with_message(f"{error}; sending it again is safe")
-    return error
+def _build_error(pending: _PendingWrite) -> KvcoreError:
+    """Return the error of a write that has failed, or that has no result because its deadline has passed."""
+    error = pending.result
+    if not isinstance(error, KvcoreError):
+        error = UnavailableError("the write did not succeed in time: try again", outcome="not-applied")
+    if not isinstance(error, UnavailableError):
+        return error
+    error = error.after(may_have_applied=pending.may_be_queued)
+    return error.with_message(f"{error}; sending it again is safe") if error.outcome == "unknown" else error

@@ -10,8 +10,6 @@ import pytest
 
 from kvcore.backends import Capability, PrefixFences, Store, require
 from kvcore.model import (
-    BELOW_HORIZON,
-    FENCED,
     ZERO,
     ApplyResult,
     ApplyStatus,
@@ -82,7 +80,7 @@ class FenceTests(StoreFixtures):
         async def is_fenced() -> bool:
             entry = Entry(version(next(numbers)), b"x", expires_at_ms=expires_at_ms)
             (result,) = await store.apply([Mutation(prefix, entry)])
-            return result.reason == FENCED
+            return result.stopped_by == "prefix_fence"
 
         await eventually(is_fenced, timeout_s=self.timeout_s + SOON_MS / 1000, what="the expiry of an entry")
 
@@ -123,7 +121,7 @@ class FenceTests(StoreFixtures):
             await fences.add_prefix_fence(key, versions[key])
         assert (await purge_up_to(store, version_at(PAST_MS), 100)).removed == 1
         results = await store.apply([_old_write(key) for key in versions])
-        assert [result.reason for result in results] == [BELOW_HORIZON, FENCED]
+        assert [result.stopped_by for result in results] == ["purge_horizon", "prefix_fence"]
 
     async def test_fences_survive_reopening_if_durable(self, settings: msgspec.Struct, prefix: str) -> None:
         """A queued write may arrive after a restart."""
@@ -133,7 +131,9 @@ class FenceTests(StoreFixtures):
                 return
             await fences.add_prefix_fence(prefix, fence)
         async with self.factory.open(settings) as store:
-            assert list(await store.apply([_old_write(prefix)])) == [ApplyResult(ApplyStatus.SUPERSEDED, fence, FENCED)]
+            assert list(await store.apply([_old_write(prefix)])) == [
+                ApplyResult(ApplyStatus.SUPERSEDED, fence, stopped_by="prefix_fence")
+            ]
 
     def get_fences(self, store: Store) -> PrefixFences | None:
         """Return the store, or None if it does not have the capability."""

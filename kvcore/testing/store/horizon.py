@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvcore.backends import Capability, Store, require
-from kvcore.model import BELOW_HORIZON, ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor, version_at
+from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation, Version, successor, version_at
 from kvcore.testing.samples import version
 from kvcore.testing.store.fixtures import StoreFixtures, Write, commit_entries, purge_all, read_snapshot
 from kvcore.testing.store.model import FUTURE_MS, PAST_MS
@@ -57,7 +57,7 @@ class HorizonTests(StoreFixtures):
         """Puts and deletes are refused. A key that exists takes them, and restored entries and newer writes pass."""
         await self.write_entries(store, {f"{prefix}gone": Entry(_STAMP), f"{prefix}live": Entry(version(1), b"x")})
         await purge_all(store, _BOUND)
-        refused = ApplyResult(ApplyStatus.SUPERSEDED, _STAMP, BELOW_HORIZON)
+        refused = ApplyResult(ApplyStatus.SUPERSEDED, _STAMP, stopped_by="purge_horizon")
         old, applied = Entry(version(5), b"late"), ApplyResult(ApplyStatus.APPLIED, version(5))
         expected = {
             Mutation(f"{prefix}gone", old): refused,

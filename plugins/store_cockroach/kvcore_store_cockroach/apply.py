@@ -17,6 +17,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Any, Final, TypeVar
 
+from msgspec.structs import replace
 from psycopg.types.numeric import Int8
 
 from kvcore.plugin import (
@@ -110,7 +111,7 @@ class BatchWriter:
 
     def _record(self, mutation: Mutation, result: ApplyResult) -> None:
         if result.status is not ApplyStatus.APPLIED and mutation.key in self._in_doubt:
-            result = ApplyResult(ApplyStatus.UNKNOWN, result.version, result.reason)
+            result = replace(result, status=ApplyStatus.UNKNOWN)
         self._results[mutation.key] = result
 
 

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from kvcore.backends import Kind
 from kvcore.errors import ClockSkewError, ConditionFailedError, KvcoreError, NotInHistoryError, UnavailableError
-from kvcore.model import BELOW_HORIZON, RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version, version_ms
+from kvcore.model import RESERVED_PREFIX, ZERO, Ack, ApplyResult, Entry, Mutation, Version, version_ms
 from kvcore.node.service import ABSENT, Condition, KeyValueService, ReadResult, RestoreStatus, Write, WriteResult
 from tests.consistency.simulation.network import run_sync
 from tests.consistency.simulation.simulation import (
@@ -124,7 +124,7 @@ class _ObservedCluster(SimulatedCluster):
             self.run.violations.append(f"the purge does not keep the minimum: {before}")
 
     def _observe_result(self, write: Mutation, result: ApplyResult) -> None:
-        is_refused = result.reason == BELOW_HORIZON
+        is_refused = result.stopped_by == "purge_horizon"
         if not is_refused:
             self.decided[write.key] = max(self.decided[write.key], write.version)
         elif write.restored:

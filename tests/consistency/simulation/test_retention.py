@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvcore.backends import QueueStats, Snapshot
-from kvcore.model import BELOW_HORIZON, ZERO, ApplyStatus, Mutation, evaluate_mutation
+from kvcore.model import ZERO, ApplyStatus, Mutation, evaluate_mutation
 from kvcore.node import retention, worker
 from kvcore.node.cache import coordinator, invalidator
 from kvcore.node.history.deletions import Deletions
@@ -99,15 +99,15 @@ class TestWithoutARule:
 
     def test_a_direct_write_keeps_its_version(self, monkeypatch: pytest.MonkeyPatch) -> None:
         """It counts as overwritten, and vanishes."""
-        handle = WritePath._handle_result
+        handle = WritePath._record_store_result
 
         def take_as_applied(self: WritePath, pending: Any, mutation: Mutation, result: Any) -> Any:
-            is_refused = result.reason == BELOW_HORIZON
+            is_refused = result.stopped_by == "purge_horizon"
             return handle(
                 self, pending, mutation, replace(result, status=ApplyStatus.APPLIED) if is_refused else result
             )
 
-        monkeypatch.setattr(WritePath, "_handle_result", take_as_applied)
+        monkeypatch.setattr(WritePath, "_record_store_result", take_as_applied)
         assert_run_fails(monkeypatch, ["slow node"], ["new key"], "has vanished")
 
     def test_a_transaction_ignores_the_horizon(self, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from kvcore.backends import Commit, KeyRange
 from kvcore.errors import ClockSkewError
-from kvcore.model import FENCED, ApplyResult, ApplyStatus, Entry, Mutation, successor
+from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation, successor
 from kvcore.testing import eventually
 from kvcore.testing.samples import version
 from kvcore_store_cockroach import CockroachSettings
@@ -77,7 +77,7 @@ async def test_a_write_passes_a_fence_only_while_its_key_exists(
 
     monkeypatch.setattr(store, "transact", transact_after_change)
     assert await store.apply([put("key", 2)]) == [
-        ApplyResult(ApplyStatus.SUPERSEDED, version(8), FENCED)
+        ApplyResult(ApplyStatus.SUPERSEDED, version(8), stopped_by="prefix_fence")
         if concurrent_change == "deletion"
         else ApplyResult(ApplyStatus.APPLIED, version(2))
     ]

@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from kvcore.errors import RejectedByStoreError, UnavailableError
+from kvcore.model import version_at
 from kvcore.node.service import PRESENT
 from kvcore.node.tuning import TierTuning, Tuning
 from tests.support.fake_cluster import FakeCluster, write_status
-from tests.support.fakes import Fault
+from tests.support.fakes import Fault, loop_ms
 
 FAULTS: list[Fault] = ["before", "after", "hang", "bug"]
 
@@ -99,6 +100,33 @@ async def test_a_write_stays_unknown_if_the_queue_refuses_its_second_attempt() -
     cluster.queue.faults.planned.append("bug")
     cluster.fail(queue="full")
     assert await asyncio.gather(*(write_status(cluster.service.put(key, b"1")) for key in "ab")) == ["unknown"] * 2
+
+
+@pytest.mark.parametrize("failure", ["full queue", "clock skew"])
+async def test_a_write_is_unknown_if_it_fails_after_a_fence_has_stopped_its_published_attempt(failure: str) -> None:
+    """The first attempt is still in the queue, so the response must not be final."""
+    cluster = FakeCluster()
+    await cluster.node(ahead_ms=500 if failure == "full queue" else 120_000).batch.delete_prefix("a/", limit=10)
+    cluster.queue.faults.planned.extend([None, "full"])
+    assert await write_status(cluster.service.put("a/key", b"value")) == "unknown"
+    assert not cluster.queue.is_empty
+
+
+async def test_a_queued_write_is_not_accepted_if_the_node_sees_the_store_reject_it() -> None:
+    """Without its cache, the node stores the write itself, and so knows that it will become a dead letter."""
+    cluster = FakeCluster()
+    cluster.store.rejected_values.add(b"poison")
+    cluster.fail(cache="before")
+    with pytest.raises(RejectedByStoreError, match="poison"):
+        await cluster.service.put("key", b"poison")
+
+
+async def test_a_queued_write_is_not_accepted_if_the_node_sees_that_it_is_below_the_purge_horizon() -> None:
+    """The cache may have shown the write before its reply was lost, so the node does not send the write again."""
+    cluster = FakeCluster()
+    cluster.store.horizon = version_at(loop_ms() + 500)
+    cluster.fail(cache="after")
+    assert await write_status(cluster.service.put("key", b"value")) == "unknown"
 
 
 @pytest.mark.parametrize("faults", [["before"], ["hang"], [None, "before"], [None, "hang"], [None, "full"]])

@@ -121,6 +121,21 @@ async def test_a_key_for_which_the_store_is_unavailable_stops_no_others() -> Non
         await cluster.wait_until_drained()
 
 
+async def test_an_older_write_survives_if_the_newer_one_is_delayed_and_then_rejected() -> None:
+    """A write is superseded only by one that was stored."""
+    cluster = FakeCluster()
+    cluster.store.unavailable_values.add(b"second")
+    await cluster.service.put("key", b"first")
+    await cluster.service.put("key", b"second")
+    async with cluster.run_worker():
+        await wait_until(lambda: cluster.queue.faults.calls["settle"])
+        cluster.store.rejected_values.add(b"second")
+        cluster.store.unavailable_values.clear()
+        await cluster.wait_until_drained()
+    assert [mutation.entry.value for mutation, _ in cluster.queue.rejected] == [b"second"]
+    assert cluster.store.entries["key"].value == b"first"
+
+
 async def test_a_stopped_worker_finishes_the_messages_it_has_received() -> None:
     """They need not be delivered again."""
     cluster = FakeCluster()
