@@ -41,7 +41,7 @@ from kvcore.node.memory import RESERVATION, MemoryReservation, NoRoomError, resp
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated
-from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier
 from kvcore.system.backoff import exponential_delays
 from kvcore.wire.validation.entries import EntryValidator
 
@@ -92,13 +92,13 @@ class ReadPath:
         self._max_staleness_ms = 1000 * settings.cache.max_staleness_s
         # Requests that wait for a version may take half of the concurrency limit, so that others are served meanwhile.
         self._version_waiters, self._max_version_waiters = 0, max(1, settings.limits.concurrent_requests // 2)
-        self._store_get = store.guarded("get", check_result_count(store.backend.get, may_end_early=True))
+        self._store_get = store.guarded("get", store.backend.get, results_for="first")
         observer = metrics.tiers.batch_observer
         self._store_batcher: Batcher[str, Entry] = store.batcher(
             isolated(self._load), item_size=len, coalesce=True, observe=observer("store", "get")
         )
         self._version_batcher: Batcher[str, Version] = store.batcher(
-            isolated(store.guarded("versions", check_result_count(store.backend.versions))),
+            isolated(store.guarded("versions", store.backend.versions, results_for="all")),
             item_size=len,
             coalesce=True,
             observe=observer("store", "versions"),

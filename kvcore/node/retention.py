@@ -59,7 +59,7 @@ class _QueueProgress:
     """
 
     def __init__(self, queue: Tier[Queue], redelivery_s: float) -> None:
-        self._stats = queue.without_breaker().guarded_slow("stats", DEADLINE_S, queue.backend.stats)
+        self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=DEADLINE_S)
         self._redelivery_s = redelivery_s
         self._now_s = asyncio.get_running_loop().time
         self._started_at = self._now_s()
@@ -107,15 +107,17 @@ class Retention:
         self._tuning = tuning
         self._metrics = metrics
         self._now_ms = now_ms
-        store: Tier[Store] = tiers["store"].with_own_breaker("the purge")  # it says nothing about requests
+        store: Tier[Store] = tiers["store"].without_breaker()
         backend = store.backend
-        self._purge = store.guarded_slow("purge", _PURGE_TIMEOUT_S, partial(backend.purge, limit=_MAX_PURGE_ROWS))
-        self._store_now_ms = store.guarded_slow("now_ms", DEADLINE_S, backend.now_ms)
+        self._purge = store.guarded("purge", partial(backend.purge, limit=_MAX_PURGE_ROWS), deadline_s=_PURGE_TIMEOUT_S)
+        self._store_now_ms = store.guarded("now_ms", backend.now_ms, deadline_s=DEADLINE_S)
         self._log = ChangeLogReader(store) if Capability.CHANGES in backend.capabilities else None
         self._queue = _QueueProgress(tiers["queue"], tuning.redelivery_s) if "queue" in tiers else None
         self._reports = None
         if self._queue is None and Capability.REPORTS in backend.capabilities:
-            self._reports = store.guarded_slow("reports", DEADLINE_S, require(backend, Capability.REPORTS).reports)
+            self._reports = store.guarded(
+                "reports", require(backend, Capability.REPORTS).reports, deadline_s=DEADLINE_S
+            )
         self._before = ZERO
 
     @property

@@ -414,7 +414,7 @@ async def _open_components(
 async def _try_to_connect(store: Tier[Store]) -> None:
     """Give the store time to learn its identity, so that the first requests can use all tiers."""
     with suppress(UnavailableError):
-        await store.without_breaker().guarded_slow("now_ms", _IDENTITY_TIMEOUT_S, store.backend.now_ms)()
+        await store.without_breaker().guarded("now_ms", store.backend.now_ms, deadline_s=_IDENTITY_TIMEOUT_S)()
 
 
 def _open_checks(stack: AsyncExitStack, resolved: ResolvedSettings, plugins: PluginRegistry) -> WriteChecks | None:

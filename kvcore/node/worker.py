@@ -103,7 +103,7 @@ class Worker:
             HistoryStore(settings, clock=clock, cache=cache, store=store, metrics=metrics, observer=self._observer)
         )
         deadline_s = settings.worker.deadline_s
-        self._stats = queue.guarded_slow("stats", _STATS_INTERVAL_S, queue.backend.stats)
+        self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=_STATS_INTERVAL_S)
         self._publish_refresh = queue.guarded(
             "publish", partial(queue.backend.publish, "refreshes"), deadline_s=deadline_s
         )

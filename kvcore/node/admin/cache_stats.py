@@ -33,8 +33,9 @@ class CacheStatistics:
         self._metrics = metrics
         self._sent_counts = (0, 0)
         self._send_lock = asyncio.Lock()
-        self._stats = cache.guarded_slow("stats", _TIMEOUT_S, cache.backend.stats)
-        self._send_counts = cache.without_breaker().guarded("stats", self._count_reads)
+        cache = cache.without_breaker()
+        self._stats = cache.guarded("stats", cache.backend.stats, deadline_s=_TIMEOUT_S)
+        self._send_counts = cache.guarded("stats", self._count_reads)
 
     async def read(self) -> CacheStats:
         """Return the statistics. Raises `UnavailableError` if the cache does not respond."""

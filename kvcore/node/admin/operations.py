@@ -1,7 +1,4 @@
-"""Operations for administrators: the state of the queue, dead letters, and clearing the cache.
-
-A slow operation does not open a circuit breaker.
-"""
+"""Operations for administrators: the state of the queue, dead letters, and clearing the cache."""
 
 from __future__ import annotations
 
@@ -45,6 +42,7 @@ class Administration:
 
     def __init__(self, tiers: Mapping[Kind, Tier[Any]], metrics: Metrics, checks: WriteChecks | None = None) -> None:
         self._checks = checks
+        tiers = {kind: tier.without_breaker() for kind, tier in tiers.items()}
         self._queue: Tier[Queue] | None = tiers.get("queue")
         self._cache: Tier[Cache] | None = tiers.get("cache")
         self.cache_statistics = None if self._cache is None else CacheStatistics(self._cache, metrics)
@@ -76,7 +74,7 @@ class Administration:
         """
         if (cache := self._cache) is None:
             raise UnsupportedError(_NO_CACHE_MESSAGE)
-        await cache.guarded_slow("clear", _SLOW_OPERATION_TIMEOUT_S, cache.backend.clear)()
+        await cache.guarded("clear", cache.backend.clear, deadline_s=_SLOW_OPERATION_TIMEOUT_S)()
 
     # --- queue --------------------------------------------------------------------------------------------------------
 
@@ -89,7 +87,7 @@ class Administration:
         """
         queue = self._require_queue()
         with read_only_call():
-            return await queue.guarded_slow("stats", _STATS_TIMEOUT_S, queue.backend.stats)()
+            return await queue.guarded("stats", queue.backend.stats, deadline_s=_STATS_TIMEOUT_S)()
 
     async def lag_s(self) -> float:
         """Measure how many seconds a write takes through the queue and a worker to the store, and back.
@@ -111,7 +109,7 @@ class Administration:
     async def _probe(self) -> float:
         queue = self._require_queue()
         probes = require(queue.backend, Capability.PROBES)
-        send = queue.guarded("probe", probes.probe, deadline_s=_PROBE_TIMEOUT_S, slow_is_failure=False)
+        send = queue.guarded("probe", probes.probe, deadline_s=_PROBE_TIMEOUT_S)
         started_at = time.perf_counter()
         await send(PROBE)
         return time.perf_counter() - started_at
@@ -153,17 +151,17 @@ class Administration:
                 if refusal is not None:
                     raise refusal.with_message(f"dead letter {letter.id}: {refusal}")
             ids = [letter.id for letter in found]
-        return await queue.guarded_slow("replay", _SLOW_OPERATION_TIMEOUT_S, letters.replay)(ids)
+        return await queue.guarded("replay", letters.replay, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
 
     async def discard(self, ids: Sequence[str]) -> int:
         """Delete dead letters. Return how many were found. Raises the errors of `replay`."""
         queue, letters = self._require_dead_letters()
-        return await queue.guarded_slow("discard", _SLOW_OPERATION_TIMEOUT_S, letters.discard)(ids)
+        return await queue.guarded("discard", letters.discard, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(ids)
 
     async def _list_dead_letters(self) -> Sequence[DeadLetter]:
         limit, self._letters_wanted = self._letters_wanted, 0
         queue, letters = self._require_dead_letters()
-        return await queue.guarded_slow("dead-letters", _SLOW_OPERATION_TIMEOUT_S, letters.dead_letters)(limit)
+        return await queue.guarded("dead-letters", letters.dead_letters, deadline_s=_SLOW_OPERATION_TIMEOUT_S)(limit)
 
     def _require_dead_letters(self) -> tuple[Tier[Queue], DeadLetters]:
         queue = self._require_queue()

@@ -25,7 +25,7 @@ from kvcore.node.cache.ttl_policy import TtlPolicy
 from kvcore.node.metrics.families import Metrics
 from kvcore.node.tiers.batcher import Batcher
 from kvcore.node.tiers.poison import isolated, isolated_refresh
-from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier
 
 __all__ = ("CacheCoordinator", "EntryCallback", "Leases", "build_refreshes")
 
@@ -110,16 +110,14 @@ class CacheCoordinator:
         self._ttl_policy = ttl_policy
         self._new_lease_id = map(f"{tag}%x".__mod__, itertools.count()).__next__
         self._leases_refused = metrics.reads.leases_refused
-        read = check_result_count(backend.read, may_end_early=True)
-        reserve = check_result_count(backend.reserve)
-        deadline_s = math.inf if self.is_in_process else None
+        deadline_s = math.inf if self.is_in_process else 0
 
         # Readers go to the store while the circuit breaker is open.
-        self._read = cache.guarded("read", read, deadline_s=deadline_s)
+        self._read = cache.guarded("read", backend.read, results_for="first", deadline_s=deadline_s)
         self._observe_read = observer("cache", "read")
         self._reads = cache.batcher(isolated(self._read), item_size=len, coalesce=True, observe=self._observe_read)
-        self._reserve_for_fill = cache.guarded("reserve", reserve)
-        self._install = cache.guarded("install", check_result_count(backend.install))
+        self._reserve_for_fill = cache.guarded("reserve", backend.reserve, results_for="all")
+        self._install = cache.guarded("install", backend.install, results_for="all")
         self._installs: Batcher[InstallRequest, bool] = cache.batcher(
             isolated(self._install),
             item_size=lambda install: len(install.key) + len(install.entry.value or b"") + 64,
@@ -128,9 +126,13 @@ class CacheCoordinator:
 
         # Writers and transactions always try the cache, since other nodes still use it.
         self._peeks: Batcher[str, Entry | None] = cache.batcher(
-            isolated(cache.guarded("read", read, bypass_breaker=True)), item_size=len, coalesce=True
+            isolated(cache.guarded("read", backend.read, results_for="first", bypass_breaker=True)),
+            item_size=len,
+            coalesce=True,
         )
-        self._reserve = isolated(cache.guarded("reserve", reserve, deadline_s=deadline_s, bypass_breaker=True))
+        self._reserve = isolated(
+            cache.guarded("reserve", backend.reserve, results_for="all", deadline_s=deadline_s, bypass_breaker=True)
+        )
         self._observe_reserve = observer("cache", "reserve")
         self._reserves: Batcher[ReserveRequest, Reservation] = cache.batcher(
             self._reserve, item_size=lambda request: len(request.key), observe=self._observe_reserve

@@ -82,21 +82,19 @@ class Invalidator:
         self.follows_log = (
             Capability.SHARED in cache.backend.capabilities and Capability.CHANGES in store.backend.capabilities
         )
-        # Background calls must neither open nor close the circuit breakers of requests.
-        cache = cache.with_own_breaker("the invalidator's cache")
-        store = store.with_own_breaker("the invalidator's store")
+        cache, store = cache.without_breaker(), store.without_breaker()
         self._log = (
             ChangeLogReader(store, _CALL_TIMEOUT_S) if Capability.CHANGES in store.backend.capabilities else None
         )
-        self._probe_store = store.guarded("versions", store.backend.versions, bypass_breaker=True)
+        self._probe_store = store.guarded("versions", store.backend.versions)
         backend, timeout_s = cache.backend, max(_CALL_TIMEOUT_S, settings.deadline_s)
         self._refresh = isolated_refresh(cache, deadline_s=timeout_s)
         keeper: Checkpoint = _OwnCheckpoint(backend)
         if Capability.CHECKPOINT in backend.capabilities:
             keeper = require(backend, Capability.CHECKPOINT)
-        self._checkpoint = cache.guarded("checkpoint", keeper.checkpoint, deadline_s=timeout_s, bypass_breaker=True)
+        self._checkpoint = cache.guarded("checkpoint", keeper.checkpoint, deadline_s=timeout_s)
         self._save_checkpoint = cache.guarded("save_checkpoint", keeper.save_checkpoint, deadline_s=timeout_s)
-        self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S, bypass_breaker=True)
+        self._clear = cache.guarded("clear", backend.clear, deadline_s=_CLEAR_TIMEOUT_S)
         self._verified: tuple[str, HighWatermarks] | None = None
         self._error = ""
         self._distrust_count = 0

@@ -27,7 +27,7 @@ from kvcore.errors import KvcoreError, read_only_call
 from kvcore.model import RESERVED_PREFIX, Entry, Version
 from kvcore.node.changes.log import DEADLINE_S, ChangeLogReader, LogEntry, Position
 from kvcore.node.metrics.families import Metrics
-from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier
 from kvcore.wire.changes import MAX_CHANGES
 
 __all__ = ("ChangeEvent", "Feed", "Page")
@@ -77,10 +77,10 @@ class Feed:
 
     def __init__(self, settings: Settings, store: Tier[Store], metrics: Metrics, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
-        store = store.with_own_breaker("the change log")  # polls that work must not hide writes that fail
+        store = store.without_breaker()
         self._log = ChangeLogReader(store)
-        self._get = store.guarded_slow("get", DEADLINE_S, check_result_count(store.backend.get, may_end_early=True))
-        self._transact = store.guarded_slow("transact", DEADLINE_S, store.backend.transact)
+        self._get = store.guarded("get", store.backend.get, results_for="first", deadline_s=DEADLINE_S)
+        self._transact = store.guarded("transact", store.backend.transact, deadline_s=DEADLINE_S)
         self.page_bytes = min(settings.limits.page_bytes, _MAX_PAGE_BYTES)
         self._metrics = metrics.changes
         self._watchers: dict[_Watcher, None] = {}  # in the order of their turns

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kvcore.backends import MAX_READ_BYTES, ChangeLog, ChangeRecord, ChangeRecordHeader, HighWatermarks, RecordId, Store
 from kvcore.errors import CursorExpiredError, RequestError
 from kvcore.model import RESERVED_PREFIX, Version
-from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier
 
 __all__ = ("DEADLINE_S", "ChangeLogReader", "LogEntry", "Position", "TrimResult")
 
@@ -92,10 +92,10 @@ class ChangeLogReader:
 
     def __init__(self, store: Tier[Store], deadline_s: float = DEADLINE_S) -> None:
         log = cast("ChangeLog", store.backend)
-        self._watermarks = store.guarded_slow("log_watermarks", deadline_s, log.log_watermarks)
-        self._headers = store.guarded_slow("log_headers", deadline_s, check_result_count(log.log_headers))
-        self._records = store.guarded_slow("log_records", deadline_s, check_result_count(log.log_records))
-        self._trim = store.guarded_slow("trim_log", deadline_s, log.trim_log)
+        self._watermarks = store.guarded("log_watermarks", log.log_watermarks, deadline_s=deadline_s)
+        self._headers = store.guarded("log_headers", log.log_headers, results_for="all", deadline_s=deadline_s)
+        self._records = store.guarded("log_records", log.log_records, results_for="all", deadline_s=deadline_s)
+        self._trim = store.guarded("trim_log", log.trim_log, deadline_s=deadline_s)
 
     async def watermarks(self) -> HighWatermarks:
         """Return the current high watermarks."""

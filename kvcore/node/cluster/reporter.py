@@ -50,7 +50,7 @@ def background_call(
 
     It raises `UnavailableError` if the backend fails, or takes longer than both `timeout_s` and the tier's deadline.
     """
-    return tier.without_breaker().guarded_slow(operation, timeout_s, call)
+    return tier.without_breaker().guarded(operation, call, deadline_s=timeout_s)
 
 
 class Reporter:

@@ -65,10 +65,13 @@ class HistoryStore:
         self._written = metrics.writes.by_destination["store"]
         self._observer = observer
         self._deadline_s = settings.store.deadline_s
-        store = store.for_large_values(settings.limits)  # a page takes longer than a write, and says nothing about it
+        # A page takes longer than a write, so its failure says nothing about other calls.
+        store, deadline_s = store.without_breaker(), settings.limits.write_deadline_s
         refusals = (ResponseTooLargeError, RejectedByStoreError)
-        self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
-        self._scan = store.guarded("scan", lambda *page: require(self.backend, Capability.LISTING).scan(*page))
+        self._transact = store.guarded("transact", store.backend.transact, deadline_s=deadline_s, refusals=refusals)
+        self._scan = store.guarded(
+            "scan", lambda *page: require(self.backend, Capability.LISTING).scan(*page), deadline_s=deadline_s
+        )
 
     @property
     def is_supported(self) -> bool:

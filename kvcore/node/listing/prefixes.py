@@ -247,4 +247,6 @@ class PrefixOperations:
         fences = require(self._store.backend, Capability.FENCES)
         # A late fence would stop the writes that the client has queued since it left.
         check_requester(get_requester())
-        await self._store.guarded_slow("fence", _PREFIX_TIMEOUT_S, fences.add_prefix_fence)(prefix, version)
+        await self._store.without_breaker().guarded("fence", fences.add_prefix_fence, deadline_s=_PREFIX_TIMEOUT_S)(
+            prefix, version
+        )

@@ -17,7 +17,7 @@ from kvcore.backends import Cache, RefreshRequest, Store
 from kvcore.errors import BackendError, KvcoreError, RejectedByStoreError, UnavailableError, copy_error
 from kvcore.model import ZERO, ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.logs import log_fields
-from kvcore.node.tiers.tier import Tier, check_result_count
+from kvcore.node.tiers.tier import Tier
 
 __all__ = (
     "KEY_UNAVAILABLE",
@@ -87,7 +87,7 @@ def isolated(call: BulkCall[Item, Result]) -> BulkCall[Item, Result | KvcoreErro
 def isolated_apply(
     store: Tier[Store],
     *,
-    deadline_s: float | None = None,
+    deadline_s: float = 0,
     skip_unavailable_keys: bool = False,
 ) -> BulkCall[Mutation, ApplyResult]:
     """Return the store's `apply`, guarded. A mutation that the store refuses, or that triggers a bug, is REJECTED.
@@ -96,7 +96,7 @@ def isolated_apply(
     `skip_unavailable_keys`, the other mutations are applied, and the result of such a mutation is `KEY_UNAVAILABLE`.
     """
     apply = store.guarded(
-        "apply", check_result_count(store.backend.apply), deadline_s=deadline_s, refusals=(RejectedByStoreError,)
+        "apply", store.backend.apply, results_for="all", deadline_s=deadline_s, refusals=(RejectedByStoreError,)
     )
 
     async def run(mutations: Sequence[Mutation]) -> Sequence[ApplyResult]:
@@ -146,11 +146,11 @@ def result_of_repeat(result: ApplyResult) -> ApplyResult:
 
 
 def isolated_refresh(
-    cache: Tier[Cache], *, deadline_s: float | None = None, bypass_breaker: bool = False
+    cache: Tier[Cache], *, deadline_s: float = 0, bypass_breaker: bool = False
 ) -> BulkCall[RefreshRequest, bool]:
     """Return the cache's `refresh`, guarded. An entry that triggers a bug in the cache is not cached."""
     refresh = cache.guarded(
-        "refresh", check_result_count(cache.backend.refresh), deadline_s=deadline_s, bypass_breaker=bypass_breaker
+        "refresh", cache.backend.refresh, results_for="all", deadline_s=deadline_s, bypass_breaker=bypass_breaker
     )
 
     async def recover(part: Sequence[RefreshRequest], error: KvcoreError) -> Sequence[bool] | None:

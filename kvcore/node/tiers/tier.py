@@ -1,7 +1,11 @@
 """A tier of a running node: its backend behind a deadline and a circuit breaker.
 
-A call to a broken tier takes at most the deadline. After a few failures in a row the breaker opens, and calls fail at
-once until a trial call succeeds.
+There are two kinds of calls, and both have a deadline:
+
+* The ordinary calls of requests share the tier's circuit breaker. After a few failures in a row the breaker opens, and
+  these calls fail at once until a trial call succeeds.
+* Background work, administration and calls with large values use `Tier.without_breaker`. Their results say little about
+  ordinary calls: a purge can time out while reads work, and a poll of the change log can succeed while writes fail.
 """
 
 from __future__ import annotations
@@ -16,11 +20,9 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from typing import Any, Final, Generic, Literal, ParamSpec, TypeVar, cast
 
-from msgspec.structs import replace
-
 from kvcore.backends import Capability, Kind, require
 from kvcore.backends.tracer import REQUEST_CONTEXT, Tracer, is_sampled, start_span
-from kvcore.config.settings import LimitSettings, StoreSettings, TierSettings
+from kvcore.config.settings import StoreSettings, TierSettings
 from kvcore.errors import (
     BackendError,
     CircuitOpenError,
@@ -36,7 +38,7 @@ from kvcore.node.tiers.circuit_breaker import BreakerState, CircuitBreaker
 from kvcore.node.tuning import TUNING, TierTuning, Tuning
 from kvcore.wire.health import ComponentHealth
 
-__all__ = ("CallOutcome", "Tier", "check_result_count", "ping", "with_none_results")
+__all__ = ("CallOutcome", "Tier", "ping", "with_none_results")
 
 logger = logging.getLogger(__name__)
 
@@ -102,7 +104,6 @@ class Tier(Generic[B]):
             on_state_change=on_state_change,
         )
         self.tracer = tracer
-        self._clock = clock
         self._call_observer = call_observer
         self._on_refused = on_refused
 
@@ -111,8 +112,8 @@ class Tier(Generic[B]):
         operation: str,
         call: Callable[P, Awaitable[Result]],
         *,
-        deadline_s: float | None = None,
-        slow_is_failure: bool = True,
+        deadline_s: float = 0,
+        results_for: Literal["all", "first"] | None = None,
         bypass_breaker: bool = False,
         refusals: tuple[type[RequestError], ...] = (),
     ) -> Callable[P, Awaitable[Result]]:
@@ -123,12 +124,14 @@ class Tier(Generic[B]):
         Args:
             operation: The name for metrics and traces.
             call: The operation.
-            deadline_s: Default: the tier's deadline. `math.inf` saves the timer.
-            slow_is_failure: Count a call that exceeds the deadline as a failure of the tier.
+            deadline_s: A deadline for an operation that needs more time than the tier's deadline gives it. The longer
+                of the two applies. `math.inf` saves the timer.
+            results_for: For a bulk call, whether it must return results for "all" items of its argument, or at least
+                for the "first" one. Any other number of results is a bug in the backend.
             bypass_breaker: Make the call even if the circuit breaker is open. If it succeeds, the breaker closes.
             refusals: The errors by which the contract lets the backend refuse this operation.
         """
-        timeout_s = self.settings.deadline_s if deadline_s is None else deadline_s
+        timeout_s = max(deadline_s, self.settings.deadline_s)
         timed_call = call if timeout_s == math.inf else _Timeouts(timeout_s).limit(call)
         on_call_end = self._call_observer(operation)
         responses: tuple[type[KvcoreError], ...] = (OverloadedError, ReadOnlyError, *refusals)
@@ -138,10 +141,12 @@ class Tier(Generic[B]):
             outcome: CallOutcome = "cancelled"
             started_at = time.perf_counter()
             try:
-                result = await timed_call(*args, **kwargs)
+                result: Any = await timed_call(*args, **kwargs)
+                if results_for is not None:
+                    _check_result_count(len(result), len(args[0]), results_for)  # type: ignore[arg-type]  # a bulk call
             except TimeoutError:
                 outcome = "timeout"
-                self._record_timeout(time.perf_counter() - started_at - timeout_s, is_failure=slow_is_failure)
+                self._record_timeout(time.perf_counter() - started_at - timeout_s)
                 raise UnavailableError(
                     f"{self.name} did not respond within {self.describe_deadline(timeout_s)}"
                 ) from None
@@ -169,7 +174,7 @@ class Tier(Generic[B]):
             else:
                 outcome = "ok"
                 self.breaker.record_success()
-                return result
+                return result  # type: ignore[no-any-return]  # a cast would cost a call
             finally:
                 on_call_end(outcome, time.perf_counter() - started_at)
 
@@ -180,43 +185,14 @@ class Tier(Generic[B]):
         advice = f": if its server is far away, raise {self.kind}.deadline_s"
         return f"{timeout_s:g} s{advice if timeout_s == self.settings.deadline_s else ''}"
 
-    def with_own_breaker(self, name: str) -> Tier[B]:
-        """Return the tier with another circuit breaker, for calls that say nothing about the others."""
-        tier = copy.copy(self)
-        tier.breaker = CircuitBreaker(
-            name, failures=self.tuning.failures, recovery_s=self.tuning.recovery_s, clock=self._clock
-        )
-        return tier
-
     def without_breaker(self) -> Tier[B]:
-        """Return the tier with a circuit breaker that never opens, for rare calls that say nothing about the others."""
+        """Return the tier with a circuit breaker that never opens, for calls that are not ordinary requests."""
         tier = copy.copy(self)
         tier.breaker = CircuitBreaker(self.name, failures=sys.maxsize, recovery_s=0)
         return tier
 
-    def for_large_values(self, limits: LimitSettings) -> Tier[B]:
-        """Return the tier for calls that write large values.
-
-        They may take the whole time of their request. If they fail, that says nothing about other calls.
-        """
-        tier = self.with_own_breaker(f"{self.name} for large values")
-        tier.settings = replace(self.settings, deadline_s=max(self.settings.deadline_s, limits.write_deadline_s))
-        return tier
-
-    def guarded_slow(
-        self, operation: str, deadline_s: float, call: Callable[P, Awaitable[Result]]
-    ) -> Callable[P, Awaitable[Result]]:
-        """Return `guarded` for an operation that may be slow.
-
-        Missing the deadline does not open the circuit breaker.
-        """
-        deadline_s = max(deadline_s, self.settings.deadline_s)
-        return self.guarded(operation, call, deadline_s=deadline_s, slow_is_failure=False)
-
-    def _record_timeout(self, late_s: float, *, is_failure: bool) -> None:
-        if not is_failure:
-            self.breaker.record_cancellation()
-        elif late_s < _MAX_LATE_S:
+    def _record_timeout(self, late_s: float) -> None:
+        if late_s < _MAX_LATE_S:
             self.breaker.record_failure()
         else:
             self.breaker.record_late_timeout()
@@ -325,6 +301,11 @@ class _Timeouts:
             task.cancel()
 
 
+def _check_result_count(count: int, item_count: int, results_for: Literal["all", "first"]) -> None:
+    if count != item_count and not (results_for == "first" and 0 < count < item_count):
+        raise RuntimeError(f"{count} results for {item_count} items")
+
+
 def _classify_response(error: KvcoreError) -> CallOutcome:
     if isinstance(error, RequestError):
         return "ok"
@@ -359,24 +340,6 @@ async def ping(tier: Tier[Any]) -> ComponentHealth:
         detail=detail,
         warnings=tuple(warnings),
     )
-
-
-def check_result_count(
-    call: Callable[[Sequence[Item]], Awaitable[Sequence[Result]]], *, may_end_early: bool = False
-) -> Callable[[Sequence[Item]], Awaitable[Sequence[Result]]]:
-    """Return `call`, which now fails unless it returns one result for each item.
-
-    With `may_end_early`, results for the first items are enough.
-    """
-
-    async def wrapper(items: Sequence[Item]) -> Sequence[Result]:
-        results = await call(items)
-        count = len(results)
-        if count != len(items) and not (may_end_early and 0 < count < len(items)):
-            raise RuntimeError(f"{count} results for {len(items)} items")
-        return results
-
-    return wrapper
 
 
 def with_none_results(

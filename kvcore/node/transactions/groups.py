@@ -129,8 +129,8 @@ class TransactionPath:
         self._observer = observer
         refusals = (ResponseTooLargeError, RejectedByStoreError)
         self._transact = store.guarded("transact", store.backend.transact, refusals=refusals)
-        self._transact_costly = store.for_large_values(settings.limits).guarded(
-            "transact", store.backend.transact, refusals=refusals
+        self._transact_costly = store.without_breaker().guarded(
+            "transact", store.backend.transact, deadline_s=settings.limits.write_deadline_s, refusals=refusals
         )
         # With this min size, the limit on the bytes of a group also keeps it within the limit on its operations.
         operation_bytes = max(1, store.tuning.batch_bytes // store.tuning.batch)

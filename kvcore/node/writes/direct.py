@@ -42,7 +42,7 @@ class DirectWriter:
         )
         # Large values wait apart and go one by one, so that other writes find room and do not wait behind them.
         self._large_batcher: Batcher[Mutation, ApplyResult] = store.batcher(
-            partial(self._apply_batch, isolated_apply(store.for_large_values(limits))),
+            partial(self._apply_batch, isolated_apply(store.without_breaker(), deadline_s=limits.write_deadline_s)),
             item_size=lambda write: min(write.size_bytes, store.tuning.batch_bytes),
             observe=observe,
             in_flight=1,

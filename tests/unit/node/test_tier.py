@@ -90,7 +90,7 @@ def make_tier(store: FakeStore) -> Tier[FakeStore]:
         ("after", {}, "unknown", OPEN, 0),
         ("hang", {}, "unknown", OPEN, 0.5),
         ("hang", {"deadline_s": 30.0}, "unknown", OPEN, 30),
-        ("hang", {"slow_is_failure": False}, "unknown", CLOSED, 0.5),
+        ("hang", {"deadline_s": 0.1}, "unknown", OPEN, 0.5),
         ("full", {}, "not-applied", CLOSED, 0),
         ("bug", {}, "unknown", CLOSED, 0),
     ],
