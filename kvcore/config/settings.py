@@ -374,7 +374,7 @@ class StoreSettings(TierSettings, frozen=True, forbid_unknown_fields=True, kw_on
 
 
 class HistorySettings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The [versions of keys, and undo](../use/history.md). Give all nodes and workers the same settings."""
+    """The [versions of keys, and undo](../use/history.md). Give all nodes the same settings."""
 
     prefixes: Annotated[
         tuple[str, ...],

@@ -20,8 +20,6 @@ from kvcore.errors import CircuitOpenError, UnavailableError
 from kvcore.model import ApplyResult, ApplyStatus, Entry, Mutation
 from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.clock import HybridClock
-from kvcore.node.history.commits import HistoryStore
-from kvcore.node.history.deletions import Deletions
 from kvcore.node.metrics.families import Metrics, RetryOperation
 from kvcore.node.metrics.types import Counter
 from kvcore.node.tiers.poison import KEY_UNAVAILABLE, PROBE, isolated_apply
@@ -99,9 +97,6 @@ class Worker:
         self._cache = cache
         self._metrics = metrics.worker
         self._observer = WriteObserver(metrics.writes, on_write, log_mutations=settings.log.requests)
-        self._deletions = Deletions(
-            HistoryStore(settings, clock=clock, cache=cache, store=store, metrics=metrics, observer=self._observer)
-        )
         deadline_s = settings.worker.deadline_s
         self._stats = queue.without_breaker().guarded("stats", queue.backend.stats, deadline_s=_STATS_INTERVAL_S)
         self._publish_refresh = queue.guarded(
@@ -208,9 +203,6 @@ class Worker:
         try:
             results = await self._retry_until_available(apply, "writing to the store", "apply")
             results = list(map(_reject_if_below_horizon, results))
-            if any(result.stopped_by == "prefix_fence" for result in results):
-                keep = partial(self._deletions.keep_fenced, mutations, results)
-                await self._retry_until_available(keep, "keeping deleted writes for an undo", "apply")
         finally:
             self._metrics.set_oldest_unacked(None)
         self._metrics.observe_lag(versions, self._now_ms())

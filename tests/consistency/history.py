@@ -3,6 +3,9 @@
 Several clients write a few keys with a history. Each acknowledged write must be among the versions once, in order,
 unless ten newer ones are. Other clients each fill a prefix, delete it, write some keys again, and undo the deletion. In
 the end, each key must have its last write, as if there had been no deletion.
+
+A fault can make the cache lose an accepted write before the deletion sees it. The undo may then bring back an earlier
+value, but none from before the last stored write. The lost write must not reappear when a worker gets to it.
 """
 
 from __future__ import annotations
@@ -72,7 +75,9 @@ class HistoryWorkload:
         self._now = asyncio.get_running_loop().time
         self._numbers, self._write_numbers = itertools.count(), itertools.count()
         self._writes: dict[str, list[_Write]] = defaultdict(list)
-        self._expected: dict[str, dict[str, set[bytes | None]]] = {}  # the values that keys may have, by deletion
+        self._expected: list[dict[str, set[bytes | None]]] = []  # the values that keys may have, by deletion
+        self._since_stored: dict[str, set[bytes | None]] = defaultdict(lambda: {None})
+        """The last stored write of each key, and the accepted writes after it."""
         self._violations: list[str] = []
 
     async def write_version(self) -> None:
@@ -109,18 +114,26 @@ class HistoryWorkload:
             await self._delete(prefix, undo=False)
             if failures != self.counts["repeated pages"]:  # a late attempt may delete anything
                 return
-            expected |= {key: {None} for key in expected if key not in unsure}
+            for key in expected.keys() - unsure:
+                expected[key] = {None}
+                self._since_stored[key].add(None)  # the deletes of such a deletion are accepted writes
         await asyncio.gather(*(write_some(key, rng.randint(0, 2)) for key in expected))
         deletion_id = await self._delete(prefix, undo=True)
         assert deletion_id is not None
-        later = asyncio.gather(*(write_some(key, rng.choice((0, 0, 1, 2))) for key in expected))
+        if self._has_faults:
+            expected |= {key: values | self._since_stored[key] for key, values in expected.items()}
+        later_writes = {key: rng.choice((0, 0, 1, 2)) for key in expected}
+        later = asyncio.gather(*(write_some(key, count) for key, count in later_writes.items()))
         if rng.random() < 0.5:
             await later
         await self._undo(deletion_id)
         await later
-        self._expected[deletion_id] = expected
+        self._expected.append(expected)
         if not self._has_faults:
             await self._check_values(expected, from_store=False)
+        for key in [key for key in expected if not later_writes[key] and key not in unsure]:
+            # The key must keep what the undo has given it.
+            expected[key] &= {await _retry(partial(self._api.read, key, from_store=True))}
 
     async def violations(self) -> list[str]:
         """Check everything, after the faults have ended and the queue is empty."""
@@ -129,9 +142,7 @@ class HistoryWorkload:
             if problem := _check_versions(writes, versions):
                 self._violations.append(f"{key}: {problem}: {versions}, after {writes}")
             self.counts["versions in histories"] += len(versions)
-        for deletion_id, expected in self._expected.items():
-            if self._has_faults:  # for the writes that the cache had lost, and that a worker has added since
-                await self._undo(deletion_id)
+        for expected in self._expected:
             await self._check_values(expected, from_store=True)
             self.counts["deletions that were undone"] += 1
             self.counts["keys with one right value after an undo"] += sum(len(one) == 1 for one in expected.values())
@@ -145,14 +156,18 @@ class HistoryWorkload:
     ) -> None:
         """Write a key until that is acknowledged, and note what it may have then."""
         while True:
+            ack: Ack = self._rng.choice(("accepted", "accepted", "stored"))
             try:
-                await self._api.write(key, value, self._rng.choice(("accepted", "accepted", "stored")))
+                await self._api.write(key, value, ack)
                 break
             except UnavailableError as error:
                 if error.outcome == "unknown":  # it may still overtake later writes
                     unsure.add(key)
             await asyncio.sleep(0.1)  # limits the load
         expected[key] = expected[key] | {value} if key in unsure else {value}
+        if ack == "stored" or key.startswith(HISTORY_PREFIX):
+            self._since_stored[key].clear()
+        self._since_stored[key].add(value)
         await asyncio.sleep(self._skew_s)  # clocks order the writes that the cache has lost
 
     async def _delete(self, prefix: str, *, undo: bool) -> str | None:

@@ -74,7 +74,7 @@ class Cleanup:
         deadline_at, position = loop.time() + _ERASE_S, RESERVED_PREFIX + (after or "")
         try:
             async for rows in self._scan(KeyRange().with_prefix(DELETIONS).after(position), _ERASE_ROWS):
-                await self._deletions.note_erasure([row.key for row in rows], text, is_prefix=is_prefix)
+                await self._deletions.remove_within([row.key for row in rows], text if is_prefix else text + "\0")
                 if loop.time() > deadline_at:
                     return erased, rows[-1].key.removeprefix(RESERVED_PREFIX)
             async for rows in self._scan(versions.after(position), _ERASE_ROWS):
@@ -96,8 +96,8 @@ class Cleanup:
         name = DELETIONS + deletion_id_of(page)
         # The empty prefix needs no value, so it also erases what a lost encryption key has made unreadable.
         record = (await self._store.read([name])).read(name, DeletionRecord) if text else None
-        if record is None or not record.keeps_values or (is_prefix and record.prefix.startswith(text)):
-            await self._deletions.note_erasure([name], text, is_prefix=is_prefix)  # it may have begun meanwhile
+        if record is None or (is_prefix and record.prefix.startswith(text)):
+            await self._deletions.remove_within([name], text)  # it may have begun meanwhile
             return await self._deletions.forget(page)
         if not text.startswith(record.prefix):
             return 0

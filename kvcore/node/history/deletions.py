@@ -3,9 +3,6 @@
 An undo restores a key only while it has the tombstone that the deletion gave it. If the purge removed that tombstone,
 nobody could tell whether the key was written and deleted again since. So the tombstone has the expiry of the deletion,
 and stays as long: see `kvcore.backends.Store.purge`.
-
-With a queue, the tombstone is the successor of the deleted version, and the fence stops older writes. So a worker sees
-each queued write that the deletion has missed, because the cache had lost it, and adds it: see `keep_fenced`.
 """
 
 from __future__ import annotations
@@ -25,7 +22,6 @@ from kvcore.backends import KeyMetadata, KeyRange, SavedResult, ScanPage
 from kvcore.backends.store import MAX_KEY_BYTES
 from kvcore.backends.wrapper import find_unreadable, find_unreadable_result
 from kvcore.errors import (
-    ClockSkewError,
     DiskFullError,
     HistoryFullError,
     NotInHistoryError,
@@ -36,7 +32,7 @@ from kvcore.errors import (
     UnreadableValueError,
     read_only_call,
 )
-from kvcore.model import ZERO, ApplyResult, Entry, Mutation, Version, successor
+from kvcore.model import ZERO, Entry, Mutation, Version, successor
 from kvcore.node.history.commits import HistoryStore
 from kvcore.node.history.rows import (
     DELETIONS,
@@ -45,7 +41,6 @@ from kvcore.node.history.rows import (
     DeletedKey,
     DeletionRecord,
     deletion_id_of,
-    key_head,
     max_added_bytes,
     page_stamp_of,
 )
@@ -64,8 +59,6 @@ _KEY_BYTES: Final = 80
 """What a page needs for a key, besides its name, media type and value."""
 _MEASURE_S: Final = 3.0
 """After this time, a deletion stops measuring and begins. It then finds out page by page whether it fits."""
-_MAX_ERASED: Final = 100
-"""After more erasures than this, workers add nothing to a deletion. This bounds its row."""
 _OPT_OUT: Final = "send it with undo=false"
 
 _Page = list[DeletedKey]
@@ -139,18 +132,6 @@ class Deletions:
         with read_only_call(), _explain_refusals():  # it changes no key
             return await self._store.commit(decide, rows=[DELETIONS + new_id], digests=digests)
 
-    async def note_opt_out(self, fence: Version, prefix: str) -> None:
-        """Keep later deletions from taking the queued writes that this fence will stop for their own."""
-
-        def decide(builder: CommitBuilder) -> None:
-            _save(
-                builder, fence, DeletionRecord(prefix, "", self._expiry_ms(builder), is_fenced=True, keeps_values=False)
-            )
-
-        if self.are_kept:
-            with read_only_call(), suppress(DiskFullError, RejectedByStoreError):
-                await self._store.commit(decide, rows=[DELETIONS + fence])
-
     def _expiry_ms(self, builder: CommitBuilder) -> int:
         return builder.now_ms + int(1000 * self._settings.undo_s)
 
@@ -168,7 +149,7 @@ class Deletions:
 
         def decide(builder: CommitBuilder) -> ScanPage:
             record = builder.read(DELETIONS + deletion_id, DeletionRecord)
-            if record is None or (record.prefix, record.author, record.keeps_values) != (prefix, author, True):
+            if record is None or (record.prefix, record.author) != (prefix, author):
                 raise NotInHistoryError(
                     "this token has no such deletion in progress: start again, with no cursor and a new Idempotency-Key"
                 )
@@ -188,55 +169,6 @@ class Deletions:
                 author=author,
                 max_bytes=2 * (size_bytes + _PAGE_BYTES),
             )
-
-    async def keep_fenced(self, mutations: Sequence[Mutation], results: Sequence[ApplyResult]) -> None:
-        """Add the queued writes that a fence has stopped to their deletions, as if they had been stored in time."""
-        fenced = [pair for pair in zip(mutations, results, strict=True) if pair[1].stopped_by == "prefix_fence"]
-        try:
-            if fenced and self._store.is_supported:
-                await self._keep_fenced(fenced)
-        # The queue must not wait until somebody repairs one of these.
-        except (RequestError, ClockSkewError, DiskFullError, UnreadableValueError) as error:
-            logger.warning("an undo may miss up to %d writes that were queued: %s", len(fenced), error)
-
-    async def _keep_fenced(self, fenced: Sequence[tuple[Mutation, ApplyResult]]) -> None:
-        newest = {mutation.key: mutation for mutation, _ in sorted(fenced, key=lambda pair: pair[0].version)}
-        # A result names the highest fence. But it is the first deletion after a write that has deleted it.
-        start = min(mutation.version for mutation in newest.values())
-        key_range = KeyRange(DELETIONS + start, DELETIONS + max(result.version for _, result in fenced) + "\x01")
-        while newest:
-            page = await self._store.scan(key_range, 100)
-            for deletion_id, record in await self._read([item.key for item in page.items]):
-                keys = [key for key, write in newest.items() if key.startswith(record.prefix)]
-                late = [newest.pop(key) for key in keys if record.is_fenced and newest[key].version < deletion_id]
-                while late and record.keeps_values:
-                    count = self._count_fitting(_entry_bytes(write.key, write.entry) for write in late)
-                    await self._keep_late(deletion_id, late[:count])
-                    late = late[count:]
-            if page.after is None:
-                return
-            key_range = key_range.after(page.after)
-
-    async def _keep_late(self, deletion_id: Version, writes: Sequence[Mutation]) -> None:
-        page = self._new_page(deletion_id)
-
-        def decide(builder: CommitBuilder) -> None:
-            if (record := builder.read(DELETIONS + deletion_id, DeletionRecord)) is None or not record.keeps_values:
-                return
-            entries = []
-            for write in writes:
-                current = builder.snapshot.entries.get(write.key, Entry(builder.snapshot.purge_horizon))
-                if current.version < write.version:
-                    # No undo restores a key that was deleted first. And one may have just restored an older value.
-                    if write.entry.value is None or current.is_live(builder.now_ms):
-                        builder.writes.append(Mutation(write.key, write.entry))
-                    elif not (write.key + "\0").startswith(record.erased):
-                        entries.append((write.key, write.entry))
-            if entries:
-                self._keep(builder, record, page, entries)
-
-        keys = [write.key for write in writes]
-        await self._store.commit(decide, values=[DELETIONS + deletion_id], rows=[page + "k", page + "v"], keys=keys)
 
     def _keep(
         self, builder: CommitBuilder, record: DeletionRecord, page: str, entries: Sequence[tuple[str, Entry]]
@@ -340,7 +272,7 @@ class Deletions:
             for item, value in zip(items, values, strict=True):
                 if item.is_restored:
                     result.already_restored += 1
-                elif obstacle := _restore(builder, Version(deletion_id), item, value, refusals):
+                elif obstacle := _restore(builder, item, value, refusals):
                     result.skipped.append((item.key, *obstacle))
                 else:
                     item.is_restored = True
@@ -371,38 +303,21 @@ class Deletions:
 
     # --- forgetting ---------------------------------------------------------------------------------------------------
 
-    async def note_erasure(self, names: Sequence[str], text: str, *, is_prefix: bool) -> None:
-        """Keep workers from adding an erased key or prefix to these deletions, and end those that it covers.
+    async def remove_within(self, names: Sequence[str], prefix: str) -> None:
+        """Remove the records of those deletions whose keys all begin with `prefix`. Their pages stay."""
 
-        Call this before `forget`. A worker locks the same row, so its page either exists by then or lacks the keys.
-        """
-        pattern = text if is_prefix else text + "\0"
-
-        def decide(builder: CommitBuilder, *, has_room: bool = True) -> None:
+        def decide(builder: CommitBuilder) -> None:
             for name in names:
                 try:
                     record = builder.read(name, DeletionRecord)
-                except UnreadableValueError:  # workers cannot read it either
-                    if not pattern:
+                except UnreadableValueError:
+                    if not prefix:
                         builder.remove(name)
                     continue
-                if record is None or not record.keeps_values:
-                    continue
-                deletion_id = Version(name.removeprefix(DELETIONS))
-                if record.prefix.startswith(pattern):
-                    if record.is_fenced and has_room:  # without a row, a later deletion would get its queued writes
-                        note = DeletionRecord(record.prefix, "", record.expires_at_ms, True, keeps_values=False)
-                        _save(builder, deletion_id, note)
-                    else:
-                        builder.remove(name)
-                elif record.is_fenced and pattern.startswith(record.prefix) and not pattern.startswith(record.erased):
-                    record.erased = (*record.erased, key_head(pattern)) if len(record.erased) < _MAX_ERASED else ("",)
-                    _save(builder, deletion_id, record)
+                if record is not None and record.prefix.startswith(prefix):
+                    builder.remove(name)
 
-        try:
-            await self._store.commit(decide, values=names)
-        except DiskFullError:
-            await self._store.commit(partial(decide, has_room=False), values=names)
+        await self._store.commit(decide, values=names)
 
     async def forget(self, page: str, matches: Callable[[str], bool] | None = None) -> int:
         """Remove the keys that match from a page, and let the purge have their tombstones. Return their number.
@@ -449,15 +364,14 @@ def _keep_others(builder: CommitBuilder, record: DeletionRecord, page: str, gone
 
 
 def _restore(
-    builder: CommitBuilder, deletion_id: Version, item: DeletedKey, value: bytes, refusals: _Refusals
+    builder: CommitBuilder, item: DeletedKey, value: bytes, refusals: _Refusals
 ) -> tuple[_SkipReason, str] | None:
     """Add the write that restores a key, or return why there is none."""
     current = builder.snapshot.entries.get(item.key)
     if current is None or current.version != item.tombstone:
         return "changed", ""
-    # As with a conditional write, a write that is still queued wins, unless a later deletion has deleted it.
-    fence = builder.snapshot.prefix_fences.get(item.key, ZERO)
-    replaced = max(current.version, fence if fence > deletion_id else ZERO)
+    # As with a conditional write, a queued write wins, unless it is below a fence.
+    replaced = max(current.version, builder.snapshot.prefix_fences.get(item.key, ZERO))
     version = successor(replaced, builder.stamp(above=replaced))
     entry = Entry(version, value, item.media_type, item.expires_at_ms)
     if item.key not in refusals or not entry.is_live(builder.now_ms):
@@ -470,7 +384,7 @@ def _restore(
 
 def _require(builder: CommitBuilder, deletion_id: str) -> DeletionRecord:
     record = builder.read(DELETIONS + deletion_id, DeletionRecord)
-    if record is None or not record.keeps_values:
+    if record is None:
         raise NotInHistoryError(
             "there is no such deletion, or it is no longer kept (history.undo_s, history.max_bytes)"
         )

@@ -100,22 +100,16 @@ class VersionList(msgspec.Struct, frozen=True, array_like=True):
 
 
 class DeletionRecord(msgspec.Struct, array_like=True):
-    """A deletion by prefix. Its id is a timestamp, which is also its fence if it `is_fenced`.
-
-    One without `keeps_values` only tells workers that the writes below its fence are deleted for good.
-    `erased` has the beginnings of the keys that workers must not add any more. A whole key ends with NUL.
-    """
+    """A deletion by prefix. Its id is a timestamp, which is also its fence if it `is_fenced`."""
 
     prefix: str
     author: str
     expires_at_ms: int
     is_fenced: bool
-    keeps_values: bool = True
     keys: int = 0
     restored: int = 0
     size_bytes: int = 0
     is_complete: bool = False
-    erased: tuple[str, ...] = ()
 
 
 class DeletedKey(msgspec.Struct, array_like=True, gc=False):

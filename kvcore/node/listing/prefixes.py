@@ -172,11 +172,8 @@ class PrefixOperations:
             await self._store_accepted(prefix, version)
         if after is None:
             await self._check_keys(prefix, caller, before_page)  # before the fence, which drops queued writes
-        # The row comes last. That of a request which fails before its fence would get the next one's queued writes.
         if keeps_values:
             version = await self._deletions.begin(version, prefix, caller, idempotency_key, is_fenced=is_fenced)
-        elif is_fenced:
-            await self._deletions.note_opt_out(version, prefix)
         if is_fenced:
             await self._add_prefix_fence(prefix, version)
         return version if keeps_values else None

@@ -149,9 +149,7 @@ class _ObservedCluster(SimulatedCluster):
         for key, entry in rows.items():
             if key in before and before[key].version == entry.version:
                 continue
-            # A worker leaves a tombstone below a fence when it keeps a queued write for an undo.
-            is_created = key not in before and entry.value is not None
-            fences = [fence for prefix, fence in self._prefix_fences if key.startswith(prefix) and is_created]
+            fences = [fence for prefix, fence in self._prefix_fences if key.startswith(prefix) and key not in before]
             if key in restored_keys:
                 self.highest[key] = entry.version
                 self.replaced_at.pop((key, entry.version), None)

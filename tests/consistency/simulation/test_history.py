@@ -15,7 +15,7 @@ def test_seed(seed: int) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_with_queued_writes_that_the_cache_has_lost(seed: int) -> None:
-    """Workers add them to their deletions."""
+    """An undo brings back what the deletion saw, and these writes stay deleted."""
     assert simulate_history(seed, faults=["backlog", "eviction"]).violations == []
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
-from unittest.mock import Mock, patch
+from unittest.mock import patch
 
 import httpx
 import pytest
@@ -18,7 +18,6 @@ from kvcore.backends import KeyRange, ScanPage
 from kvcore.errors import DiskFullError, SettingsError, UnavailableError
 from kvcore.model import RESERVED_PREFIX, Entry, Limits, Mutation, version_at
 from kvcore.node.auth.tokens import hash_token
-from kvcore.node.cache.coordinator import CacheCoordinator
 from kvcore.node.history.rows import row_bytes
 from kvcore.node.requester import CURRENT_REQUESTER, Requester
 from kvcore.node.runtime import Node
@@ -295,32 +294,31 @@ class TestUndo:
         assert deletion_id == lost.json()["data"]["deletion_id"]
         assert await api.undo(deletion_id) == (3, 0, {})
 
-    async def test_an_undo_right_after_the_fence_stopped_a_write_does_not_lose_it(self, api: Api) -> None:
-        """The worker needs two commits for such a write, and the undo comes between them."""
+    @pytest.mark.parametrize("is_undone_first", [False, True])
+    async def test_a_queued_write_that_the_cache_has_lost_stays_deleted(self, api: Api, is_undone_first: bool) -> None:
+        """The undo brings back what the deletion saw, whenever a worker gets to the write."""
         await api.put("a", value=b"old")
-        queued = [Mutation("a", Entry(api.node.clock.stamp(), b"new"))]
-        deletion_id = await api.delete("a")
-        results = await api.store.apply(queued)
+        queued = [Mutation(key, Entry(api.node.clock.stamp(), b"new")) for key in "ab"]
+        deletion_id = await api.delete("")
+        if is_undone_first:
+            await api.undo(deletion_id)
+        await api.store.apply(queued)
         await api.undo(deletion_id)
-        await api.service.deletions.keep_fenced(queued, results)
-        assert await api.values() == {"a": b"new"}
+        assert (await api.values(), api.store._entries["a"].value) == ({"a": b"old"}, b"old")
 
-    async def test_a_deletion_that_found_the_cache_down_gets_no_queued_writes(
-        self, api: Api, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """They belong to the next one, which has deleted them."""
-        queued = [Mutation("a", Entry(api.node.clock.stamp(), b"1"))]
-        with monkeypatch.context() as context:
-            context.setattr(CacheCoordinator, "list_accepted", Mock(side_effect=UnavailableError("the cache is down")))
-            assert (await api.send("DELETE", "/keys", prefix="a")).status_code == 503
+    @pytest.mark.parametrize("undo", ["true", "false"])
+    async def test_a_later_deletion_that_finds_no_key_does_not_affect_it(self, api: Api, undo: str) -> None:
+        """The first deletion keeps the key, as a wastebasket does."""
+        await api.put("a")
         deletion_id = await api.delete("a")
-        await api.service.deletions.keep_fenced(queued, await api.store.apply(queued))
-        assert await api.undo(deletion_id) == (1, 0, {})
+        await api.delete("", undo=undo)
+        assert (await api.undo(deletion_id), await api.values()) == ((1, 0, {}), {"a": b"1"})
 
     async def test_opting_out_keeps_nothing(self, api: Api) -> None:
         """A deletion that finds no key is not listed either."""
         await api.put("a", "b", value=b"secret")
         assert await api.delete("", undo="false", limit=1, ack="stored") is None
+        assert await api.rows() == {}
         await api.delete("")
         assert (await api.values(), await api.deletions()) == ({}, [])
         assert b"secret" not in b"".join((await api.rows()).values())
@@ -499,27 +497,18 @@ class TestLimits:
         assert await api.undo(deletion_id) == (2, 0, {})
         assert await api.values() == {"h/": b"other", "h/b": b"other"}
 
-    @pytest.mark.parametrize(
-        ("arguments", "left"),
-        [({"key": "a/1"}, ["a/10", "a/2"]), ({"prefix": "a/1"}, ["a/2"]), ({"prefix": "a"}, []), ({"prefix": ""}, [])],
-    )
-    @pytest.mark.parametrize("has_page", [False, True])
+    @pytest.mark.parametrize("arguments", [{"key": "a/1"}, {"prefix": "a/1"}, {"prefix": "a"}, {"prefix": ""}])
     async def test_a_queued_write_does_not_bring_back_what_was_erased(
-        self, api: Api, arguments: dict[str, str], left: list[str], has_page: bool
+        self, api: Api, arguments: dict[str, str]
     ) -> None:
-        """Nor does a later deletion get it. The queued writes of other keys still join theirs."""
-        if has_page:
-            await api.put("a/1")
-        values = {"a/1": b"secret", "a/10": b"1", "a/2": b"1"}
-        queued = [Mutation(key, Entry(api.node.clock.stamp(), value)) for key, value in values.items()]
-        first = await api.delete("a/")
+        """The fence of the deletion outlasts the erasure."""
+        await api.put("a/1")
+        queued = [Mutation("a/1", Entry(api.node.clock.stamp(), b"secret"))]
+        deletion_id = await api.delete("a/")
         await api.pages("DELETE", "/admin/history", **arguments)
-        second = await api.delete("a/")
-        await api.service.deletions.keep_fenced(queued, await api.store.apply(queued))
-        assert b"secret" not in b"".join((await api.rows()).values())
-        for deletion_id in (first, second):
-            await api.send("POST", "/undo", id=deletion_id)
-        assert list(await api.values()) == left
+        await api.store.apply(queued)
+        await api.send("POST", "/undo", id=deletion_id)
+        assert await api.values() == {}
 
     async def test_values_that_cannot_be_read_are_never_copied(self, api: Api) -> None:
         """As after the loss of an encryption key. They fail only their own requests, and can be erased."""

@@ -451,7 +451,7 @@ async def test_deleting_by_prefix_covers_queued_writes(evicted: bool, undo: bool
 
 @pytest.mark.parametrize("evicted", [False, True])
 async def test_an_undo_restores_queued_writes_and_overwrites_none(evicted: bool) -> None:
-    """If the cache has lost them, a worker adds them to the deletion. It adds none that an earlier one has deleted."""
+    """If the cache has lost them, the deletion has not seen them, so the undo brings back the stored values."""
     cluster = FakeCluster()
     service, batch = cluster.service, cluster.service.batch
 
@@ -479,7 +479,10 @@ async def test_an_undo_restores_queued_writes_and_overwrites_none(evicted: bool)
     async with cluster.run_worker():
         await cluster.wait_until_drained()
     values = {key: entry.value for key, entry in cluster.store.entries.items() if entry.value and key < RESERVED_PREFIX}
-    assert values == {"a/replaced": b"queued", "a/new": b"queued", "a/later": b"later"}
+    seen = (
+        {"a/replaced": b"stored", "a/deleted": b"stored"} if evicted else {"a/replaced": b"queued", "a/new": b"queued"}
+    )
+    assert values == seen | {"a/later": b"later"}
 
 
 async def test_a_history_begins_with_the_write_that_a_node_without_it_has_queued() -> None:
